@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use slotkeeper::domain::{
+use slotkeeper::state::{COMMAND_VERSION, Change, Cluster, Command, Op, State};
+use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, ClusterScope, DriverKind, Goal, Host,
     Instant as Time, Intent, Limits, Node, NodeId, NodeState, Plan, PlanBody, PlanId, Policy, Principal, PrincipalName,
     Quota, Role, Shard, ShardBounds, ShardChange, ShardId, Slot, SlotRange, SlotTable, Summary, TokenId, Tolerance,
     Weight,
 };
-use slotkeeper::state::{COMMAND_VERSION, Change, Cluster, Command, Op, State};
 
 const SIZES: [usize; 3] = [3, 100, 1000];
 /// Commands per workload and round. Rounds alternate between the cluster sizes.
@@ -111,7 +111,7 @@ fn plan(cluster: &Cluster, id: &PlanId, slots: usize, supersedes: Option<PlanId>
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
         no_plan_reason: None,
-        figures: slotkeeper::domain::PlanMetrics::default(),
+        figures: slotkeeper_core::domain::PlanMetrics::default(),
         placement: None,
     };
     let fingerprint = cluster.fingerprint(&body.moved_slots());

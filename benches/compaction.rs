@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use slotkeeper::domain::{
+use slotkeeper::raft::{Config, Raft, Tuning};
+use slotkeeper::state::{COMMAND_VERSION, Change, Command, Op};
+use slotkeeper_core::domain::{
     ClusterId, ClusterName, DriverKind, Host, Instant as Time, Node, NodeId, NodeState, Policy, Principal, Shard,
     ShardId, SlotTable, Weight,
 };
-use slotkeeper::raft::{Config, Raft, Tuning};
-use slotkeeper::state::{COMMAND_VERSION, Change, Command, Op};
 
 const CLUSTERS: usize = 256;
 const SHARDS: usize = 1000;

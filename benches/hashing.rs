@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use md5::{Digest as _, Md5};
-use slotkeeper::domain::{Comparison, Family, Outcome, PlacedNode};
-use slotkeeper::hashing::{
+use slotkeeper_core::domain::{Comparison, Family, Outcome, PlacedNode};
+use slotkeeper_hashing::{
     Key, Member, Options, Sample, Scenario, Tuning, build, evaluate, generate, numbered, summarize,
 };
 
@@ -101,7 +101,7 @@ fn members(nodes: Vec<PlacedNode>) -> Vec<Member> {
 }
 
 /// The best of five rounds over a hundred thousand keys.
-fn lookup_ns(placement: &dyn slotkeeper::hashing::Placement) -> f64 {
+fn lookup_ns(placement: &dyn slotkeeper_hashing::Placement) -> f64 {
     let keys = generate(2, 0..100_000);
     let round = |_| {
         let started = Instant::now();

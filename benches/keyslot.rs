@@ -3,8 +3,8 @@
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use slotkeeper::client::slot_of_key;
-use slotkeeper::domain::Slot;
+use slotkeeper_client::slot_of_key;
+use slotkeeper_core::domain::Slot;
 
 fn keyslot(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("keyslot");

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper::domain::{
+use slotkeeper_core::domain::{
     DriverKind, Goal, LoadMetric, NodeId, Objective, PlanBody, Shard, ShardId, ShardLoad, ShardState, Slot, SlotRange,
     SlotTable, Statistics, Tolerance, Weight,
 };
-use slotkeeper::plan::{Input, check, plan_for};
+use slotkeeper_planner::{Input, check, plan_for};
 
 const SLOTS: usize = 16384;
 const SEEDS: u64 = 4;

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use slotkeeper::cluster_nodes::{adopt, view};
-use slotkeeper::domain::{Address, ClusterId, Node, NodeId, ShardState, Topology, TopologyShard, Version, Weight};
-use slotkeeper::driver::drift::{ExpectedChanges, drift, failovers};
-use slotkeeper::driver::nodes::{Facts, NodeReport, NodeSurvey, Survey};
+use slotkeeper_cluster_nodes::{adopt, view};
+use slotkeeper_core::domain::{Address, ClusterId, Node, NodeId, ShardState, Topology, TopologyShard, Version, Weight};
+use slotkeeper_driver::drift::{ExpectedChanges, drift, failovers};
+use slotkeeper_driver::nodes::{Facts, NodeReport, NodeSurvey, Survey};
 
 const ROUNDS: usize = 5;
 

@@ -6,11 +6,11 @@ use std::hint::black_box;
 
 use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, Criterion, criterion_group, criterion_main};
-use slotkeeper::domain::{
+use slotkeeper_core::domain::{
     DriverKind, Goal, Host, LoadMetric, Node, NodeId, NodeState, Objective, PlacementGoal, Shard, ShardId, ShardState,
     Slot, SlotRange, SlotTable, Spread, Statistics, Tolerance, Weight, Zone,
 };
-use slotkeeper::plan::{Input, PlacementInput, check, place, plan, plan_for};
+use slotkeeper_planner::{Input, PlacementInput, check, place, plan, plan_for};
 
 const SLOTS: usize = 16384;
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use reqwest::StatusCode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
+use slotkeeper_test_support::http_client;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -47,7 +48,7 @@ impl Server {
             .stderr(Stdio::null())
             .spawn()
             .expect("the binary");
-        let server = Self { child, address, client: reqwest::Client::new() };
+        let server = Self { child, address, client: http_client().build().unwrap() };
         while server
             .client
             .get(server.url(CLUSTER))

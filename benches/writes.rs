@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use slotkeeper::domain::{ClusterScope, Instant as At, Principal, PrincipalName, Role, TokenId};
 use slotkeeper::raft::{Config, Raft};
 use slotkeeper::state::{COMMAND_VERSION, Command, Op};
+use slotkeeper_core::domain::{ClusterScope, Instant as At, Principal, PrincipalName, Role, TokenId};
 
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(2);

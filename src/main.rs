@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use slotkeeper::app;
 use slotkeeper::raft::{OpenError, RestoreReport};
-use slotkeeper::wire::SnapshotSummary;
-use slotkeeper::{app, cli};
+use slotkeeper_cli as cli;
+use slotkeeper_core::wire::SnapshotSummary;
 
 // Use mimalloc because requests allocate and free many small objects across threads.
 #[global_allocator]

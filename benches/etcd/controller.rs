@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use memchr::memmem;
-use slotkeeper::client::Client as Sdk;
+use slotkeeper_client::Client as Sdk;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

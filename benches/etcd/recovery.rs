@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use slotkeeper::client::Client as Sdk;
-use slotkeeper::domain::{ClusterScope, PrincipalName, Role};
-use slotkeeper::wire::TokenCreate;
+use slotkeeper_client::Client as Sdk;
+use slotkeeper_core::domain::{ClusterScope, PrincipalName, Role};
+use slotkeeper_core::wire::TokenCreate;
 use tokio::time::sleep;
 
 use super::controller::{self, Group};

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use slotkeeper::client::{Client as Sdk, PlanHandle, Steer};
-use slotkeeper::domain::{ClusterName, Weight};
-use slotkeeper::wire::{
+use slotkeeper_client::{Client as Sdk, PlanHandle, Steer};
+use slotkeeper_core::domain::{ClusterName, Weight};
+use slotkeeper_core::wire::{
     ApprovalRequest, ClusterPatch, LimitsPatch, PlanRequest, PolicyPatch, ReasonRequest, SteerRequest, Text,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -17,8 +17,6 @@ mod client;
 mod cluster;
 mod controller;
 mod latency;
-#[path = "../../tests/support/ports.rs"]
-mod ports;
 #[path = "../../tests/it/redis/resp.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod resp;
@@ -30,10 +28,11 @@ mod profile;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use slotkeeper_test_support::free_port;
+
 use self::client::slot_of;
 use self::cluster::Cluster;
 use self::latency::{Latencies, LatencyProbe};
-use self::ports::free_port;
 use self::profile::Profile;
 use self::resp::Reply;
 use self::server::Options;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Args};
+use slotkeeper_core::domain::{MemberId, is_plain_number};
 
 use super::redis::RedisTable;
-use crate::domain::{MemberId, is_plain_number};
 
 /// Runs a controller, either standalone or as a member of a Raft group.
 // Each field is a flag, an environment variable and a key of the configuration file. Relations between options are
@@ -95,7 +95,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "FILE")]
     pub webhook_secret_file: Option<PathBuf>,
     /// How long to retry a notification; defaults to 1h
-    #[arg(long, value_name = "DURATION", value_parser = crate::domain::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = slotkeeper_core::domain::parse_duration)]
     pub webhook_retry_period: Option<std::time::Duration>,
     /// Lowest severity to log
     #[arg(long, value_enum, default_value_t, value_name = "LEVEL")]

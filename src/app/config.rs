@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
-use crate::controller::Bearer;
-use crate::domain::{Address, MemberId, is_peer_address, is_plain_number};
-use crate::driver::redis::Secret;
-use crate::monitor::WebhookConfig;
-use crate::raft;
-use crate::tls::TlsConfig;
+use slotkeeper_core::domain::{Address, MemberId, is_peer_address, is_plain_number};
+use slotkeeper_driver::redis::Secret;
 
 use super::args::{DevArgs, LogFormat, LogLevel, ServeArgs};
 use super::redis::RedisTable;
 use super::validation::{ConfigError, is_world_readable};
+use crate::controller::Bearer;
+use crate::monitor::WebhookConfig;
+use crate::raft;
+use crate::tls::TlsConfig;
 
 const DEFAULT_LISTEN: &str = "127.0.0.1:7373";
 
@@ -105,7 +105,8 @@ impl Config {
         let join = join(&args)?;
         check_peers(peer_listen, args.advertise_peer_address.as_deref(), join.is_some(), members.is_some())?;
         check_member_id(&args, &initial_members)?;
-        let (tls, peer_tls) = (api_tls(&args)?, peer_tls(&args)?);
+        let tls = api_tls(&args)?;
+        let peer_tls = peer_tls(&args)?;
         check_exposure(&args, listen, peer_listen)?;
         check_secret_files(&args)?;
         if let Some(path) = &args.admin_token_file {
@@ -300,7 +301,8 @@ pub(super) fn is_special(path: &Path) -> bool {
 }
 
 fn join(args: &ServeArgs) -> Result<Option<JoinConfig>, ConfigError> {
-    let (endpoints, ca_file) = (args.join.clone(), args.join_ca_file.clone());
+    let endpoints = args.join.clone();
+    let ca_file = args.join_ca_file.clone();
     match (endpoints.is_empty(), args.join_token_file.clone()) {
         (true, None) => Ok(None),
         (false, Some(token_file)) => Ok(Some(JoinConfig { endpoints, token_file, ca_file })),

@@ -3,9 +3,10 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 
+use slotkeeper_core::domain::{Address, ClusterName};
+
 use super::redis_servers::free_ports;
 use crate::controller::Controller;
-use crate::domain::{Address, ClusterName};
 
 /// Prints the startup banner. `started` lists the ports of the Redis servers that `dev` launched. These can differ from
 /// the cluster's current nodes, because the user can add and remove nodes.
@@ -24,7 +25,7 @@ pub fn print_banner(address: SocketAddr, data_dir: &str, started: &[u16], contro
 fn open_plan(controller: &Controller) -> Option<String> {
     controller.clusters().iter().find_map(|cluster| {
         let record = cluster.plans.values().find(|record| !record.state.is_final())?;
-        Some(crate::html::review_path(&cluster.name, &record.plan.id))
+        Some(slotkeeper_render::html::review_path(&cluster.name, &record.plan.id))
     })
 }
 

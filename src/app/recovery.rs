@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use slotkeeper_core::domain::{Instant, MemberId, Principal, PrincipalName, Role};
 
 use super::args::parse_member_id;
 use super::config::parse_members;
-use crate::domain::{Instant, MemberId, Principal, PrincipalName, Role};
 use crate::raft::{self, OpenError, RestoreContext, RestoreReport, SnapshotSummary};
 
 /// Restores a snapshot into the data directory of a member of a new group.

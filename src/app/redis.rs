@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use slotkeeper_driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
 use tracing::warn;
 
 use super::validation::{ConfigError, is_world_readable};
-use crate::driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
 
 const MAIN: &str = "[redis]";
 
@@ -109,7 +109,7 @@ fn parse_block_time(text: &str) -> Result<Duration, ConfigError> {
 }
 
 fn duration_between(key: &str, text: &str, min: &str, max: &str) -> Result<Duration, ConfigError> {
-    match [text, min, max].map(crate::domain::parse_duration) {
+    match [text, min, max].map(slotkeeper_core::domain::parse_duration) {
         [Ok(value), Ok(min), Ok(max)] if (min..=max).contains(&value) => Ok(value),
         _ => Err(ConfigError::Inconsistent(format!("[redis] invalid {key} {text:?}: expected {min:?} to {max:?}"))),
     }
@@ -190,7 +190,9 @@ fn failpoints() -> Failpoints {
         [place, action] => (*place, 1, *action),
         _ => panic!("SLOTKEEPER_FAILPOINT={text:?} is not PLACE[:N]:die or PLACE[:N]:hold=FILE"),
     };
-    let (place, action, remaining) = (place.to_owned(), action.to_owned(), AtomicU32::new(count));
+    let place = place.to_owned();
+    let action = action.to_owned();
+    let remaining = AtomicU32::new(count);
     Failpoints::new(move |reached| {
         let triggered = reached == place && remaining.fetch_sub(1, Ordering::Relaxed) == 1;
         let action = action.clone();
@@ -225,8 +227,9 @@ fn failpoints() -> Failpoints {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use slotkeeper_core::domain::Host;
+
     use super::*;
-    use crate::domain::Host;
 
     fn load(text: &str) -> Result<Settings, String> {
         let table: RedisTable = toml::from_str(text).map_err(|error| error.to_string())?;

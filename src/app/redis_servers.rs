@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use redis::{Connection, Value, cmd};
 use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
+use slotkeeper_core::domain::{Address, Host};
 
 use super::args::TetherArgs;
-use crate::domain::{Address, Host};
 use crate::raft;
 
 const PROGRAM: &str = "redis-server";

@@ -9,20 +9,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::select_all;
+use slotkeeper_client::Client;
+use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
+use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::redis::{ConnectionPool, Redis};
+use slotkeeper_driver::{Driver, Flip, Manual};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{Level, error, info, warn};
-
-use crate::client::Client;
-use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
-use crate::domain::{Address, ClusterName, DriverKind, Policy};
-use crate::driver::health::Prober;
-use crate::driver::redis::{ConnectionPool, Redis};
-use crate::driver::{Driver, Flip, Manual};
-use crate::executor;
-use crate::monitor::{self, Webhook};
-use crate::raft::{self, OpenError, Raft, Tuning};
-use crate::server::{self, ServerConfig, listener};
 
 use super::args::{DevArgs, LogFormat};
 use super::config::{Config, InitialToken, is_special};
@@ -32,6 +26,11 @@ use super::options;
 use super::redis_servers::RedisServers;
 use super::runtimes::Runtimes;
 use super::telemetry;
+use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
+use crate::executor;
+use crate::monitor::{self, Webhook};
+use crate::raft::{self, OpenError, Raft, Tuning};
+use crate::server::{self, ServerConfig, listener};
 
 /// Exit code for an invalid configuration or data directory.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -66,7 +65,8 @@ pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
 #[must_use]
 pub fn dev(args: DevArgs) -> ExitCode {
     let data_dir = args.data_dir.display().to_string();
-    let (count, base) = (args.with_redis, args.redis_port);
+    let count = args.with_redis;
+    let base = args.redis_port;
     let mut config = match Config::from_dev_args(args) {
         Ok(config) => config,
         Err(error) => return config_failure(LogFormat::Text, &error),
@@ -121,7 +121,8 @@ async fn run_controller(
     let links = Arc::new(ConnectionPool::new(redis));
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
-    let (address, api_tls) = (api_listener.address, api_listener.tls.clone());
+    let address = api_listener.address;
+    let api_tls = api_listener.tls.clone();
     let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
     let webhook = webhook(&config, &api_listener)?;
     let joined = tokio::select! {

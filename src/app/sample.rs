@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use serde_json::{from_value, json};
-
-use crate::client::Client;
-use crate::domain::{ClusterName, SLOT_COUNT};
+use slotkeeper_client::Client;
+use slotkeeper_core::domain::{ClusterName, SLOT_COUNT};
 
 const SHARDS: usize = 4;
 
@@ -17,10 +16,13 @@ pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
     if cluster.show().await?.nodes > 0 {
         return Ok(());
     }
-    let (mut nodes, mut zones) = (String::new(), json!({}));
+    let mut nodes = String::new();
+    let mut zones = json!({});
     for n in 1..=SHARDS {
-        let (primary, replica) = (format!("a{n}").repeat(20), format!("b{n}").repeat(20));
-        let (first, last) = (SLOT_COUNT * (n - 1) / SHARDS, SLOT_COUNT * n / SHARDS - 1);
+        let primary = format!("a{n}").repeat(20);
+        let replica = format!("b{n}").repeat(20);
+        let first = SLOT_COUNT * (n - 1) / SHARDS;
+        let last = SLOT_COUNT * n / SHARDS - 1;
         let flags = if n == 1 { "myself,master" } else { "master" };
         writeln!(nodes, "{primary} 10.0.1.{n}:6379@16379 {flags} - 0 0 {n} connected {first}-{last}")?;
         writeln!(nodes, "{replica} 10.0.2.{n}:6379@16379 slave {primary} 0 0 {n} connected")?;

@@ -82,7 +82,8 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         if *metadata.level() != Level::WARN || !is_limited {
             return true;
         }
-        let (now, mut last_logged) = (Instant::now(), self.last_logged.lock().unwrap_or_else(PoisonError::into_inner));
+        let now = Instant::now();
+        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
         let last = last_logged.get(&metadata.callsite());
         let is_due = last.is_none_or(|last| now.duration_since(*last) >= REPEAT_INTERVAL);
         if is_due {

@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use slotkeeper_core::domain::{
+    ClusterName, ClusterScope, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -10,9 +13,6 @@ use tracing::{info, warn};
 
 use super::tokens::{Bearer, FIRST_TOKEN};
 use super::{Caller, ControlError, Controller, Op};
-use crate::domain::{
-    ClusterName, ClusterScope, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId,
-};
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
@@ -75,7 +75,8 @@ impl Controller {
         config: &BootstrapConfig,
         mut announce: impl FnMut(&str) + Send,
     ) -> Result<(), ControlError> {
-        let (mut applied, mut leading) = (self.applied(), self.leading());
+        let mut applied = self.applied();
+        let mut leading = self.leading();
         loop {
             // A leader does a linearizable read before it bootstraps. Otherwise, a deposed leader with stale, empty
             // state could conclude that the group is new.
@@ -126,7 +127,8 @@ impl Controller {
         }
         let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
         if let Some(supplied) = &config.admin_token {
-            let (clusters, secret_sha256) = (ClusterScope::ALL, supplied.secret_sha256.clone());
+            let clusters = ClusterScope::ALL;
+            let secret_sha256 = supplied.secret_sha256.clone();
             let token = Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
             self.submit_in(term, &caller, token).await?;
             info!("new group created with the supplied admin token");
@@ -200,7 +202,8 @@ impl Controller {
     /// On the leader, periodically submits `Op::Expire` if a plan or idempotency record has expired, and removes old
     /// expired tokens.
     async fn expiry_loop(&self) {
-        let (leading, caller) = (self.leading(), Caller::system("expiry"));
+        let leading = self.leading();
+        let caller = Caller::system("expiry");
         loop {
             sleep(EXPIRY_INTERVAL).await;
             if leading.borrow().is_none() {
@@ -222,7 +225,7 @@ impl Controller {
 
 /// Returns the next batch of expired tokens to remove, oldest first. Skips the join token of a member that was added
 /// but has not joined yet, because that token is removed together with the pending member.
-fn tokens_to_purge(state: &State, now: crate::domain::Instant) -> Vec<TokenId> {
+fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant) -> Vec<TokenId> {
     let is_join_token = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
     let expired =
         state.tokens.values().filter_map(|token| Some((token.expires_at.filter(|end| *end <= now)?, &token.id)));
@@ -235,7 +238,7 @@ fn tokens_to_purge(state: &State, now: crate::domain::Instant) -> Vec<TokenId> {
 }
 
 /// Returns whether a plan or an idempotency record has expired.
-fn is_due(state: &State, now: crate::domain::Instant) -> bool {
+fn is_due(state: &State, now: slotkeeper_core::domain::Instant) -> bool {
     let is_open = |state: PlanState| matches!(state, PlanState::Proposed | PlanState::Approved);
     let plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
     plans.into_iter().any(|record| is_open(record.state) && record.plan.expires_at <= now)

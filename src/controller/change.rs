@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{
+    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, RolloutState, Tolerance,
+};
+use slotkeeper_planner as planner;
+
 use super::planning::draft::{self, Draft, Observations};
 use super::{
     Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt, SteerVerb,
 };
-use crate::domain::{
-    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, RolloutState, Tolerance,
-};
-use crate::plan;
 
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
@@ -45,7 +46,7 @@ impl PreparedChange {
         let can_start = |plan: &Plan| {
             plan.checks.iter().all(|check| check.level != CheckLevel::Fail)
                 && observations
-                    .is_none_or(|observations| plan::obstacles(&plan.body, &shards, &observations.facts).is_empty())
+                    .is_none_or(|observations| planner::obstacles(&plan.body, &shards, &observations.facts).is_empty())
         };
         let is_reusable = |record: &&Arc<PlanRecord>| {
             let old = &record.plan;
@@ -82,14 +83,16 @@ fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
 
 /// Returns whether two plans for the same cluster state are interchangeable.
 fn are_equivalent(one: &Plan, other: &Plan) -> bool {
-    let (intent, other_intent) = (&one.intent, &other.intent);
+    let intent = &one.intent;
+    let other_intent = &other.intent;
     let same_action = |(one, other): (&Action, &Action)| match (&one.kind, &other.kind) {
         // Ignore which replica is promoted. The planner picks the one with the highest replication offset, which can
         // differ each time the nodes are queried.
         (ActionKind::Promote { shard, .. }, ActionKind::Promote { shard: same, .. }) => shard == same,
         (one, other) => one == other,
     };
-    let (actions, others) = (&one.body.actions, &other.body.actions);
+    let actions = &one.body.actions;
+    let others = &other.body.actions;
     (intent.goal, intent.placement) == (other_intent.goal, other_intent.placement)
         && (&one.reverts, &one.limits) == (&other.reverts, &other.limits)
         && actions.len() == others.len()
@@ -117,7 +120,8 @@ impl Controller {
         // `is_current` records whether this request has done a linearizable read. Do one before planning, and before
         // answering without a commit, so that neither uses stale local state. A change without a plan can skip the
         // read, because the state machine validates the change when it applies it.
-        let (mut is_current, mut replans) = (propose.is_some(), 0);
+        let mut is_current = propose.is_some();
+        let mut replans = 0;
         if is_current {
             self.linearize_for(&caller.principal).await?;
         }
@@ -159,7 +163,8 @@ impl Controller {
                 && !prepared.after.has_unfinished_drain();
             let empty = prepared.is_empty() && (!settles || before.undo.is_empty());
             let PreparedChange { changes, after, draft } = prepared;
-            let (plan, no_plan_reason) = (draft.plan.map(Arc::new), draft.no_plan_reason);
+            let plan = draft.plan.map(Arc::new);
+            let no_plan_reason = draft.no_plan_reason;
             let op = if settles {
                 Op::Settle { cluster: cluster.clone(), changes, base: version }
             } else {

@@ -1,7 +1,8 @@
 //! The controller's error type.
 
-use crate::domain::Rejection;
-use crate::plan::PlanError;
+use slotkeeper_core::domain::Rejection;
+use slotkeeper_planner::PlanError;
+
 use crate::raft::{COMMAND_MAX_BYTES, RaftError};
 
 /// An error from a controller operation.

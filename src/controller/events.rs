@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
+use slotkeeper_core::domain::{ClusterName, Version};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Cluster, Controller, PlanRecord};
-use crate::domain::{ClusterName, Version};
 
 /// Minimum time between two checks for changes by the same subscription.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(100);

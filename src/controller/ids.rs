@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::domain::{ClusterId, NodeId, PlanId, ShardId, TokenId, hex};
+use slotkeeper_core::domain::{ClusterId, NodeId, PlanId, ShardId, TokenId, hex};
+
 use crate::state::Cluster;
 
 /// Lowercase letters and digits without the easily confused `l`, `o`, `0` and `1`.

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use slotkeeper_core::domain::{Instant, MemberId, Principal, Rejection, TokenId};
 use tokio::time::{self, sleep};
 use tracing::{info, warn};
 
 use super::{Caller, ControlError, Controller, Op, ids, tokens};
-use crate::domain::{Instant, MemberId, Principal, Rejection, TokenId};
 use crate::raft::{GroupChange, GroupError};
 use crate::state::{AuditOnlyOp, Invited, MemberChange, Members};
 
@@ -94,7 +94,8 @@ impl Controller {
         let known = self.group().members().await;
         // Like `status`, do not report a leader that has been out of contact for too long.
         let has_leader = self.status().leader.is_some();
-        let (mut members, mut known_ids) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut known_ids = Vec::new();
         for status in known {
             known_ids.push(status.id);
             members.push(Member {
@@ -141,7 +142,8 @@ impl Controller {
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();
         let token = TokenId::new(&format!("join{}", ids::token_id(&self.random())))
             .expect("a generated id has only valid characters");
-        let (secret, expires_at) = (ids::secret(&self.random()), self.now().plus_ms(JOIN_TOKEN_TTL_MS));
+        let secret = ids::secret(&self.random());
+        let expires_at = self.now().plus_ms(JOIN_TOKEN_TTL_MS);
         let change = MemberChange::Add {
             address: address.to_owned(),
             above,

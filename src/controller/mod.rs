@@ -20,16 +20,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tokio::sync::watch;
-
-use crate::domain::{
+use slotkeeper_core::domain::{
     ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId, Principal,
     Rejection, ShardId, Slot, Statistics, TokenId, Version,
 };
-use crate::driver::Lease;
-use crate::publish::Publisher;
-use crate::raft::{RaftError, off_thread};
-use crate::state::{AuditOnlyOp, COMMAND_VERSION, Command, State};
+use slotkeeper_driver::Lease;
+pub use slotkeeper_driver::nodes::Candidate;
+use tokio::sync::watch;
 
 pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
@@ -45,12 +42,14 @@ pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
 pub use self::tokens::Bearer;
-pub use crate::driver::nodes::Candidate;
+use crate::publish::Publisher;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
+use crate::raft::{RaftError, off_thread};
 pub use crate::state::{
     Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Precondition, Receipt,
     Resource, StateChange, SteerVerb, Token, Transition, Versioned,
 };
+use crate::state::{AuditOnlyOp, COMMAND_VERSION, Command, State};
 
 /// One member's handle to the controller. Cheap to clone.
 #[derive(Clone)]
@@ -174,8 +173,11 @@ impl Controller {
         clock: impl Fn() -> Instant + Send + Sync + 'static,
         random: impl Fn() -> [u8; 32] + Send + Sync + 'static,
     ) -> Self {
-        let (group, clock, random) = (Box::new(group), Box::new(clock), Box::new(random));
-        let (publisher, tokens) = (Publisher::default(), watch::Sender::default());
+        let group = Box::new(group);
+        let clock = Box::new(clock);
+        let random = Box::new(random);
+        let publisher = Publisher::default();
+        let tokens = watch::Sender::default();
         Self {
             inner: Arc::new(Inner {
                 group,
@@ -334,7 +336,8 @@ impl Controller {
     /// Returns the leader lease for `term`. It is valid while a quorum has recently confirmed this member's leadership.
     #[must_use]
     pub fn lease(&self, term: u64) -> Lease {
-        let (controller, leading) = (self.clone(), self.leading());
+        let controller = self.clone();
+        let leading = self.leading();
         Lease::new(term, move || *leading.borrow() == Some(term) && controller.standing().stale_ms == Some(0))
     }
 
@@ -450,7 +453,8 @@ impl Controller {
     }
 
     fn read<R>(&self, reader: impl FnOnce(&State) -> R) -> R {
-        let (mut reader, mut result) = (Some(reader), None);
+        let mut reader = Some(reader);
+        let mut result = None;
         self.inner.group.read(&mut |state| result = reader.take().map(|reader| reader(state)));
         result.expect("`Group::read` calls its closure exactly once")
     }

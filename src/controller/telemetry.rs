@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use slotkeeper_core::domain::ClusterName;
+use slotkeeper_driver::MigrationCounters;
+
 use super::Controller;
-use crate::domain::ClusterName;
-use crate::driver::MigrationCounters;
 use crate::state::Transitions;
 
 /// Counters for this member's webhook deliveries and migrated data since the process started.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::{ClusterScope, Instant, Principal, PrincipalName, Rejection, Role, TokenId, hex};
 use subtle::ConstantTimeEq as _;
 
 use super::{Caller, ControlError, Controller, Op, Receipt, ids};
-use crate::domain::{ClusterScope, Instant, Principal, PrincipalName, Rejection, Role, TokenId, hex};
 use crate::raft::RaftError;
 use crate::state::Token;
 

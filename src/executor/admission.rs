@@ -1,12 +1,12 @@
 //! Queries the nodes before actions begin, to decide whether the rollout waits and how much it moves at once.
 
 use futures::future::join_all;
+use slotkeeper_core::domain::{ActionId, BackoffLimits, RolloutState, Route};
+use slotkeeper_driver::Driver;
 
 use super::backoff::{Violation, check_shard};
 use super::scheduler::{LocalProgress, MergeCandidates, Step, route_of};
 use crate::controller::{Cluster, PlanRecord};
-use crate::domain::{ActionId, BackoffLimits, RolloutState, Route};
-use crate::driver::Driver;
 
 /// Returns the step that begins the actions `ids`. If the first action can be merged with later moves into one
 /// transfer, returns the step that begins that transfer instead.
@@ -21,13 +21,15 @@ pub async fn admit(
     local: &mut LocalProgress,
 ) -> Result<Step, Vec<Violation>> {
     let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(Step::Begin(ids)) };
-    let (plan, limits) = (&record.plan, cluster.policy.backoff);
+    let plan = &record.plan;
+    let limits = cluster.policy.backoff;
     let mut max_bytes = cluster.policy.max_transfer_bytes;
     // A rollback ignores the back-off limits, because rolling back is often what relieves an overloaded node.
     if rollout.state == RolloutState::Running && limits != BackoffLimits::NONE {
         let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(plan.body.action(*id)?, false)).collect();
         let topology = cluster.topology();
-        let (mut checks, mut violations) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut violations = Vec::new();
         for shard in &topology.shards {
             let is_target = routes.iter().any(|(_, to)| *to == shard.id);
             if is_target || routes.iter().any(|(from, _)| *from == shard.id) {

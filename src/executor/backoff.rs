@@ -1,9 +1,8 @@
 //! Checks the source and target shards of slot moves against the policy's back-off limits.
 
 use futures::future::join_all;
-
-use crate::domain::{BackoffLimits, Cause, CauseCode, Node, NodeId, NodeState, TopologyShard};
-use crate::driver::{Driver, Vitals};
+use slotkeeper_core::domain::{BackoffLimits, Cause, CauseCode, Node, NodeId, NodeState, TopologyShard};
+use slotkeeper_driver::{Driver, Vitals};
 
 /// Time between two checks while the rollout waits.
 const CHECK_INTERVAL_MS: u64 = 1_000;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slotkeeper_core::domain::{ClusterId, HealthPolicy};
+use slotkeeper_driver::health::Prober;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 use super::leadership::run_while_leader;
 use crate::controller::{Controller, HealthChecker};
-use crate::domain::{ClusterId, HealthPolicy};
-use crate::driver::health::Prober;
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 

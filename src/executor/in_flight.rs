@@ -5,9 +5,8 @@ use std::pin::pin;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-
-use crate::domain::ActionId;
-use crate::driver::{Direction, DriverError};
+use slotkeeper_core::domain::ActionId;
+use slotkeeper_driver::{Direction, DriverError};
 
 /// The outcome of one driver call.
 pub(super) type CallResult = (ActionId, Direction, Result<(), DriverError>);
@@ -21,7 +20,8 @@ pub(super) async fn drive_calls_until<T>(
     future: impl Future<Output = T>,
     calls: &mut InFlightCalls,
 ) -> (T, Vec<CallResult>) {
-    let (mut future, mut results) = (pin!(future), Vec::new());
+    let mut future = pin!(future);
+    let mut results = Vec::new();
     loop {
         tokio::select! {
             biased;

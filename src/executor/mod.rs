@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use slotkeeper_core::domain::{ClusterName, DriverKind};
+use slotkeeper_driver::Driver;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
@@ -25,11 +27,8 @@ use tracing::{debug, warn};
 pub use self::health::check_health;
 pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
-
 use self::runner::RolloutRunner;
 use crate::controller::{Caller, ControlError, Controller, Op};
-use crate::domain::{ClusterName, DriverKind};
-use crate::driver::Driver;
 
 /// The drivers of this controller by kind.
 pub type Drivers = BTreeMap<DriverKind, Arc<dyn Driver>>;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use slotkeeper_core::domain::ClusterName;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -12,7 +13,6 @@ use tracing::debug;
 
 use super::leadership::run_while_leader;
 use crate::controller::Controller;
-use crate::domain::ClusterName;
 
 /// The maximum number of nodes that are queried at once across all clusters, to bound memory use. A cluster with more
 /// nodes than this is surveyed on its own.

@@ -4,6 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _};
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection,
+    Rollout, RolloutState, SlotSet,
+};
+use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -14,11 +19,6 @@ use super::backoff::RecoveryWait;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, Step, next_step, surveys_max};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
-use crate::domain::{
-    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection,
-    Rollout, RolloutState, SlotSet,
-};
-use crate::driver::{Direction, Driver, DriverError, Job, ProgressReporter};
 
 /// Base and maximum of the exponential backoff after a failed commit.
 const RETRY_MS: u64 = 100;
@@ -110,7 +110,8 @@ impl RolloutRunner {
             if self.plan.as_ref() != Some(&record.plan.id) {
                 info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
                 self.plan = Some(record.plan.id.clone());
-                (local, calls) = (LocalProgress::new(self.now_ms()), InFlightCalls::new());
+                local = LocalProgress::new(self.now_ms());
+                calls = InFlightCalls::new();
                 self.progress = ProgressReporter::new(self.controller.counters().migration(&self.cluster));
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
@@ -143,7 +144,8 @@ impl RolloutRunner {
             }
             self.read_driver_reports(&mut local);
             local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
-            let (now_ms, now) = (self.now_ms(), self.controller.now());
+            let now_ms = self.now_ms();
+            let now = self.controller.now();
             let step = next_step(record, cluster.driver, driver.is_executor_driven(), &mut local, now_ms, now);
             if !matches!(step, Step::Wait(_)) {
                 debug!(cluster = %self.cluster, ?step, "scheduled step");
@@ -270,7 +272,8 @@ impl RolloutRunner {
                 local.undispatched.remove(&id);
             }
             local.executing.insert(*id);
-            let (driver, id) = (Arc::clone(driver), *id);
+            let driver = Arc::clone(driver);
+            let id = *id;
             calls.push(Box::pin(async move { (id, direction, driver.execute(&job).await) }));
         }
     }
@@ -412,7 +415,8 @@ impl RolloutRunner {
         let ending = is_ending(record);
         let subject = record.rollout.as_ref().map(|rollout| (record.plan.id.clone(), rollout.state));
         if self.verifying != subject {
-            (self.verifying, self.verifications) = (subject, 0);
+            self.verifying = subject;
+            self.verifications = 0;
         }
         let (result, retries_max, base_delay_ms) = if ending {
             (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
@@ -491,7 +495,8 @@ impl RolloutRunner {
 
     /// Submits a step tagged with this term, so that the state machine rejects it after a new leader has taken over.
     async fn submit(&self, record: &PlanRecord, step: Step) -> Result<(), ControlError> {
-        let (cluster, plan) = (self.cluster.clone(), record.plan.id.clone());
+        let cluster = self.cluster.clone();
+        let plan = record.plan.id.clone();
         let mut caller = self.caller.clone();
         let op = match step {
             Step::Begin(actions) => Op::Begin { cluster, plan, actions },

@@ -7,6 +7,7 @@ mod webhook;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slotkeeper_core::domain::{Instant, PlanState, RolloutState};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -14,7 +15,6 @@ use tracing::{info, warn};
 
 pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
 use crate::controller::{Controller, StateChange, Transition};
-use crate::domain::{Instant, PlanState, RolloutState};
 use crate::executor::run_while_leader;
 
 /// Minimum time between two checks for plan and rollout state changes, so that a busy rollout does not wake this task
@@ -69,13 +69,16 @@ fn log_transition(transition: &Transition) {
     let Transition { seq, by, cluster, plan, change, .. } = transition;
     match change {
         StateChange::Plan { from, to } => {
-            let (from, to) = (from.map(PlanState::as_str), to.as_str());
+            let from = from.map(PlanState::as_str);
+            let to = to.as_str();
             info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
         }
         StateChange::Rollout { from, to, cause } => {
-            let (from, to) = (from.map(RolloutState::as_str), to.as_str());
+            let from = from.map(RolloutState::as_str);
+            let to = to.as_str();
             if let Some(cause) = cause {
-                let (hint, cause) = (cause.hint.as_deref(), cause.to_string());
+                let hint = cause.hint.as_deref();
+                let cause = cause.to_string();
                 warn!(%cluster, %plan, from, to, %by, seq, cause, hint, "rollout state changed");
             } else {
                 info!(%cluster, %plan, from, to, %by, seq, "rollout state changed");

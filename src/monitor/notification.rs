@@ -1,10 +1,10 @@
 //! Renders transitions as webhook payloads.
 
 use serde_json::json;
+use slotkeeper_core::domain::{PlanState, RolloutState, plural};
+use slotkeeper_core::wire::{CauseView, Timestamp};
 
 use crate::controller::{StateChange, Transition};
-use crate::domain::{PlanState, RolloutState, plural};
-use crate::wire::{CauseView, Timestamp};
 
 /// One webhook message.
 pub(super) struct Notification {

@@ -3,18 +3,19 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Response, Url, redirect};
+use ring::hmac;
+use slotkeeper_core::domain::Instant;
 use tokio::time::sleep;
+use tokio_rustls::rustls::crypto::ring::default_provider;
 use tracing::{debug, error, warn};
 
 use super::next_transition;
 use super::notification::Notification;
 use crate::controller::{Caller, Controller, Op};
-use crate::domain::Instant;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -70,6 +71,8 @@ impl Webhook {
     /// # Errors
     /// Fails if the URL uses HTTPS and the system's CA certificates cannot be loaded.
     pub fn new(config: WebhookConfig, public_url: String) -> reqwest::Result<Self> {
+        // reqwest needs a process-wide provider. An error means that one is already installed.
+        let _ = default_provider().install_default();
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("slotkeeper/", env!("CARGO_PKG_VERSION")))
             .timeout(REQUEST_TIMEOUT)
@@ -112,7 +115,8 @@ impl Webhook {
     /// Sends a notification, and retries failures until `retry_period` has passed since `created`. A notification that
     /// is already older than that still gets one attempt.
     async fn deliver(&self, controller: &Controller, notification: &Notification, created: Instant) {
-        let (counters, id) = (controller.counters(), notification.id.as_str());
+        let counters = controller.counters();
+        let id = notification.id.as_str();
         let mut delay = RETRY_DELAY_MIN;
         loop {
             let status = self.send(notification, controller.now()).await.map(|response| response.status());
@@ -139,7 +143,8 @@ impl Webhook {
     }
 
     async fn send(&self, notification: &Notification, now: Instant) -> reqwest::Result<Response> {
-        let (Notification { id, body }, timestamp) = (notification, now.unix_seconds());
+        let Notification { id, body } = notification;
+        let timestamp = now.unix_seconds();
         let signatures: Vec<String> = self.config.keys.iter().map(|key| key.sign(id, timestamp, body)).collect();
         let request = self
             .client

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::domain::{
+use slotkeeper_core::domain::{
     ShardId, Slot, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, UNASSIGNED, Version, ranges_of,
 };
 
@@ -91,7 +91,8 @@ impl Changes {
     /// skipped version made and a later version reverted.
     pub fn since(&self, version: Version) -> Option<(SlotSet, BTreeSet<ShardId>)> {
         let first = self.history.binary_search_by_key(&version, |change| change.base).ok()?;
-        let (mut slots, mut shards) = (SlotSet::new(), BTreeSet::new());
+        let mut slots = SlotSet::new();
+        let mut shards = BTreeSet::new();
         for change in self.history.range(first..) {
             change.slots.iter().for_each(|range| slots.insert_range(*range));
             shards.extend(change.shards.iter().cloned());

@@ -14,12 +14,12 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::{ClusterName, Epoch, Topology, Version};
+use slotkeeper_core::wire;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::changes::Changes;
-use crate::domain::{ClusterName, Epoch, Topology, Version};
-use crate::wire;
 
 /// One version of a cluster's topology, with its rendered responses.
 #[derive(Debug)]
@@ -117,7 +117,8 @@ impl Rendered {
     fn new(topology: &Topology, json: Vec<u8>) -> Self {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
         let json_gzip = encoder.write_all(&json).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail");
-        let (etag, etag_gzip) = (entity_tag(&json), entity_tag(&json_gzip));
+        let etag = entity_tag(&json);
+        let etag_gzip = entity_tag(&json_gzip);
         let headers = headers(topology, &etag, &json);
         let mut headers_gzip = self::headers(topology, &etag_gzip, &json_gzip);
         headers_gzip.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));

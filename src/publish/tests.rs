@@ -3,11 +3,12 @@
 use std::io::Read as _;
 use std::time::Duration;
 
-use super::*;
-use crate::domain::{
+use slotkeeper_core::domain::{
     ClusterId, Generation, Host, Moving, Node, NodeId, NodeState, Serving, ShardId, ShardState, Slot, SlotRange,
     SlotTable, TopologyShard, Weight,
 };
+
+use super::*;
 
 fn name() -> ClusterName {
     ClusterName::new("c").unwrap()

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
+use slotkeeper_core::domain::MemberId;
 use tokio::time::sleep;
 
 use super::config::Tuning;
@@ -17,7 +18,6 @@ use super::peer::outgoing::OutgoingSnapshots;
 use super::state_machine::Core;
 use super::store::Store;
 use super::types::{LogId, Types};
-use crate::domain::MemberId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The leader delays purging the log for a lagging follower only if that follower responded within this time.
@@ -32,7 +32,8 @@ const BATCH_MAX: u64 = 256;
 /// Purges the log periodically, and triggers a snapshot when the log exceeds its byte limit.
 pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Store, tuning: Tuning) {
     let Tuning { entries_kept, log_bytes, .. } = tuning;
-    let (mut requested, mut snapshots) = (0, Snapshots::default());
+    let mut requested = 0;
+    let mut snapshots = Snapshots::default();
     loop {
         sleep(POLL_INTERVAL).await;
         let (log, applied) = {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Extensions;
+use slotkeeper_core::domain::MemberId;
 
 use super::FatalHook;
-use crate::domain::MemberId;
 use crate::state::COMMAND_VERSION;
 use crate::tls::Tls;
 

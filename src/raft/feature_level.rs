@@ -11,12 +11,12 @@ use axum::http::HeaderMap;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use serde::Deserialize;
+use slotkeeper_core::domain::MemberId;
 
 use super::request::parse_message;
 use super::state_machine::Core;
 use super::store::codec::{BASE_LEVEL, required_level};
 use super::types::Types;
-use crate::domain::MemberId;
 
 /// The header that carries the sender's feature level: the highest command version that it supports.
 pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
+use slotkeeper_core::domain::MemberId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -29,7 +30,6 @@ use super::status::{LeaderContact, MemberStatus, list, members, millis, successo
 use super::store::Store;
 use super::types::{Freshness, Request, Types};
 use super::{COMMAND_MAX_BYTES, Committed, FatalHook, LeaderCallFn, LeaderStatus, RaftError, Status};
-use crate::domain::MemberId;
 use crate::state::{Applied, AuditRecord, Command, State};
 
 /// Time allowed for finding a leader and getting its response.
@@ -86,7 +86,7 @@ impl Raft {
     ///
     /// # Errors
     /// Returns [`RaftError`] if the command was not committed or its outcome is unknown. A state machine
-    /// [`Rejection`](crate::domain::Rejection) is returned in [`Committed::applied`].
+    /// [`Rejection`](slotkeeper_core::domain::Rejection) is returned in [`Committed::applied`].
     pub async fn submit(&self, command: Command) -> Result<Committed, RaftError> {
         let request = Request::new(command);
         let bytes = request.bytes();
@@ -272,7 +272,9 @@ impl Raft {
         let raft = Self { inner: Arc::new(inner) };
         // The tasks must not hold a clone of `raft`: the clone would keep `Inner` alive after all callers have dropped
         // their handles.
-        let (core, peers, id) = (raft.inner.core.clone(), raft.inner.peers.clone(), raft.id());
+        let core = raft.inner.core.clone();
+        let peers = raft.inner.peers.clone();
+        let id = raft.id();
         let mut others = bootstrap.members.clone();
         others.extend(bootstrap.known);
         others.extend(members(&raft.metrics()).map(|(id, node)| (id, node.clone())));
@@ -492,7 +494,8 @@ impl Raft {
     pub async fn resign(&self) {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         for to in successors(&self.metrics()) {
-            let (change, left) = (GroupChange::Transfer { to, or_another: true }, deadline - Instant::now());
+            let change = GroupChange::Transfer { to, or_another: true };
+            let left = deadline - Instant::now();
             let outcome =
                 apply_change(&self.inner.core, &self.inner.peers, &self.inner.change_lock, &change, left).await;
             tracing::info!("leadership transfer to member {to}: {outcome:?}");

@@ -5,8 +5,7 @@
 //! added later, so peers can tell the two apart.
 
 use serde::{Deserialize, Serialize};
-
-use crate::domain::MemberId;
+use slotkeeper_core::domain::MemberId;
 
 /// Number of recent boot IDs sent to peers. A peer that missed this many restarts of a member cannot tell the member's
 /// store from a copy.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::BasicNode;
 use openraft::async_runtime::watch::WatchReceiver;
+use slotkeeper_core::domain::MemberId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::RETRY_DELAY;
@@ -14,7 +15,6 @@ use super::peer::auth::PeerAuthenticator;
 use super::peer::client::{PeerClient, PeerError};
 use super::state_machine::{AppliedState, Core};
 use super::status::{is_member, members};
-use crate::domain::MemberId;
 
 /// Maximum delay between handshakes.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,7 +65,9 @@ pub(crate) async fn run_handshakes(
     mut others: BTreeMap<MemberId, BasicNode>,
 ) {
     let own = peers.auth.identity.member_id;
-    let (mut pause, mut persisted_at, mut unreachable) = (RETRY_DELAY, Instant::now(), UnreachablePeers::default());
+    let mut pause = RETRY_DELAY;
+    let mut persisted_at = Instant::now();
+    let mut unreachable = UnreachablePeers::default();
     loop {
         let applied = *applied_state.applied().borrow();
         let advertised = peers.auth.advertise_watermark(applied).await;

@@ -27,10 +27,9 @@ use std::fmt;
 use std::io::Write as _;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-
 pub use config::{Config, Join, Tuning};
 pub use error::OpenError;
+use futures::future::BoxFuture;
 pub use handle::Raft;
 pub use leader::membership::{GroupChange, GroupError};
 pub use peer::transport::{Lane, Transport, TransportError};
@@ -39,13 +38,13 @@ pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotSummary, forc
 pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;
+use slotkeeper_core::domain::MemberId;
 pub use status::MemberStatus;
 #[cfg(feature = "test-util")]
 pub use store::Disk;
 pub use store::{BOUNDS_US, CommitLatency, has_member, make_directory};
 pub use types::Freshness;
 
-use crate::domain::MemberId;
 use crate::state::Applied;
 
 /// Maximum encoded size of a command. Importing 8192 nodes with 40-character ids takes about 2 MiB.

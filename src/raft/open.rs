@@ -8,6 +8,7 @@ use axum::Router;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{BasicNode, SnapshotPolicy};
 use sha2::{Digest, Sha256};
+use slotkeeper_core::domain::{MemberId, hex};
 
 use super::config::Config;
 use super::feature_level::FeatureLevels;
@@ -24,7 +25,6 @@ use super::state_machine::{AppliedState, Core, StateMachine};
 use super::store::{DATABASE, Store, StoredData, marker};
 use super::types::{SnapshotMeta, Vote};
 use super::{OpenError, Raft, compaction, rpc};
-use crate::domain::{MemberId, hex};
 use crate::state::State;
 
 impl Config {
@@ -124,12 +124,14 @@ impl Raft {
     pub async fn open(config: Config) -> Result<(Self, Router), OpenError> {
         let id = config.member_id()?;
         let core_config = Arc::new(config.core()?);
-        let (dir, hook) = (config.data_dir.clone(), config.on_fatal.clone());
+        let dir = config.data_dir.clone();
+        let hook = config.on_fatal.clone();
         let (store, loaded) = tokio::task::spawn_blocking(move || Store::open(&dir, hook))
             .await
             .map_err(|error| OpenError::Start(error.to_string()))??;
         let marker_dir = Some(config.data_dir.clone());
-        let (store_handle, transport) = (store.clone(), Arc::new(Http::new(config.tls.as_ref())));
+        let store_handle = store.clone();
+        let transport = Arc::new(Http::new(config.tls.as_ref()));
         let started = Box::pin(Self::with_store(config, id, core_config, store, loaded, transport, marker_dir)).await;
         if started.is_err() {
             store_handle.close().await;

@@ -15,6 +15,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use slotkeeper_core::domain::MemberId;
 
 use super::COMMAND_MAX_BYTES;
 use super::config::ENTRIES_MAX_BYTES;
@@ -32,7 +33,6 @@ use super::request::parse_message;
 use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
 use super::status::{self, LeaderContact};
 use super::types::Freshness;
-use crate::domain::MemberId;
 
 /// Body size limit for requests that carry no log entries, commands or snapshot chunks.
 const SMALL_MAX_BYTES: usize = 64 << 10;

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};
 use rand::Rng as _;
+use slotkeeper_core::domain::hex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 #[cfg(feature = "test-util")]
 use super::seeding;
-use crate::domain::hex;
 
 pub(crate) fn random_bits() -> [u8; 16] {
     let mut bits = [0; 16];

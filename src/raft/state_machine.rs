@@ -228,7 +228,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotContent;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (meta, state) = (self.meta.clone(), self.state.clone());
+        let meta = self.meta.clone();
+        let state = self.state.clone();
         self.store.save_snapshot(meta.clone(), state.clone()).await?;
         {
             let mut current = self.current.lock().expect("lock poisoned");

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use openraft::{BasicNode, Instant as _, RaftMetrics, ServerState};
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::MemberId;
 use tokio::time::Instant;
 
 use super::types::Types;
-use crate::domain::MemberId;
 
 /// The leader does not transfer leadership to a voter that has not responded for this long.
 const SUCCESSOR_MAX_SILENCE: Duration = Duration::from_secs(2);
@@ -108,7 +108,8 @@ struct ContactTimes {
 impl LeaderContact {
     /// Records a leader message with commit index `committed`.
     pub(crate) fn record(&self, committed: u64, applied: u64) {
-        let (mut times, now) = (self.lock(applied), Instant::now());
+        let mut times = self.lock(applied);
+        let now = Instant::now();
         times.last = Some(now);
         if committed <= applied {
             times.fresh = Some(now);

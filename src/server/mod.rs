@@ -20,11 +20,10 @@ pub mod routes;
 mod service;
 mod views;
 
-pub use conn::listener;
-
 use std::sync::{Arc, LazyLock};
 
 use axum::Router;
+pub use conn::listener;
 use tokio::sync::Semaphore;
 use tower::layer::layer_fn;
 

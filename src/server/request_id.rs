@@ -15,5 +15,5 @@ pub fn from_headers(headers: &HeaderMap) -> HeaderValue {
 
 /// Generates a random ID of 16 hex digits.
 pub fn generate() -> String {
-    crate::domain::hex(&rand::random::<[u8; 8]>())
+    slotkeeper_core::domain::hex(&rand::random::<[u8; 8]>())
 }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use axum::http::Method;
+use slotkeeper_core::domain::{ClusterName, ClusterScope, Permission};
 
-use crate::domain::{ClusterName, ClusterScope, Permission};
 use crate::server::extract::accept::{EVENT_STREAM, MARKDOWN, TEXT};
 
 /// The access rule of a route.

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned};
-use crate::domain::{
+use slotkeeper_core::domain::{
     ClusterName, HealthStatus, Instant, Moving, Node, NodeId, NodeState, Rollout, RolloutState, Shard, ShardId, Slot,
     SlotRange, Version, opens_at,
 };
-use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
-use crate::wire::{
+use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
+use slotkeeper_core::wire::{
     AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MemberRole, MemberView,
     MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView, ProgressBody,
     Revision, RolloutAction, RolloutBrief, RolloutView, ShardView, SlotView, TokenView,
 };
+
+use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned};
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
@@ -46,7 +47,8 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     let mut nodes: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
     nodes.retain(|(_, status)| *status != HealthStatus::Healthy);
     nodes.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
-    let (mut problems, failover_suspended) = (Vec::new(), cluster.is_failover_suspended());
+    let mut problems = Vec::new();
+    let failover_suspended = cluster.is_failover_suspended();
     if failover_suspended {
         problems.push(format!(
             "failover is suspended: more than {}% of the nodes are unhealthy or lost; check the leader's network, \
@@ -127,9 +129,12 @@ fn ended(record: &PlanRecord) -> Option<EndedView> {
 /// Builds the plan document with its current review status.
 pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     // Staleness matters only before the plan starts.
-    let is_pending = matches!(record.state, crate::domain::PlanState::Proposed | crate::domain::PlanState::Approved);
+    let is_pending = matches!(
+        record.state,
+        slotkeeper_core::domain::PlanState::Proposed | slotkeeper_core::domain::PlanState::Approved
+    );
     let changes = if is_pending { cluster.stale_reasons(&record.plan) } else { Vec::new() };
-    let members = |change: &crate::domain::ShardChange| {
+    let members = |change: &slotkeeper_core::domain::ShardChange| {
         let shard = cluster.shards.get(&change.id)?;
         Some((change.id.clone(), shard.value.nodes().cloned().collect()))
     };
@@ -152,7 +157,7 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     for shard in &mut view.shards {
         let address = |id: &NodeId| {
             let node = cluster.nodes.get(id).expect("shard nodes exist in the cluster");
-            crate::domain::Address::from(&node.value)
+            slotkeeper_core::domain::Address::from(&node.value)
         };
         shard.addresses = shard.nodes.iter().map(address).collect();
     }
@@ -182,7 +187,7 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
 
 pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &PlanRecord) -> PlanSummary {
     let plan = &record.plan;
-    let review_path = crate::html::review_path(&cluster.name, &record.plan.id);
+    let review_path = slotkeeper_render::html::review_path(&cluster.name, &record.plan.id);
     PlanSummary {
         review_url: config.public_url.clone().unwrap_or_default() + &review_path,
         id: plan.id.clone(),
@@ -369,8 +374,9 @@ pub fn count(number: usize) -> u32 {
 mod tests {
     use std::collections::BTreeMap;
 
+    use slotkeeper_core::domain::ClusterName;
+
     use super::{eta_ms, nodes};
-    use crate::domain::ClusterName;
 
     #[test]
     fn drift_summary_counts_unavailable_nodes() {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
-use crate::domain::{
+use slotkeeper_core::domain::{
     ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant,
     LOST_NODE_ACK, Moving, Node, NodeHealth, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role,
     Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
+
+use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
 
 /// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;

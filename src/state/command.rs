@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use super::Precondition;
-use crate::domain::{
+use slotkeeper_core::domain::{
     ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, HealthStatus,
     Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard,
     ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
+
+use super::Precondition;
 
 /// The command version that this build writes. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = 1;

@@ -1,11 +1,11 @@
 //! The output of applying a command.
 
 use serde::{Deserialize, Serialize};
-
-use super::AuditRecord;
-use crate::domain::{
+use slotkeeper_core::domain::{
     ClusterName, MemberId, NodeId, PlanId, PlanState, Rejection, RolloutState, ShardId, TokenId, Version,
 };
+
+use super::AuditRecord;
 
 /// The result of applying one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

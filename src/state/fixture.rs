@@ -1,11 +1,12 @@
 //! Builders for test commands and plans. They use fixed timestamps and do not run the planner.
 
-use super::{COMMAND_VERSION, Change, Cluster, Command, Op};
-use crate::domain::{
+use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, DriverKind, Goal, Host, Instant, Intent,
     Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard,
     ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
+
+use super::{COMMAND_VERSION, Change, Cluster, Command, Op};
 
 /// Parses an id of any type.
 pub(crate) fn id<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {

@@ -6,9 +6,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{Host, Instant, Node, NodeId, Shard, ShardId, SharedMap};
 
 use super::Receipt;
-use crate::domain::{Host, Instant, Node, NodeId, Shard, ShardId, SharedMap};
 
 type NodeMap = SharedMap<NodeId, Arc<Versioned<Node>>>;
 type ShardMap = SharedMap<ShardId, Arc<Versioned<Shard>>>;
@@ -81,7 +81,8 @@ impl Nodes {
     /// Inserts or replaces a node. Returns `true` if it replaced one.
     pub(super) fn insert(&mut self, node: Versioned<Node>) -> bool {
         let value = &node.value;
-        let (id, address) = (value.id.clone(), (value.host.clone(), value.port));
+        let id = value.id.clone();
+        let address = (value.host.clone(), value.port);
         if let Some(old) = self.all.get(&id).filter(|old| old.value.host != address.0 || old.value.port != address.1) {
             let old = (old.value.host.clone(), old.value.port);
             remove_if_equal(&mut self.addresses, &old, &id);

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-
-use crate::domain::{MemberId, TokenId};
+use slotkeeper_core::domain::{MemberId, TokenId};
 
 /// The allocation state of member ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

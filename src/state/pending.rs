@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use super::{Change, Cluster, PlanRecord};
-use crate::domain::{
+use slotkeeper_core::domain::{
     Address, NodeId, NodeState, PrincipalName, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight,
 };
+
+use super::{Change, Cluster, PlanRecord};
 
 /// The values that a cluster's pending changes replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! Makes a command depend on the revision of a resource, for `If-Match`.
 
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{NodeId, PlanId, Rejection, ShardId};
 
 use super::Cluster;
 use super::apply::check_revision;
-use crate::domain::{NodeId, PlanId, Rejection, ShardId};
 
 /// The revision that a resource must have when a command is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{Generation, Instant, MemberId, Principal, RolloutVerb};
+
 use super::{AuditEvent, AuditRecord, RestoreSource, State, invariants};
-use crate::domain::{Generation, Instant, MemberId, Principal, RolloutVerb};
 
 /// The parameters of a restore.
 #[derive(Clone, Debug)]
@@ -81,8 +82,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::{ActionId, ActionState, ClusterName, DriverKind, PlanId, RolloutState};
+
     use super::*;
-    use crate::domain::{ActionId, ActionState, ClusterName, DriverKind, PlanId, RolloutState};
     use crate::state::fixture::{command, create, id, import, plan};
     use crate::state::{Op, SteerVerb};
 
@@ -119,8 +121,8 @@ mod tests {
 
     #[test]
     fn restored_rollout_waits_for_resume() {
-        use crate::domain::{Cause, CauseCode};
         use RolloutState as S;
+        use slotkeeper_core::domain::{Cause, CauseCode};
         let block =
             Op::Block { cluster: id("main"), plan: id("p-1"), cause: Cause::new(CauseCode::ActionFailed, "busy") };
         for (before, restored, resumed) in [

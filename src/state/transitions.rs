@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{
+    Cause, ClusterName, Instant, PlanId, PlanState, PrincipalName, Rollout, RolloutState, SharedMap,
+};
 
 use super::{Cluster, PlanRecord};
-use crate::domain::{Cause, ClusterName, Instant, PlanId, PlanState, PrincipalName, Rollout, RolloutState, SharedMap};
 
 /// Number of recent transitions to keep. A typical plan produces six between its proposal and the end of its rollout.
 const RETAINED: u64 = 1024;

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::{Epoch, NodeId, Shard, Topology, TopologyShard, hex};
 
 use super::{Cluster, State};
-use crate::domain::{Epoch, NodeId, Shard, Topology, TopologyShard, hex};
 
 impl Cluster {
     /// Returns the client-visible topology.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio_rustls::rustls::client::{Resumption, verify_server_name};
-use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
@@ -171,7 +171,8 @@ fn check_validity(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
     let now = ASN1Time::now();
     chain.iter().try_fold(i64::MAX, |earliest, der| {
         let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
-        let (subject, validity) = (certificate.subject(), certificate.validity());
+        let subject = certificate.subject();
+        let validity = certificate.validity();
         if now > validity.not_after {
             return Err(format!("the certificate \"{subject}\" expired on {}; renew it", validity.not_after));
         }

@@ -89,7 +89,8 @@ impl Tls {
         let mut last_error = None;
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            let (tls, address) = (Arc::clone(&self), peer_address());
+            let tls = Arc::clone(&self);
+            let address = peer_address();
             // Retry invalid files even if they are unchanged, because a certificate that is not valid yet can become
             // valid.
             let Ok(outcome) = tokio::task::spawn_blocking(move || tls.reload(address.as_deref())).await else {
@@ -106,7 +107,8 @@ impl Tls {
     fn reload(&self, peer_address: Option<&str>) -> Result<(), TlsError> {
         // The next start would refuse such a key, so report it while the operator is still at work.
         check_key_permissions(&self.config.key_file)?;
-        let (files, current) = (PemFiles::read(&self.config)?, self.current.load_full());
+        let files = PemFiles::read(&self.config)?;
+        let current = self.current.load_full();
         if files != current.files {
             let next = Credentials::new(&self.config, files, current.reloads + 1)?;
             if let Some(address) = peer_address {

@@ -1,7 +1,7 @@
 //! Parses `CLUSTER NODES` output captured from Redis 7.0.15. The expected values were derived manually.
 
-use slotkeeper::cluster_nodes::{ImportedCluster, ParseError, adopt};
-use slotkeeper::domain::{Host, NodeState};
+use slotkeeper_cluster_nodes::{ImportedCluster, ParseError, adopt};
+use slotkeeper_core::domain::{Host, NodeState};
 
 macro_rules! fixture {
     ($name:literal) => {

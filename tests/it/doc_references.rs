@@ -34,7 +34,8 @@ fn code_spans(text: &str) -> impl Iterator<Item = &str> {
 fn fault_tables_name_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(root.join("docs/internals/consistency.md")).unwrap();
-    let code = read_sources(&root.join("tests/it")) + &read_sources(&root.join("src"));
+    let code =
+        read_sources(&root.join("tests/it")) + &read_sources(&root.join("src")) + &read_sources(&root.join("crates"));
     let (mut faults, mut missing) = (BTreeSet::new(), Vec::new());
     for heading in ["Faults", "Damaged stores"] {
         for row in table_rows(&page, heading) {
@@ -58,7 +59,8 @@ fn fault_tables_name_existing_tests() {
 fn consistency_properties_name_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(root.join("docs/internals/consistency.md")).unwrap();
-    let code = read_sources(&root.join("tests/it")) + &read_sources(&root.join("src"));
+    let code =
+        read_sources(&root.join("tests/it")) + &read_sources(&root.join("src")) + &read_sources(&root.join("crates"));
     let text = page.split_once("\n## Faults\n").unwrap().0;
     let is_test = |name: &&str| name.contains("::") || name.matches('_').count() > 1;
     let tests = code_spans(text).filter(is_test);
@@ -78,7 +80,7 @@ fn consistency_properties_name_existing_tests() {
 fn planner_claims_name_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(root.join("docs/internals/planner.md")).unwrap();
-    let code = read_sources(&root.join("src/plan"));
+    let code = read_sources(&root.join("crates/planner"));
     let rows = table_rows(&page, "Test coverage");
     assert!(rows.len() >= 14, "{rows:?}");
     for row in rows {
@@ -95,10 +97,10 @@ fn migration_rules_name_existing_test_modules() {
     let page = fs::read_to_string(root.join("docs/internals/redis-protocol.md")).unwrap();
     let has_tests = |module: &str| {
         let path = match module {
-            "protocol" => root.join("src/driver/redis/protocol/tests"),
-            "model" => root.join("src/driver/redis/protocol/model/tests"),
+            "protocol" => root.join("crates/driver/src/redis/protocol/tests"),
+            "model" => root.join("crates/driver/src/redis/protocol/model/tests"),
             "durability" => root.join("tests/it/redis/durability"),
-            _ => root.join("src/driver/redis/tests").join(module),
+            _ => root.join("crates/driver/src/redis/tests").join(module),
         };
         let code = if path.is_dir() {
             read_sources(&path)

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper::cluster_nodes::{ImportedCluster, adopt};
-use slotkeeper::domain::{DriverKind, Goal, NodeId, Shard, ShardId, ShardState, Tolerance, Weight};
-use slotkeeper::plan::{Input, check, check_revert, plan, revert};
+use slotkeeper_cluster_nodes::{ImportedCluster, adopt};
+use slotkeeper_core::domain::{DriverKind, Goal, NodeId, Shard, ShardId, ShardState, Tolerance, Weight};
+use slotkeeper_planner::{Input, check, check_revert, plan, revert};
 
 const HEALTHY: &[u8] = include_bytes!("../fixtures/redis/01-3m3r.nodes.txt");
 const BALANCE: Goal = Goal::Balance { tolerance: Tolerance(0) };

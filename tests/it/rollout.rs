@@ -8,13 +8,13 @@ use std::time::Duration;
 use slotkeeper::controller::{
     BootstrapConfig, Caller, Change, Choice, Cluster, ControlError, Controller, Op, Place, PlanRecord, Propose,
 };
-use slotkeeper::domain::{
+use slotkeeper::executor;
+use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
+use slotkeeper_core::domain::{
     ActionState, ClusterName, DriverKind, Goal, Host, Limits, Node, NodeState, Policy, Principal, PrincipalName, Role,
     RolloutState, Shard, SlotTable, Tolerance, Version, Weight,
 };
-use slotkeeper::driver::{Driver, Flip};
-use slotkeeper::executor;
-use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
+use slotkeeper_driver::{Driver, Flip};
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
@@ -94,7 +94,8 @@ fn admin() -> Caller {
 
 async fn start_three_members() -> (Vec<TempDir>, Vec<Member>) {
     let dirs: Vec<TempDir> = (0..3).map(|_| TempDir::new().unwrap()).collect();
-    let addresses: Vec<String> = (0..3).map(|_| format!("127.0.0.1:{}", crate::test_support::free_port())).collect();
+    let addresses: Vec<String> =
+        (0..3).map(|_| format!("127.0.0.1:{}", slotkeeper_test_support::free_port())).collect();
     let initial_members: BTreeMap<u64, String> = (1..).zip(addresses.clone()).collect();
     let tuning = Tuning { heartbeat_ms: 50, election_min_ms: 200, election_max_ms: 400, ..Tuning::default() };
     let mut members = Vec::new();

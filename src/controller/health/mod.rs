@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{
+    ClusterName, FailoverMode, Goal, HealthPolicy, HealthStatus, Node, NodeId, NodeState, Plan, ProbeKind, Role, Shard,
+    ShardState, Tolerance,
+};
+use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use self::tracker::HealthTracker;
 use super::planning::draft::draft;
 use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose};
-use crate::domain::{
-    ClusterName, FailoverMode, Goal, HealthPolicy, HealthStatus, Node, NodeId, NodeState, Plan, ProbeKind, Role, Shard,
-    ShardState, Tolerance,
-};
-use crate::driver::health::{ProbeError, Prober, contains_server};
 use crate::state::{PendingChange, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
@@ -44,7 +44,8 @@ impl HealthChecker {
 
     /// Probes the nodes until the cluster is deleted or the future is dropped.
     pub async fn run(mut self) {
-        let (started, mut last_error) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut last_error = None;
         let mut replication_errors = BTreeMap::<NodeId, ProbeError>::new();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
             let next_round = Instant::now() + Duration::from_millis(cluster.policy.health.interval_ms);
@@ -68,7 +69,8 @@ impl HealthChecker {
         cluster: &Cluster,
         mut errors: BTreeMap<NodeId, ProbeError>,
     ) -> Vec<(Node, Result<(), ProbeError>)> {
-        let (policy, prober) = (&cluster.policy.health, &self.prober);
+        let policy = &cluster.policy.health;
+        let prober = &self.prober;
         let nodes: Vec<Node> = cluster.nodes.values().map(|node| node.value.clone()).collect();
         let primary_of = |node: &Node| &cluster.shard_of(&node.id).expect("every node is in a shard").value.primary;
         // Check the replication links first. A primary that replies afterwards was running while the link was down.
@@ -112,7 +114,9 @@ impl HealthChecker {
             let op = Op::ReportHealth { cluster: self.cluster.clone(), reports: reports.to_vec() };
             self.submit(&Caller::system("health-check"), op).await?;
             for report in reports {
-                let (cluster, node, address) = (&self.cluster, &report.node, &report.address);
+                let cluster = &self.cluster;
+                let node = &report.node;
+                let address = &report.address;
                 if let Some(error) = &report.error {
                     warn!(%cluster, %node, %address, status = report.status.as_str(), error, "health check failed");
                 } else {
@@ -178,7 +182,8 @@ impl HealthChecker {
     /// interrupted promotion. Returns the errors to record in each node's health.
     async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
-        let (policy, mut errors) = (&cluster.policy.health, BTreeMap::new());
+        let policy = &cluster.policy.health;
+        let mut errors = BTreeMap::new();
         if !manages_replication(policy) {
             return Ok(errors);
         }
@@ -244,7 +249,8 @@ impl HealthChecker {
         }
         let caller = failover_caller("return of", cluster, nodes.iter());
         let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
-        let (mut after, goal) = (cluster.with_changes(&changes)?, Goal::Balance { tolerance: Tolerance(0) });
+        let mut after = cluster.with_changes(&changes)?;
+        let goal = Goal::Balance { tolerance: Tolerance(0) };
         let Some(mut plan) = self.plan(&caller, &after, &changes, goal)? else { return Ok(()) };
         let may_flush = cluster.policy.health.flush_on_return && self.are_exclusive(cluster, &nodes).await;
         // Confirm that the topology is still current. Otherwise, a deposed leader could flush a node that the new
@@ -268,7 +274,8 @@ impl HealthChecker {
     async fn are_exclusive(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
         let clusters = self.controller.clusters();
         for id in nodes {
-            let (node, mut others) = (&cluster.nodes[id].value, Vec::new());
+            let node = &cluster.nodes[id].value;
+            let mut others = Vec::new();
             for owner in &clusters {
                 let members = owner.nodes.values().map(|other| &other.value);
                 others.extend(members.filter(|other| owner.id != cluster.id || other.id != *id));
@@ -329,7 +336,8 @@ impl HealthChecker {
             placement: None,
             repair: false,
         };
-        let (now, random) = (self.controller.now(), &*self.controller.inner.random);
+        let now = self.controller.now();
+        let random = &*self.controller.inner.random;
         Ok(draft(after, changes, &propose, caller, now, random, None)?.plan.map(Arc::new))
     }
 

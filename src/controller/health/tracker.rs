@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::domain::{Address, HealthStatus, Node, NodeId};
-use crate::driver::health::ProbeError;
+use slotkeeper_core::domain::{Address, HealthStatus, Node, NodeId};
+use slotkeeper_driver::health::ProbeError;
+
 use crate::state::{Cluster, HealthReport};
 
 /// A failed node must pass its probes for `recovery_ms` to become healthy again. Each further outage doubles that time,
@@ -36,7 +37,8 @@ impl HealthTracker {
         let previous = std::mem::take(&mut self.streaks);
         let mut reports = Vec::new();
         for (node, result) in results {
-            let (address, recorded) = (Address::from(&node), cluster.health.get(&node.id));
+            let address = Address::from(&node);
+            let recorded = cluster.health.get(&node.id);
             let streak = match (&result, previous.get(&address).copied()) {
                 (Err(ProbeError::Inconclusive(_)), _) => None,
                 (Ok(()), passing @ Some(Streak::Passing { .. })) => passing,

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures::future::join;
+use slotkeeper_core::domain::{ClusterName, Node, Permission};
+use slotkeeper_driver::nodes::{Depth, Survey};
+use slotkeeper_driver::{LeaseGuard, NodeAdmin, drift};
 use tracing::info;
 
 use super::survey::NodeInspector;
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op};
-use crate::domain::{ClusterName, Node, Permission};
-use crate::driver::nodes::{Depth, Survey};
-use crate::driver::{LeaseGuard, NodeAdmin, drift};
 use crate::raft::off_thread;
 use crate::state::ObservedAddress;
 
@@ -63,8 +63,8 @@ impl Controller {
         if cluster.active_plan().and_then(|record| record.rollout.as_ref()).is_none_or(|rollout| rollout.restored) {
             return Ok(());
         }
-        let (topology, guard) =
-            (cluster.topology(), LeaseGuard { cluster: cluster.name.clone(), lease: self.lease(term) });
+        let topology = cluster.topology();
+        let guard = LeaseGuard { cluster: cluster.name.clone(), lease: self.lease(term) };
         guard.confirm().await?;
         inspector.fence(&guard, &topology).await?;
         for (node, peers) in drift::misaddressed(&topology, survey) {
@@ -91,7 +91,8 @@ impl Controller {
             *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
             // Set both host and port, so that the verified address is committed even if a concurrent request changes
             // one of them.
-            (*host, *port) = (Some(moved.host.clone()), Some(moved.port));
+            *host = Some(moved.host.clone());
+            *port = Some(moved.port);
         }
     }
 }
@@ -99,7 +100,8 @@ impl Controller {
 /// Returns whether the node's new address leads to the same server. The node id is no proof, because any server can
 /// claim it. Another node must also know the node at the new address, or both addresses must lead to the same process.
 async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster, node: &Node) -> bool {
-    let (before, after) = (before.topology(), after.topology());
+    let before = before.topology();
+    let after = after.topology();
     let (old, new) = join(nodes.survey(&before, Depth::Full), nodes.survey(&after, Depth::Full)).await;
     let Some(report) = new.report(&node.id) else { return false };
     let run_id = &report.facts.run_id;

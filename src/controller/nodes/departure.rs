@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use slotkeeper_core::domain::{
+    ClusterName, Node, NodeState, Rejection, ShardId, ShardState, Topology, TopologyShard, Weight, plural,
+};
+use slotkeeper_driver::nodes::{Depth, LeaseGuard};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
-use crate::domain::{
-    ClusterName, Node, NodeState, Rejection, ShardId, ShardState, Topology, TopologyShard, Weight, plural,
-};
-use crate::driver::nodes::{Depth, LeaseGuard};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(5);

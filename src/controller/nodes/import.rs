@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::cluster_nodes::{self, ImportedCluster, ParseError};
-use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
-use crate::domain::{
+use slotkeeper_cluster_nodes::{self as cluster_nodes, ImportedCluster, ParseError};
+use slotkeeper_core::domain::{
     Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Zones,
     plural,
 };
-use crate::driver::nodes::Discovery;
+use slotkeeper_driver::nodes::Discovery;
+
+use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
 
 /// Options for importing a cluster.
 #[derive(Clone, Debug, Default)]
@@ -86,7 +87,9 @@ impl Controller {
             return Err(Rejection::Forbidden { role: caller.principal.role.to_string(), action }.into());
         }
         let before = self.cluster(cluster)?;
-        let (name, shards, driver) = (&before.name, before.shards.len(), before.driver);
+        let name = &before.name;
+        let shards = before.shards.len();
+        let driver = before.driver;
         if shards > 0 && !options.replace {
             let reason = format!(
                 "cluster {name} already has {}: import into an empty cluster or use --replace",
@@ -254,6 +257,7 @@ fn preserve_settings(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard])
 fn switch_to_redis(cluster: &Cluster) -> Op {
     let driver = DriverKind::Redis;
     let policy = Some(cluster.policy.clone().with_driver(cluster.driver, driver));
-    let (name, if_match) = (cluster.name.clone(), Some(cluster.revision));
+    let name = cluster.name.clone();
+    let if_match = Some(cluster.revision);
     Op::ConfigureCluster { name, if_match, driver: Some(driver), policy }
 }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology};
+use slotkeeper_driver::DriverError;
+use slotkeeper_driver::nodes::{Candidate, LeaseGuard, NodesError};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::survey::NodeInspector;
 use crate::controller::events::DRIFT_CALL;
 use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place, Propose};
-use crate::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology};
-use crate::driver::DriverError;
-use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
 use crate::raft::LeaderCallFn;
 
 /// Timeout for a request forwarded to the leader. Must exceed the time that the driver waits for `CLUSTER MEET` or
@@ -131,7 +131,8 @@ impl Controller {
         candidates: &[Candidate],
         propose: Option<Propose>,
     ) -> Result<ChangeResult, ControlError> {
-        let (current, nodes) = (self.cluster(cluster)?, added_nodes(&changes));
+        let current = self.cluster(cluster)?;
+        let nodes = added_nodes(&changes);
         if nodes.is_empty() || self.inspector(current.driver).is_none() {
             return self.change(caller, cluster, changes, propose, false).await;
         }
@@ -207,9 +208,11 @@ impl Controller {
     /// Registers the handler for node requests. It runs on the current runtime, to keep work off the Raft thread.
     pub(in crate::controller) fn register_leader_handler(&self) {
         // A weak reference avoids a cycle, since the controller owns the group.
-        let (inner, runtime) = (Arc::downgrade(&self.inner), Handle::current());
+        let inner = Arc::downgrade(&self.inner);
+        let runtime = Handle::current();
         let handler: LeaderCallFn = Arc::new(move |text: String| {
-            let (inner, runtime) = (inner.clone(), runtime.clone());
+            let inner = inner.clone();
+            let runtime = runtime.clone();
             Box::pin(async move {
                 let controller = Self { inner: inner.upgrade()? };
                 // The `JoinSet` cancels the task if the caller is dropped.
@@ -326,11 +329,11 @@ mod tests {
     use std::thread::{self, ThreadId};
 
     use futures::future::BoxFuture;
+    use slotkeeper_core::domain::{DriverKind, Role};
+    use slotkeeper_driver::{Driver, Job, NodeAdmin};
 
     use super::*;
     use crate::controller::{Group as _, InMemoryGroup};
-    use crate::domain::{DriverKind, Role};
-    use crate::driver::{Driver, Job, NodeAdmin};
     use crate::state::fixture::{create, id, principal};
 
     /// Records the threads that call `Driver::nodes`.

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
-use crate::domain::{
+use slotkeeper_core::domain::{
     ActionKind, ActionState, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
 };
-use crate::driver::NodeAdmin;
-use crate::plan::{Facts, NO_ROLLBACK_CHECK};
+use slotkeeper_driver::NodeAdmin;
+use slotkeeper_planner::{Facts, NO_ROLLBACK_CHECK};
+
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
 use crate::state::SteerVerb;
 
 impl Controller {
@@ -31,7 +32,8 @@ impl Controller {
     }
 
     async fn rollback_error(&self, cluster: &Cluster) -> Option<RouteError> {
-        let (inspector, record) = (self.inspector(cluster.driver)?, cluster.active_plan()?);
+        let inspector = self.inspector(cluster.driver)?;
+        let record = cluster.active_plan()?;
         let rollout = record.rollout.as_ref()?;
         // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
         let is_running = rollout.state == RolloutState::Running;

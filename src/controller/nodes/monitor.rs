@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 
+use slotkeeper_core::domain::{ClusterName, HealthStatus, NodeId, ShardId};
+use slotkeeper_driver::drift::{self, Drift, DriftKind};
+use slotkeeper_driver::nodes::Depth;
 use tracing::{info, warn};
 
 use super::survey;
 use crate::controller::events::DriftCounts;
 use crate::controller::{Caller, ControlError, Controller, Failover, Op};
-use crate::domain::{ClusterName, HealthStatus, NodeId, ShardId};
-use crate::driver::drift::{self, Drift, DriftKind};
-use crate::driver::nodes::Depth;
 use crate::raft::off_thread;
 
 /// Identifies a drift item across surveys, even if its message changes.
@@ -146,7 +146,8 @@ impl Controller {
         });
         for drift in drift.iter().filter(|drift| observed.last.contains(&key(drift))) {
             if observed.reported.insert(key(drift), drift.message.clone()).is_none() {
-                let (kind, hint) = (drift.kind.as_str(), &drift.hint);
+                let kind = drift.kind.as_str();
+                let hint = &drift.hint;
                 warn!(%cluster, kind, detail = drift.message, %hint, "topology drift detected");
             }
         }

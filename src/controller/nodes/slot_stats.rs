@@ -1,8 +1,9 @@
 //! Reads live per-slot statistics from the nodes.
 
+use slotkeeper_core::domain::{ClusterName, Instant, Slot, SlotSet, ranges_of};
+use slotkeeper_driver::nodes::Sample;
+
 use crate::controller::{ControlError, Controller};
-use crate::domain::{ClusterName, Instant, Slot, SlotSet, ranges_of};
-use crate::driver::nodes::Sample;
 
 /// Statistics for all assigned slots.
 #[derive(Clone, Debug)]

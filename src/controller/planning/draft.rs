@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sha2::{Digest as _, Sha256};
-
-use super::history;
-use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
-use crate::domain::{
+use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, NodeId, NodeRepair,
     NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
-use crate::plan::{self, Facts, Input, PlacementInput, PlanError, ReviewInput};
+use slotkeeper_planner::{self as planner, Facts, Input, PlacementInput, PlanError, ReviewInput};
+
+use super::history;
+use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
 use crate::raft::run_blocking;
 use crate::state::PendingChange;
 
@@ -78,9 +78,9 @@ pub fn draft(
         body = run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?;
     }
     estimate(&mut body, observations);
-    body.summary.eta_seconds = plan::eta_seconds(&body, &limits, cluster.driver);
+    body.summary.eta_seconds = planner::eta_seconds(&body, &limits, cluster.driver);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
-    let checks = plan::checks(&ReviewInput {
+    let checks = planner::checks(&ReviewInput {
         input,
         nodes: &nodes,
         moving: cluster.moving.len(),
@@ -150,22 +150,22 @@ fn plan_goal(
 ) -> Result<PlanBody, ControlError> {
     let memory = history::owner_history(cluster, None);
     let objective = propose.choice.objective.unwrap_or_default();
-    let body = plan::plan_with_history(input, propose.goal, objective, limits, &memory)?;
+    let body = planner::plan_with_history(input, propose.goal, objective, limits, &memory)?;
     let Some(goal) = propose.placement else {
-        let body = plan::with_leading_actions(body, promotions(cluster, facts, |_| true));
-        plan::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
+        let body = planner::with_leading_actions(body, promotions(cluster, facts, |_| true));
+        planner::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
         return Ok(body);
     };
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
     let members = PlacementInput { shards: input.shards, nodes: &nodes };
-    let placed = plan::place(&members, goal)?;
-    // `plan::place` ignores draining shards, so add the promotions that replace their lost primaries here.
+    let placed = planner::place(&members, goal)?;
+    // `planner::place` ignores draining shards, so add the promotions that replace their lost primaries here.
     let mut waves = vec![promotions(cluster, facts, |shard| shard.state == ShardState::Draining)];
     waves.extend(placed.waves);
-    let mut body = plan::with_leading_waves(body, waves);
+    let mut body = planner::with_leading_waves(body, waves);
     body.placement = Some(placed.placement);
-    plan::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
-    plan::check_placement(&members, goal, &body).map_err(ControlError::PlanDefect)?;
+    planner::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
+    planner::check_placement(&members, goal, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
 }
 
@@ -180,7 +180,8 @@ fn repair(
     observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {
     let Some(observations) = observations else {
-        let (name, driver) = (&cluster.name, cluster.driver.as_str());
+        let name = &cluster.name;
+        let driver = cluster.driver.as_str();
         let reason = format!("cannot repair cluster {name}: the {driver} driver does not query nodes");
         return Err(Rejection::conflict(reason).into());
     };
@@ -208,12 +209,12 @@ fn repair(
             waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
         }
     }
-    let mut body = plan::with_leading_waves(plan::repair(input, &slots, limits)?, waves.into_values().collect());
+    let mut body = planner::with_leading_waves(planner::repair(input, &slots, limits)?, waves.into_values().collect());
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
         body.no_plan_reason = Some(format!("a repair cannot fix this drift: {}; run `cluster check`", drift.message));
     }
-    plan::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
+    planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
 }
 
@@ -244,7 +245,7 @@ fn plan_revert(
     original.actions.retain(|action| done(action.id));
     let impossible =
         |reason: String| Rejection::conflict(format!("plan {} cannot be reverted: {reason}", record.plan.id));
-    let body = plan::revert(input, &original, limits).map_err(|error| match error {
+    let body = planner::revert(input, &original, limits).map_err(|error| match error {
         PlanError::CannotRevert { .. } => ControlError::from(impossible(error.to_string())),
         other => other.into(),
     })?;
@@ -258,11 +259,11 @@ fn plan_revert(
     if let Some(reason) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{reason}: undrain another of its nodes first")).into());
     }
-    let body = plan::with_leading_waves(body, roles);
+    let body = planner::with_leading_waves(body, roles);
     if let Some(reason) = missing_primary_reason(cluster, record).filter(|_| body.actions.is_empty()) {
         return Err(impossible(reason).into());
     }
-    plan::check_revert(input, &original, limits, &body).map_err(ControlError::PlanDefect)?;
+    planner::check_revert(input, &original, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
 }
 
@@ -298,7 +299,7 @@ fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> 
         let promotes = |kind: &ActionKind| matches!(kind, ActionKind::Promote { shard: of, .. } if *of == shard.id);
         is_active(&shard.primary) || failbacks.iter().any(promotes)
     };
-    let returns = plan::order_replica_moves(&shards, is_active, has_active_primary, moved);
+    let returns = planner::order_replica_moves(&shards, is_active, has_active_primary, moved);
     std::iter::once(failbacks).chain(returns).collect()
 }
 
@@ -348,7 +349,8 @@ pub fn implied_changes(cluster: &Cluster, propose: &Propose) -> Result<Vec<Chang
                 return Err(Rejection::conflict(reason));
             }
             (state, _) => {
-                let (plan, state) = (id.to_string(), state.as_str().to_owned());
+                let plan = id.to_string();
+                let state = state.as_str().to_owned();
                 return Err(Rejection::PlanState { plan, state, verb: "refresh".to_owned() });
             }
         }
@@ -385,7 +387,8 @@ fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRe
     if matches!(record.state, PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted) {
         Ok(record)
     } else {
-        let (plan, state) = (id.to_string(), record.state.as_str().to_owned());
+        let plan = id.to_string();
+        let state = record.state.as_str().to_owned();
         Err(Rejection::PlanState { plan, state, verb: "revert".to_owned() })
     }
 }
@@ -436,7 +439,8 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
 fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
     if propose.repair {
         // A repair plan adds, drains and reweights no shards, so leave those lists empty.
-        let (goal, reason) = (propose.goal, propose.reason.clone());
+        let goal = propose.goal;
+        let reason = propose.reason.clone();
         return Intent { goal, add: vec![], drain: vec![], reweight: vec![], reason, placement: propose.placement };
     }
     let counts: BTreeMap<&ShardId, u32> = cluster.table.shards().iter().zip(cluster.table.counts()).collect();

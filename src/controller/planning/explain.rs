@@ -1,9 +1,10 @@
 //! Explains a slot's ownership and a plan's decisions in sentences.
 
+use slotkeeper_core::domain::{ActionState, ClusterName, PlanId, Rejection, Serving, ShardId, Slot};
+use slotkeeper_planner::{self as planner, SlotHistory};
+
 use super::history;
 use crate::controller::{Cluster, ControlError, Controller, Explanation, PlanRecord};
-use crate::domain::{ActionState, ClusterName, PlanId, Rejection, Serving, ShardId, Slot};
-use crate::plan::{self, SlotHistory};
 
 /// The part of a plan to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +39,7 @@ impl Controller {
         match subject {
             Subject::Slot(slot) => Ok(explain_in_plan(&cluster, record, *slot)),
             Subject::Shard(shard) => {
-                let lines = plan::explain_shard(&record.plan, shard);
+                let lines = planner::explain_shard(&record.plan, shard);
                 Ok(lines.ok_or_else(|| Rejection::not_found("shard", shard))?)
             }
         }
@@ -80,11 +81,11 @@ fn explain(cluster: &Cluster, slot: Slot) -> Explanation {
 
 /// Explains what a plan does with a slot, including the progress of its action.
 fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<String> {
-    let (memory, later) =
-        (history::owner_history(cluster, Some(record)), history::first_later_move(cluster, record, slot));
+    let memory = history::owner_history(cluster, Some(record));
+    let later = history::first_later_move(cluster, record, slot);
     let owner = later.map_or_else(|| cluster.table.owner(slot), |(_, kind)| kind.source());
     let mut lines =
-        plan::explain_slot(&record.plan, &SlotHistory { owner, previous_owner: memory.previous_owner(slot) }, slot);
+        planner::explain_slot(&record.plan, &SlotHistory { owner, previous_owner: memory.previous_owner(slot) }, slot);
     let action = record.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot));
     if let (Some(action), Some(rollout)) = (action, &record.rollout) {
         let state = match rollout.state_of(action.id) {

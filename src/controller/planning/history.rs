@@ -1,8 +1,9 @@
 //! Derives the previous owners of slots from the retained plans.
 
+use slotkeeper_core::domain::{ActionKind, ActionState, PlanId, Slot};
+use slotkeeper_planner::OwnerHistory;
+
 use crate::controller::{Cluster, PlanRecord};
-use crate::domain::{ActionKind, ActionState, PlanId, Slot};
-use crate::plan::OwnerHistory;
 
 /// Finds the previous owners of slots from finished rollouts. If `as_of` is set, uses only the rollouts that ended
 /// before that plan was created.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use slotkeeper_core::domain::{PlanState, Version};
+
 use super::super::background::EXPIRY_INTERVAL;
 use super::*;
-use crate::domain::{PlanState, Version};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

@@ -1,9 +1,12 @@
 //! Desired-state changes and their plans.
 
+use slotkeeper_core::domain::{
+    ActionKind, CheckLevel, Digest, Limits, PlanState, ShardState, SharedMap, Slot, SlotTable,
+};
+use slotkeeper_planner::{Facts, NodeFacts};
+
 use super::*;
 use crate::controller::planning::draft::{self, Observations};
-use crate::domain::{ActionKind, CheckLevel, Digest, Limits, PlanState, ShardState, SharedMap, Slot, SlotTable};
-use crate::plan::{Facts, NodeFacts};
 use crate::state::SteerVerb;
 use crate::state::fixture::command;
 

@@ -1,9 +1,10 @@
 //! Lost cache nodes and failover, with scripted probe results.
 
+use slotkeeper_core::domain::{FailoverMode, HealthPolicy, HealthStatus, PlanState, ProbeKind};
+use slotkeeper_driver::health::{ProbeError, Prober};
+use slotkeeper_driver::redis::Settings;
+
 use super::*;
-use crate::domain::{FailoverMode, HealthPolicy, HealthStatus, PlanState, ProbeKind};
-use crate::driver::health::{ProbeError, Prober};
-use crate::driver::redis::Settings;
 
 struct Fleet {
     fixture: Fixture,

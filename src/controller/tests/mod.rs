@@ -11,8 +11,9 @@ mod revert;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use slotkeeper_core::domain::{DriverKind, Goal, Host, Node, NodeState, Policy, Role, Tolerance, Weight};
+
 use super::*;
-use crate::domain::{DriverKind, Goal, Host, Node, NodeState, Policy, Role, Tolerance, Weight};
 use crate::state::fixture::{id, principal};
 
 /// The test clock's start time: 2026-01-01 in Unix milliseconds. The fixtures of the `state` module use the same time.

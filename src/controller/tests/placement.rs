@@ -1,7 +1,8 @@
 //! Planning, executing and reverting replica placement.
 
+use slotkeeper_core::domain::{ActionKind, PlacementGoal, SlotTable, Spread};
+
 use super::*;
-use crate::domain::{ActionKind, PlacementGoal, SlotTable, Spread};
 
 fn one_replica() -> Propose {
     Propose { placement: Some(PlacementGoal { replicas: 1, spread: Spread::Zone }), ..balance() }
@@ -12,7 +13,7 @@ async fn single_zone_shards() -> Fixture {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
     let mut changes = Vec::new();
     for (number, name) in (1..).zip(["a", "b", "c"]) {
-        let zone: crate::domain::Zone = id(&format!("zone-{name}"));
+        let zone: slotkeeper_core::domain::Zone = id(&format!("zone-{name}"));
         changes.push(Change::SetNode {
             node: id(&format!("node-{name}")),
             if_match: None,

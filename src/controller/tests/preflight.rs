@@ -4,14 +4,14 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use slotkeeper_cluster_nodes::view;
+use slotkeeper_core::domain::{Address, CheckLevel, SlotRange, SlotSet, Topology, TopologyShard};
+use slotkeeper_driver::Driver;
+use slotkeeper_driver::nodes::{Facts, LargeKey, NodeReport, NodeSurvey, NodesError, Sample, Survey};
+use slotkeeper_driver::observe_only::ObserveOnlyDriver;
 use tokio::time::{self, sleep};
 
 use super::*;
-use crate::cluster_nodes::view;
-use crate::domain::{Address, CheckLevel, SlotRange, SlotSet, Topology, TopologyShard};
-use crate::driver::Driver;
-use crate::driver::nodes::{Facts, LargeKey, NodeReport, NodeSurvey, NodesError, Sample, Survey};
-use crate::driver::observe_only::ObserveOnlyDriver;
 
 const NODES: &str = include_str!("../../../tests/fixtures/redis/01-3m3r.nodes.txt");
 /// The primary of slots 5461-10922.

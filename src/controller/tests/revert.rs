@@ -1,7 +1,8 @@
 //! Reverting promotions, and discarding the changes of a plan that was rolled back or aborted.
 
+use slotkeeper_core::domain::{ActionKind, PlanState, ShardState};
+
 use super::*;
-use crate::domain::{ActionKind, PlanState, ShardState};
 
 fn drain(node: &str) -> Change {
     Change::DrainNode { node: id(node), lost: false }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper_core::domain::{Check, CheckLevel, PlanState, Slot, Zone};
+use slotkeeper_planner::{DriftFact, Facts};
+
 use super::*;
 use crate::controller::planning::draft::{Observations, draft};
-use crate::domain::{Check, CheckLevel, PlanState, Slot, Zone};
-use crate::plan::{DriftFact, Facts};
 
 fn find_check<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {
     record.plan.checks.iter().find(|check| check.name == name)

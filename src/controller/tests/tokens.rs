@@ -4,10 +4,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::join_all;
+use slotkeeper_core::domain::{PrincipalName, TokenId};
 use tokio::time;
 
 use super::*;
-use crate::domain::{PrincipalName, TokenId};
 use crate::state::fixture::command;
 
 #[tokio::test]
@@ -142,7 +142,8 @@ async fn interrupted_bootstrap_replaces_the_token() {
     let fixture = Fixture::empty();
     let (caller, id) = (Caller::system("first-start"), TokenId::new("first").unwrap());
     let name = PrincipalName::new("admin").unwrap();
-    let (token, old) = fixture.controller.new_token(id, name, Role::Admin, crate::domain::ClusterScope::ALL, None);
+    let (token, old) =
+        fixture.controller.new_token(id, name, Role::Admin, slotkeeper_core::domain::ClusterScope::ALL, None);
     fixture.controller.submit(&caller, token).await.unwrap();
     let mut announced = String::new();
     fixture.controller.bootstrap(&bootstrap_config(), |bearer| announced = bearer.to_owned()).await.unwrap();

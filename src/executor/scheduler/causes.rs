@@ -3,8 +3,9 @@
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
 
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Cause, CauseCode, RolloutState};
+
 use super::{LocalProgress, NextWakeup, Scheduler, Step};
-use crate::domain::{Action, ActionId, ActionKind, ActionState, Cause, CauseCode, RolloutState};
 
 /// Time after which an external mover (the program that moves data for the `manual` driver) is reported as slow. The
 /// report does not cancel its action.

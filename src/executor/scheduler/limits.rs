@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use slotkeeper_core::domain::{Action, ActionKind, ActionState, Limits, NodeRepair, ShardId};
+
 use super::Scheduler;
 use super::roles::RoleOrder;
-use crate::domain::{Action, ActionKind, ActionState, Limits, NodeRepair, ShardId};
 
 /// Maximum concurrent actions that query every primary.
 pub(super) const SURVEYS_MAX: usize = 64;
@@ -47,8 +48,10 @@ pub(super) struct ConcurrencyLimits<'a> {
 
 impl<'a> ConcurrencyLimits<'a> {
     pub(super) fn of(scheduler: &Scheduler<'a>) -> Self {
-        let (outgoing, incoming) = (BTreeMap::new(), BTreeMap::new());
-        let (promoting, moved) = (BTreeSet::new(), BTreeSet::new());
+        let outgoing = BTreeMap::new();
+        let incoming = BTreeMap::new();
+        let promoting = BTreeSet::new();
+        let moved = BTreeSet::new();
         // Most plans only move slots. Skip the dependency scan over their thousands of actions.
         let roles_change = scheduler.body.actions.iter().any(|action| !action.kind.nodes().is_empty());
         let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, Plan, Rollout, RolloutState, Route, SlotSet};
+use slotkeeper_driver::Transfer;
+
 use super::{LocalProgress, slots_per_second};
-use crate::domain::{Action, ActionId, ActionKind, Plan, Rollout, RolloutState, Route, SlotSet};
-use crate::driver::Transfer;
 
 /// The intended duration of a transfer. A pause or an abort waits for the transfers in flight.
 const TARGET_DURATION: Duration = Duration::from_secs(5);

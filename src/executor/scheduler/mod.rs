@@ -8,15 +8,16 @@ mod roles;
 #[cfg(test)]
 mod tests;
 
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, DataLossReport, DriverKind, Instant, Limits, PlanBody,
+    Rollout, RolloutState, RolloutVerb, opens_at,
+};
+
 use self::limits::ConcurrencyLimits;
 pub use self::limits::surveys_max;
 pub use self::merge::{MergeCandidates, route_of};
 pub use self::progress::{ATTEMPTS_MAX, LocalProgress};
 use crate::controller::PlanRecord;
-use crate::domain::{
-    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, DataLossReport, DriverKind, Instant, Limits, PlanBody,
-    Rollout, RolloutState, RolloutVerb, opens_at,
-};
 
 /// Maximum slots per Raft entry, unless a single action has more.
 const BATCH_SLOTS_MAX: usize = 64;
@@ -80,7 +81,9 @@ pub fn next_step(
     if let Some(warning) = &local.warning {
         return Step::Warn(warning.clone());
     }
-    let (body, limits, surveys_max) = (&record.plan.body, &record.plan.limits, local.surveys_max);
+    let body = &record.plan.body;
+    let limits = &record.plan.limits;
+    let surveys_max = local.surveys_max;
     let scheduler =
         Scheduler { body, limits, rollout, has_live_nodes: driver.capabilities().observes_nodes, surveys_max };
     let running = rollout.state == RolloutState::Running;
@@ -167,7 +170,8 @@ impl Scheduler<'_> {
         wakeup: &mut NextWakeup,
     ) -> Option<Step> {
         let overlap_ms = if driver.capabilities().moves_data { 0 } else { self.limits.overlap_ms };
-        let (mut execute, mut finish) = (Vec::new(), Vec::new());
+        let mut execute = Vec::new();
+        let mut finish = Vec::new();
         for id in self.rollout.jobs() {
             if local.executing.contains(&id) {
                 continue;
@@ -199,7 +203,9 @@ impl Scheduler<'_> {
         let eligible_state = if self.rollout.state == RolloutState::Running { None } else { Some(ActionState::Done) };
         let per_second = slots_per_second(self.limits, self.rollout);
         let mut limits = ConcurrencyLimits::of(self);
-        let (mut chosen, mut slots, mut filled) = (Vec::new(), 0, false);
+        let mut chosen = Vec::new();
+        let mut slots = 0;
+        let mut filled = false;
         for id in order {
             if self.rollout.state_of(*id) != eligible_state {
                 continue;
@@ -252,7 +258,8 @@ impl Scheduler<'_> {
         if let Some((_, cause)) = local.deferred.values().next().filter(|_| !timer_pending) {
             return Some(Step::Block(cause.clone().context("cannot begin")));
         }
-        let (mut failed, mut pending) = (None, false);
+        let mut failed = None;
+        let mut pending = false;
         for action in &self.body.actions {
             match self.rollout.state_of(action.id) {
                 Some(ActionState::Done) => {}

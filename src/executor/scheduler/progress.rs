@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use slotkeeper_core::domain::{ActionId, ActionState, Cause, DataLossReport, Instant, Rollout, RolloutState, Route};
+use slotkeeper_driver::Transfer;
+
 use super::limits;
-use crate::domain::{ActionId, ActionState, Cause, DataLossReport, Instant, Rollout, RolloutState, Route};
-use crate::driver::Transfer;
 use crate::executor::backoff::RecoveryWait;
 use crate::executor::rate_limit::SlotRateLimiter;
 

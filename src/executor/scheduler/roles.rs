@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::domain::{ActionId, ActionKind, ActionState, NodeId, PlanBody, Rollout, ShardId};
+use slotkeeper_core::domain::{ActionId, ActionKind, ActionState, NodeId, PlanBody, Rollout, ShardId};
 
 /// The progress of a plan's role changes.
 #[derive(Default)]
@@ -61,8 +61,8 @@ impl<'a> RoleOrder<'a> {
             }
         }
         let wave_of = |node: &&NodeId| roles.waves.get(*node).copied();
-        (roles.first_pending_wave, roles.last_started_wave) =
-            (roles.join_pending.iter().filter_map(wave_of).min(), roles.join_started.iter().filter_map(wave_of).max());
+        roles.first_pending_wave = roles.join_pending.iter().filter_map(wave_of).min();
+        roles.last_started_wave = roles.join_started.iter().filter_map(wave_of).max();
         roles
     }
 
@@ -96,8 +96,9 @@ fn leading_waves(body: &PlanBody) -> BTreeMap<ActionId, usize> {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::{Action, ActionProgress, Instant};
+
     use super::*;
-    use crate::domain::{Action, ActionProgress, Instant};
     use crate::state::fixture::{id, principal};
 
     /// Returns which actions may begin and which may be reverted, given their states.
@@ -113,9 +114,9 @@ mod tests {
     ) -> (Vec<bool>, Vec<bool>) {
         let cluster = {
             let mut state = crate::state::State::default();
-            let create = crate::state::fixture::create("main", crate::domain::DriverKind::Manual);
+            let create = crate::state::fixture::create("main", slotkeeper_core::domain::DriverKind::Manual);
             state.apply(&crate::state::fixture::command(0, create)).outcome.unwrap();
-            state.clusters[&id::<crate::domain::ClusterName>("main")].clone()
+            state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")].clone()
         };
         let mut plan = crate::state::fixture::plan(&cluster, "p-1", &[]);
         plan.body.actions =
@@ -131,7 +132,8 @@ mod tests {
             by: None,
         };
         let actions = (1..).zip(states).filter_map(|(number, state)| Some((ActionId(number), progress((*state)?))));
-        let mut rollout = Rollout::new(plan.id.clone(), principal("root", crate::domain::Role::Admin), Instant(0));
+        let mut rollout =
+            Rollout::new(plan.id.clone(), principal("root", slotkeeper_core::domain::Role::Admin), Instant(0));
         rollout.actions = actions.collect();
         let roles = RoleOrder::of(&plan.body, &rollout);
         let can_begin = |reverting| kinds.iter().map(|kind| !roles.must_wait(kind, reverting)).collect();

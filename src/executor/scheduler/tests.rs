@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{ActionProgress, ClusterName, Digest, Plan, PlanState, Role};
+
 use super::*;
-use crate::domain::{ActionProgress, ClusterName, Digest, Plan, PlanState, Role};
 use crate::state::State;
 use crate::state::fixture::{command, create, id, import, plan, principal};
 
@@ -399,7 +400,7 @@ fn resume_discards_earlier_causes() {
 
 #[test]
 fn at_most_64_slots_are_repaired_at_a_time() {
-    let repair = |slot| ActionKind::RepairSlot { slot: crate::domain::Slot::at(slot), owner: id("a") };
+    let repair = |slot| ActionKind::RepairSlot { slot: slotkeeper_core::domain::Slot::at(slot), owner: id("a") };
     let step = |record: &PlanRecord, local: &mut LocalProgress| {
         next_step(record, DriverKind::Redis, true, local, 0, Instant(0))
     };
@@ -421,7 +422,7 @@ fn at_most_64_slots_are_repaired_at_a_time() {
 
 #[test]
 fn repairs_respect_the_rate_limit() {
-    let repair = |slot| ActionKind::RepairSlot { slot: crate::domain::Slot::at(slot), owner: id("a") };
+    let repair = |slot| ActionKind::RepairSlot { slot: slotkeeper_core::domain::Slot::at(slot), owner: id("a") };
     let record = record((0..100).map(repair).collect(), |limits| limits.slots_per_second = Some(8));
     let step =
         |local: &mut LocalProgress, now_ms| next_step(&record, DriverKind::Redis, true, local, now_ms, Instant(0));
@@ -453,7 +454,7 @@ fn failed_revert_of_an_assignment_is_not_retried() {
 fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
     set_actions(&mut record, ActionState::Begun, [1, 2]);
-    let slots = [crate::domain::Slot::at(0)].into_iter().collect();
+    let slots = [slotkeeper_core::domain::Slot::at(0)].into_iter().collect();
     let report = DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, "a key is missing") };
     let mut local = LocalProgress::new(0);
     local.executed.insert(ActionId(1), 0);
@@ -643,7 +644,7 @@ fn merged_moves_fit_the_duration_and_every_limit() {
         let (rollout, mut local) = (record.rollout.as_ref().unwrap(), LocalProgress::new(0));
         local.rate_limiter.fill(1000, rollout.slots_per_second, 64);
         let duration = std::time::Duration::from_millis(ms);
-        let transfer = crate::driver::Transfer { route: (id("a"), id("c")), bytes: 64 * MIB, duration };
+        let transfer = slotkeeper_driver::Transfer { route: (id("a"), id("c")), bytes: 64 * MIB, duration };
         local.transfers.insert(transfer.route.clone(), transfer);
         let candidates = MergeCandidates::find(&record.plan, rollout, &mut local, ActionId(1)).unwrap();
         assert!(MergeCandidates::find(&record.plan, rollout, &mut local, ActionId(1)).is_none(), "no new transfer");

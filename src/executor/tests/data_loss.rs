@@ -1,7 +1,8 @@
 //! A rollout whose driver reports lost keys.
 
+use slotkeeper_core::domain::{Rejection, SlotSet};
+
 use super::*;
-use crate::domain::{Rejection, SlotSet};
 
 fn report_loss(job: &Job) {
     let slots = SlotSet::from_ranges(job.action.kind.ranges().iter().copied()).unwrap();

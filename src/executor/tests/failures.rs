@@ -1,9 +1,10 @@
 //! Failed and incomplete actions, warnings, and fencing.
 
+use slotkeeper_core::domain::{ActionKind, Check, CheckLevel, Digest, Node, Topology};
+use slotkeeper_driver::Lease;
+use slotkeeper_driver::{Hint, Reason};
+
 use super::*;
-use crate::domain::{ActionKind, Check, CheckLevel, Digest, Node, Topology};
-use crate::driver::Lease;
-use crate::driver::{Hint, Reason};
 use crate::state::Failover;
 
 /// Decides whether fencing fails, given the attempt number and the term.

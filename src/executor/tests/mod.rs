@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use slotkeeper_core::domain::{
+    ActionId, ActionState, Cause, CauseCode, Limits, Plan, PlanId, PlanState, Principal, Role, RolloutState, Serving,
+    ShardId, Slot,
+};
+use slotkeeper_driver::{Direction, DriverError, Flip, Job, Manual, Scripted};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::controller::{Caller, Change, Cluster, Group as _, InMemoryGroup, Op, SteerVerb};
-use crate::domain::{
-    ActionId, ActionState, Cause, CauseCode, Limits, Plan, PlanId, PlanState, Principal, Role, RolloutState, Serving,
-    ShardId, Slot,
-};
-use crate::driver::{Direction, DriverError, Flip, Job, Manual, Scripted};
 use crate::state::fixture::{create, id, import, plan, principal};
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -91,7 +91,7 @@ impl Fixture {
         self.controller.cluster(&main_cluster()).unwrap()
     }
 
-    fn rollout(&self) -> crate::domain::Rollout {
+    fn rollout(&self) -> slotkeeper_core::domain::Rollout {
         self.cluster().plans[&id::<PlanId>("p-1")].rollout.clone().unwrap()
     }
 

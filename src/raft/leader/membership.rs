@@ -10,10 +10,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError as CoreError};
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::MemberId;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::domain::MemberId;
 use crate::raft::RaftError;
 use crate::raft::peer::client::PeerClient;
 use crate::raft::state_machine::Core;

@@ -50,7 +50,8 @@ pub(crate) async fn write(
     request: Request,
     time_limit: Duration,
 ) -> SubmitOutcome {
-    let (needs, group) = (request.command().version, levels.group_level(core));
+    let needs = request.command().version;
+    let group = levels.group_level(core);
     if needs > group {
         return SubmitOutcome::UnsupportedLevel { needs, group };
     }
@@ -114,10 +115,10 @@ mod tests {
 
     use openraft::type_config::TypeConfigExt as _;
     use openraft::{BasicNode, Membership};
+    use slotkeeper_core::domain::MemberId;
     use tokio::time::advance;
 
     use super::*;
-    use crate::domain::MemberId;
     use crate::raft::types::StoredMembership;
 
     const LEASE_MS: u64 = 600;

@@ -6,11 +6,11 @@ use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use slotkeeper_core::domain::MemberId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::signature::{Scope, Signer};
-use crate::domain::MemberId;
 use crate::raft::FatalHook;
 use crate::raft::identity::{BootHistory, Identity, LogWatermark, PeerRecord, Verdict, compare_identity};
 use crate::raft::store::Store;

@@ -14,6 +14,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use reqwest::Body;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use slotkeeper_core::domain::MemberId;
 use tokio::time::timeout;
 
 use super::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED, sender_of};
@@ -21,7 +22,6 @@ use super::log_reversion::{AckTracker, AppendAttempt};
 use super::outgoing::OutgoingSnapshots;
 use super::signature::{Scope, signature_of};
 use super::transport::{Lane, Transport, TransportError, chain};
-use crate::domain::MemberId;
 use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
 use crate::raft::types::{Metrics, Types};
 
@@ -66,7 +66,9 @@ pub(crate) struct PeerClient {
 
 impl PeerClient {
     pub(crate) fn new(auth: Arc<PeerAuthenticator>, levels: Arc<FeatureLevels>, transport: Arc<dyn Transport>) -> Self {
-        let (acknowledged, outgoing, metrics) = (Arc::default(), Arc::default(), Arc::default());
+        let acknowledged = Arc::default();
+        let outgoing = Arc::default();
+        let metrics = Arc::default();
         Self { auth, acknowledged, levels, transport, outgoing, metrics }
     }
 

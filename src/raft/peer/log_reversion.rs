@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use slotkeeper_core::domain::MemberId;
 
-use crate::domain::MemberId;
 use crate::raft::types::{LogId, Types, Vote};
 
 /// The last entry that each follower acknowledged to this leader.

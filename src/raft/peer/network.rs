@@ -10,11 +10,11 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use slotkeeper_core::domain::MemberId;
 
 use super::client::{Peer, PeerClient, append_timeout};
 use super::snapshot;
 use super::transport::Lane;
-use crate::domain::MemberId;
 use crate::raft::runtime::extend_timeout;
 use crate::raft::state_machine::{Snapshot, SnapshotContent};
 use crate::raft::types::{Types, Vote};

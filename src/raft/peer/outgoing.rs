@@ -5,7 +5,8 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::domain::MemberId;
+use slotkeeper_core::domain::MemberId;
+
 use crate::raft::state_machine::Snapshot;
 use crate::raft::store::Store;
 use crate::raft::store::snapshot_format::SnapshotFile;

@@ -4,11 +4,11 @@
 //! recipient can verify the signature before reading the body. An attacker can replay a captured request, but cannot
 //! modify it or send it to a different member.
 
-use aws_lc_rs::{digest, hmac};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use ring::{digest, hmac};
+use slotkeeper_core::domain::hex;
 use subtle::ConstantTimeEq as _;
 
-use crate::domain::hex;
 use crate::raft::runtime::random_id;
 
 const SIGNED_PREFIX: &str = "x-slotkeeper-";

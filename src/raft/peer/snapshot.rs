@@ -91,9 +91,12 @@ async fn send_chunks(
     let network_error = |error: io::Error| StreamingError::from(NetworkError::new(&error));
     // Start with an empty chunk. The peer replies with the number of bytes it already has, and the transfer resumes
     // there.
-    let (mut offset, mut max_bytes, mut failures) = (0, 0, 0);
+    let mut offset = 0;
+    let mut max_bytes = 0;
+    let mut failures = 0;
     loop {
-        let (source, from) = (Arc::clone(snapshot_file), offset);
+        let source = Arc::clone(snapshot_file);
+        let from = offset;
         let bytes = blocking(move || source.read_at(from, max_bytes)).await.map_err(network_error)?;
         let install = offset == snapshot_file.bytes;
         let time_limit = if install { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT + transfer_time(bytes.len()) };
@@ -144,7 +147,8 @@ impl IncomingSnapshot {
             _ => {}
         }
         let file = create(path)?;
-        let (sha256, bytes) = (chunk.sha256.clone(), chunk.bytes);
+        let sha256 = chunk.sha256.clone();
+        let bytes = chunk.bytes;
         Ok(Self { sha256, bytes, file: Arc::new(file), received: 0, checked: None })
     }
 
@@ -154,7 +158,8 @@ impl IncomingSnapshot {
         if offset != self.received || bytes.is_empty() || end > self.bytes {
             return Ok(self.received);
         }
-        let (file, store) = (Arc::clone(&self.file), store.clone());
+        let file = Arc::clone(&self.file);
+        let store = store.clone();
         blocking(move || {
             file.write_all_at(&bytes, offset)?;
             // Sync after each chunk. Syncing the whole file at the end would keep the disk busy and stall Raft log
@@ -174,7 +179,9 @@ impl IncomingSnapshot {
         if let Some((snapshot_file, state)) = &self.checked {
             return Ok((Arc::clone(snapshot_file), state.clone()));
         }
-        let (file, announced, group_id) = (Arc::clone(&self.file), self.sha256.clone(), group_id.to_owned());
+        let file = Arc::clone(&self.file);
+        let announced = self.sha256.clone();
+        let group_id = group_id.to_owned();
         let store = store.clone();
         let checked = blocking(move || {
             store.sync_received(&file)?;

@@ -10,8 +10,8 @@ use std::path::Path;
 use openraft::vote::RaftLeaderId;
 use openraft::{BasicNode, EntryPayload, Membership};
 use sha2::{Digest, Sha256};
+use slotkeeper_core::domain::{ClusterName, Instant, MemberId, Principal, Version, hex};
 
-use crate::domain::{ClusterName, Instant, MemberId, Principal, Version, hex};
 use crate::raft::OpenError;
 use crate::raft::identity::Identity;
 use crate::raft::runtime::random_id;
@@ -196,7 +196,8 @@ pub fn force_new_group(
     let address = address.map(str::to_owned).or(known).ok_or_else(|| {
         OpenError::Config(format!("the store has no address for member {member_id}; pass --advertise-peer-address"))
     })?;
-    let (members, ids) = (BTreeMap::from([(member_id, address)]), BTreeSet::from([member_id]));
+    let members = BTreeMap::from([(member_id, address)]);
+    let ids = BTreeSet::from([member_id]);
     let group_id = new_group_id(&["force", &identity.group_id, &identity.incarnation], &members, context);
     let source = RestoreSource::Store {
         member: member_id,

@@ -87,7 +87,8 @@ fn make_private(path: &Path, file: &File) -> io::Result<()> {
 /// When running as root, assigns `file` to the owner of its parent directory.
 fn inherit_owner(path: &Path, file: &File) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let (metadata, dir) = (file.metadata()?, fs::metadata(dir)?);
+    let metadata = file.metadata()?;
+    let dir = fs::metadata(dir)?;
     // Skip files with several hard links. Otherwise, the directory's owner could take over another user's file by
     // linking it into the directory.
     if !rustix::process::geteuid().is_root()

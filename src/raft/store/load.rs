@@ -6,12 +6,12 @@ use std::path::Path;
 use openraft::entry::RaftEntry;
 use rusqlite::{Connection, Row};
 use serde::de::DeserializeOwned;
+use slotkeeper_core::domain::MemberId;
 
 use super::codec::{self, checksum};
 use super::snapshot_format::AuditSpan;
 use super::snapshots::{self, LoadedSnapshot};
 use super::writer::{import_audit, signed};
-use crate::domain::MemberId;
 use crate::raft::OpenError;
 use crate::raft::identity::{BootHistory, Identity};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Vote};
@@ -128,7 +128,8 @@ fn read_log(
 fn check_audit(connection: &Connection, path: &Path, snapshot: Option<&LoadedSnapshot>) -> Result<(), OpenError> {
     let empty_span = AuditSpan { first: 1, previous: String::new(), last: 0, hash: String::new() };
     let span = snapshot.map_or(&empty_span, |found| &found.snapshot_file.header.audit);
-    let (first, covered) = (signed(span.first), signed(span.last));
+    let first = signed(span.first);
+    let covered = signed(span.last);
     let mut last: Option<i64> = None;
     let mut anchored = first > covered && snapshot.is_some() || snapshot.is_some_and(|found| found.is_fallback);
     each_row(connection, path, "SELECT seq, record, crc FROM raft_audit ORDER BY seq", |row| {

@@ -7,9 +7,9 @@ use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::MemberId;
 
 use super::files::{DATABASE, create, sync_directory};
-use crate::domain::MemberId;
 use crate::raft::OpenError;
 use crate::raft::identity::{BootHistory, Identity};
 
@@ -45,7 +45,8 @@ impl Marker {
     }
 
     fn write(&self, dir: &Path) -> Result<(), OpenError> {
-        let (path, temp_path) = (dir.join(MARKER), dir.join(format!("{MARKER}.new")));
+        let path = dir.join(MARKER);
+        let temp_path = dir.join(format!("{MARKER}.new"));
         let write = || -> io::Result<()> {
             let mut file = create(&temp_path)?;
             serde_json::to_writer(&mut file, self)?;

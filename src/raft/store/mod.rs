@@ -26,13 +26,6 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use openraft::entry::RaftEntry;
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
-use openraft::{LogState, OptionalSend};
-use rusqlite::Connection;
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-
 pub use files::make_directory;
 pub(crate) use files::{DATABASE, create};
 pub(crate) use load::StoredData;
@@ -40,9 +33,16 @@ use metrics::LatencyRecorder;
 pub use metrics::{BOUNDS_US, CommitLatency};
 pub use offline::has_member;
 pub(crate) use offline::{OfflineStore, Staging, reset_to_snapshot};
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::{LogState, OptionalSend};
+use rusqlite::Connection;
 #[cfg(feature = "test-util")]
 pub use simulated::Disk;
+use slotkeeper_core::domain::MemberId;
 use snapshot_format::SnapshotFile;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 use writer::{Deferred, Job, JobSender, Queue, Sweep, Writer, signed};
 
 use super::election::ElectionBackoff;
@@ -50,7 +50,6 @@ use super::identity::{BootHistory, Identity};
 use super::runtime::off_thread;
 use super::types::{Entry, LogId, SnapshotMeta, Types, Vote};
 use super::{FatalHook, OpenError};
-use crate::domain::MemberId;
 use crate::state::{AuditRecord, State};
 
 /// Size limit of a replication batch. A batch always contains at least one entry.
@@ -104,7 +103,8 @@ impl Store {
     /// Opens and verifies a store, creating it if necessary.
     pub(crate) fn open(dir: &Path, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
         let (writer, loaded) = Self::prepare(dir, on_fatal, schema::Sync::Full)?;
-        let (on_fatal, times) = (writer.on_fatal.clone(), Arc::clone(&writer.times));
+        let on_fatal = writer.on_fatal.clone();
+        let times = Arc::clone(&writer.times);
         let (jobs, queue) = channel();
         std::thread::Builder::new()
             .name("store-writer".into())
@@ -118,7 +118,8 @@ impl Store {
     pub(crate) fn simulated(disk: Disk, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
         let dir = disk.dir().to_owned();
         let (writer, loaded) = Self::prepare(&dir, on_fatal, schema::Sync::Off)?;
-        let (on_fatal, times) = (writer.on_fatal.clone(), Arc::clone(&writer.times));
+        let on_fatal = writer.on_fatal.clone();
+        let times = Arc::clone(&writer.times);
         let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(disk.write(writer, queue));
         Ok(Self::new(&dir, JobSender::Task(jobs), on_fatal, times, loaded))
@@ -130,18 +131,21 @@ impl Store {
         let log_before = loaded.purged.as_ref().map(|id| signed(id.index + 1));
         let sweep = Sweep { log_before, audit_before: None };
         let dir = dir.to_owned();
-        let (deferred, times) = (Deferred::default(), Arc::<LatencyRecorder>::default());
+        let deferred = Deferred::default();
+        let times = Arc::<LatencyRecorder>::default();
         Ok((Writer { connection, dir, on_fatal, sweep, deferred, times, lock }, loaded))
     }
 
     /// Locks the directory, then opens and verifies the database.
     fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, StoredData), OpenError> {
-        let (lock, log) = (schema::lock_directory(dir)?, schema::wal_path(dir));
+        let lock = schema::lock_directory(dir)?;
+        let log = schema::wal_path(dir);
         schema::check_no_partial_restore(dir)?;
         files::restrict_permissions(dir).map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
         marker::require_wal(dir, &log, wal::MIN_BYTES)?;
         wal::check_wal(&log)?;
-        let (mut connection, path) = (schema::open_database(dir, sync)?, dir.join(DATABASE));
+        let mut connection = schema::open_database(dir, sync)?;
+        let path = dir.join(DATABASE);
         let loaded = load::load(&mut connection, dir, &path)?;
         marker::check(dir, &path, loaded.identity.as_ref(), &loaded.boots)?;
         Ok((lock, connection, loaded))
@@ -154,14 +158,18 @@ impl Store {
         times: Arc<LatencyRecorder>,
         mut loaded: StoredData,
     ) -> (Self, StoredData) {
-        let (purged, vote, committed) = (loaded.purged, loaded.vote, loaded.committed);
+        let purged = loaded.purged;
+        let vote = loaded.vote;
+        let committed = loaded.committed;
         let mut log = Log { purged, vote, committed, ..Log::default() };
         for (entry, size) in std::mem::take(&mut loaded.entries).into_values() {
             log.push(entry, size);
         }
         let group_id = loaded.identity.as_ref().map(|identity| identity.group_id.clone()).unwrap_or_default();
         let group_id = Arc::new(Mutex::new(group_id));
-        let (log, snapshots, election_backoff) = (Arc::new(Mutex::new(log)), Arc::default(), Arc::default());
+        let log = Arc::new(Mutex::new(log));
+        let snapshots = Arc::default();
+        let election_backoff = Arc::default();
         let jobs = Arc::new(Queue::new(sender));
         (Self { log, jobs, dir: dir.into(), group_id, snapshots, on_fatal, election_backoff, times }, loaded)
     }
@@ -174,7 +182,8 @@ impl Store {
     /// Counts backwards from index `upto` and returns how many entries fit into `bytes`, up to `limit` entries.
     pub(crate) fn entries_within(&self, upto: u64, limit: u64, bytes: u64) -> u64 {
         let log = self.lock();
-        let (mut low, mut high) = (upto.saturating_sub(limit), upto);
+        let mut low = upto.saturating_sub(limit);
+        let mut high = upto;
         while low < high {
             let middle = low.midpoint(high);
             if log.bytes_between(middle, upto) <= bytes { high = middle } else { low = middle + 1 }
@@ -265,7 +274,8 @@ impl Store {
     /// when it is closed.
     pub(crate) async fn export_snapshot(&self, meta: SnapshotMeta, state: State) -> io::Result<SnapshotFile> {
         self.durable(Job::Flush).await?;
-        let (dir, group_id) = (Arc::clone(&self.dir), self.group_id());
+        let dir = Arc::clone(&self.dir);
+        let group_id = self.group_id();
         blocking(move || snapshots::export(&dir, &group_id, &meta, &state)).await
     }
 
@@ -279,7 +289,8 @@ impl Store {
         &self,
         work: impl FnOnce(&Path, &mut Option<LogId>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (dir, snapshots) = (Arc::clone(&self.dir), Arc::clone(&self.snapshots));
+        let dir = Arc::clone(&self.dir);
+        let snapshots = Arc::clone(&self.snapshots);
         let done = blocking(move || work(&dir, &mut snapshots.lock().unwrap_or_else(PoisonError::into_inner))).await;
         done.inspect_err(|error| self.on_fatal.call(&format!("failed to write a snapshot: {error}")))
     }
@@ -396,7 +407,8 @@ impl RaftLogStorage<Types> for Store {
         let mut cached = Vec::new();
         for entry in entries {
             let text = codec::encode_entry(&entry).map_err(io::Error::other)?;
-            let (index, size) = (entry.index(), text.len());
+            let index = entry.index();
+            let size = text.len();
             cached.push((entry, size));
             rows.push((index, text));
         }

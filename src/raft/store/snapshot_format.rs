@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use slotkeeper_core::domain::hex;
 
 use super::codec::{self, CodecError};
-use crate::domain::hex;
 use crate::raft::types::SnapshotMeta;
 use crate::state::{AuditRecord, State};
 
@@ -93,7 +93,8 @@ pub(crate) struct WriteSummary {
 impl Header {
     pub(crate) fn new(group_id: &str, meta: &SnapshotMeta, audit: AuditSpan, records: u64) -> Self {
         let written_by = env!("CARGO_PKG_VERSION").to_owned();
-        let (group_id, meta) = (group_id.to_owned(), meta.clone());
+        let group_id = group_id.to_owned();
+        let meta = meta.clone();
         Self { slotkeeper_snapshot: FORMAT, written_by, group_id, meta, audit, records }
     }
 }
@@ -229,7 +230,8 @@ impl SnapshotFile {
             CodecError::Newer { found } => SnapshotError::Newer { found },
             CodecError::Malformed(error) => SnapshotError::corrupt("state", error),
         })?;
-        let (span, end) = (&self.header.audit, &state.audit_head);
+        let span = &self.header.audit;
+        let end = &state.audit_head;
         if (span.last, &span.hash) != (end.seq, &end.hash) {
             return Err(SnapshotError::corrupt("header", "audit head does not match the state"));
         }
@@ -319,8 +321,9 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
+    use slotkeeper_core::domain::{ClusterId, ClusterName, DriverKind, Instant, Policy, Principal};
+
     use super::*;
-    use crate::domain::{ClusterId, ClusterName, DriverKind, Instant, Policy, Principal};
     use crate::state::{COMMAND_VERSION, Command, Op};
 
     /// A state with three clusters, and its audit records.

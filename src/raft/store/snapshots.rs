@@ -144,7 +144,8 @@ pub(super) fn span(
         .query_row([signed(from), signed(end.seq)], |row| row.get(0))
         .optional()?;
     let first: Option<AuditRecord> = text.map(|text| serde_json::from_str(&text)).transpose()?;
-    let (last, hash) = (end.seq, end.hash.clone());
+    let last = end.seq;
+    let hash = end.hash.clone();
     Ok(match first {
         Some(record) => AuditSpan { first: record.seq, previous: record.previous, last, hash },
         None => AuditSpan { first: last + 1, previous: hash.clone(), last, hash },
@@ -205,7 +206,8 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
                         // otherwise evict this valid one.
                         fs::remove_file(path).map_err(failed)?;
                     }
-                    let (snapshot_file, is_fallback) = (Arc::new(snapshot_file), corrupt.is_some());
+                    let snapshot_file = Arc::new(snapshot_file);
+                    let is_fallback = corrupt.is_some();
                     return Ok(Some(LoadedSnapshot { meta, state, snapshot_file, is_fallback }));
                 }
             }
@@ -245,7 +247,8 @@ pub(super) fn export(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &St
 
 /// Reads the stored records in `span`. Concurrently deleted records are skipped, so the caller must check the count.
 pub(super) fn records(connection: &Connection, span: &AuditSpan) -> impl Iterator<Item = io::Result<String>> {
-    let (first, last) = (span.first, span.last);
+    let first = span.first;
+    let last = span.last;
     let pages = (first..=last).step_by(usize::try_from(AUDIT_PAGE_SIZE).expect("the audit page size fits in usize"));
     pages.flat_map(move |from| {
         let upto = last.min(from + AUDIT_PAGE_SIZE - 1);

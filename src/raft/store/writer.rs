@@ -163,7 +163,8 @@ impl Sweep {
     fn run(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         let sweep_table = |select: &str, delete: &str, end: &mut Option<i64>| -> rusqlite::Result<()> {
             let Some(limit) = *end else { return Ok(()) };
-            let (mut batch_end, mut bytes) = (limit, 0);
+            let mut batch_end = limit;
+            let mut bytes = 0;
             let mut select = connection.prepare_cached(select)?;
             let mut rows = select.query([SWEEP_MAX_ROWS])?;
             while bytes < SWEEP_MAX_BYTES

@@ -4,19 +4,19 @@
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Deserializer};
+use slotkeeper_core::domain::{ActionId, Cause, CauseCode, ClusterName, PlanId, Rejection};
+use slotkeeper_core::wire::{
+    ActionStatus, DoneRequest, FailedRequest, Page, ReasonRequest, RolloutAction, RolloutResponse, schema,
+};
 use utoipa::IntoParams;
 
 use super::{ConditionalHeaders, PlanPath};
 use crate::controller::{Caller, Op, Resource};
-use crate::domain::{ActionId, Cause, CauseCode, ClusterName, PlanId, Rejection};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, ListQuery, PathParams, Read, number};
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared};
-use crate::wire::{
-    ActionStatus, DoneRequest, FailedRequest, Page, ReasonRequest, RolloutAction, RolloutResponse, schema,
-};
 
 /// Path parameters of an action.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -138,8 +138,8 @@ pub async fn finish_action(
     input: ConditionalWrite<MaybeJson<DoneRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let MaybeJson(done) = &input.body;
-    let (caller, actions) =
-        (input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref()), vec![path.action]);
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref());
+    let actions = vec![path.action];
     let op = Op::Finish { cluster: path.cluster.clone(), plan: path.plan.clone(), actions, undone: done.undone };
     app.acknowledge(&caller, path, op).await
 }

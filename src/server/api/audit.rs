@@ -3,14 +3,15 @@
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
+use slotkeeper_core::domain::is_plain_number;
+use slotkeeper_core::wire::{AuditView, Page};
 use utoipa::IntoParams;
 
-use crate::domain::{ClusterScope, is_plain_number};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination;
 use crate::server::extract::query::{Consistency, HasConsistency, Read, number};
+use crate::server::extract::scope::CallerScope;
 use crate::server::{Shared, views};
-use crate::wire::{AuditView, Page};
 
 /// Query parameters for reading the audit log.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -46,7 +47,7 @@ impl HasConsistency for AuditQuery {
     responses((status = 200, description = "Records, oldest first.", body = Page<AuditView>)))]
 pub async fn list_audit(
     State(app): State<Shared>,
-    scope: ClusterScope,
+    CallerScope(scope): CallerScope,
     Read(query): Read<AuditQuery>,
 ) -> Result<Json<Page<AuditView>>, ApiError> {
     let AuditQuery { after, limit, cursor, consistency } = query;

@@ -5,18 +5,19 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
+use slotkeeper_core::domain::{Policy, Rejection};
+use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Page, Receipt, Text};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, with_etag};
 use crate::controller::{ControlError, Op};
-use crate::domain::{ClusterScope, Policy, Rejection};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
+use crate::server::extract::scope::CallerScope;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, NoBody, WriteRequest};
 use crate::server::views;
-use crate::wire::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Page, Receipt, Text};
 
 /// Query parameters of a deletion.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -33,7 +34,7 @@ pub struct RemovalQuery {
     responses((status = 200, description = "Clusters, sorted by name.", body = Page<ClusterView>)))]
 pub async fn list_clusters(
     State(app): State<Shared>,
-    scope: ClusterScope,
+    CallerScope(scope): CallerScope,
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<ClusterView>>, ApiError> {
     let clusters = app.controller.clusters_in(&scope);
@@ -53,7 +54,8 @@ pub async fn create_cluster(
     if let Some(patch) = &create.policy {
         policy = patch.apply("policy", &policy)?;
     }
-    let (name, driver) = (create.name.clone(), create.driver);
+    let name = create.name.clone();
+    let driver = create.driver;
     let op = Op::CreateCluster { name: name.clone(), id: app.controller.fresh_cluster_id(), driver, policy };
     let caller = input.caller(create.reason.as_ref());
     let receipt = app.controller.submit(&caller, op).await.map_err(|error| app.cluster_error(&name, error))?;
@@ -88,7 +90,8 @@ pub async fn configure_cluster(
     input: ConditionalWrite<Body<ClusterPatch>>,
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
-    let (required_revision, caller) = (input.if_match, input.caller(patch.reason.as_ref()));
+    let required_revision = input.if_match;
+    let caller = input.caller(patch.reason.as_ref());
     // The patch is applied to the policy as read here, so the command must fail if the cluster changes before it
     // commits. On such a conflict, read the policy again and retry, unless the client required a revision with
     // `If-Match`.

@@ -1,17 +1,18 @@
 //! The handler that compares key placement methods ("hash families"), such as a hash ring and `hash mod n`. Comparisons
 //! are CPU-bound, so their size and concurrency are limited.
 
-use axum::{Extension, Json};
 use std::sync::Arc;
 use std::time::Instant;
+
+use axum::{Extension, Json};
+use slotkeeper_core::domain::{Comparison, Family, Invalid, Millionths, PlacedNode};
+use slotkeeper_core::wire::{ComparisonRequest, ComparisonView};
+use slotkeeper_hashing::{self as hashing, Event, Key, Options, Sample, Scenario, Tuning};
 use tokio::sync::Semaphore;
 
 use super::WriteHeaders;
-use crate::domain::{Comparison, Family, Invalid, Millionths, PlacedNode};
-use crate::hashing::{self, Event, Key, Options, Sample, Scenario, Tuning};
 use crate::server::error::ApiError;
 use crate::server::extract::write::{Json as Body, WriteRequest};
-use crate::wire::{ComparisonRequest, ComparisonView};
 
 /// Limits concurrent comparisons in this process.
 static RUNNING: Semaphore = Semaphore::const_new(2);

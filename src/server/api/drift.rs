@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::extract::State;
+use slotkeeper_core::wire::{DriftItem, DriftView, Problem};
 
 use super::{ClusterPath, ReadQuery};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Read};
-use crate::wire::{DriftItem, DriftView, Problem};
 
 /// Check for topology drift.
 ///
@@ -25,7 +25,8 @@ pub async fn show_drift(
     PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     _: Read,
 ) -> Result<Json<DriftView>, ApiError> {
-    let (controller, name) = (app.controller.clone(), cluster.clone());
+    let controller = app.controller.clone();
+    let name = cluster.clone();
     let report = app.query_nodes(&cluster, async move { controller.drift(&name).await }).await?;
     let drift = report.drift.into_iter().map(|drift| DriftItem {
         kind: drift.kind.as_str().to_owned(),

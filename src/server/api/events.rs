@@ -17,20 +17,20 @@ use futures::future::OptionFuture;
 use futures::{Stream, StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use slotkeeper_core::domain::{ClusterName, Rejection, Version, parse_duration};
+use slotkeeper_core::wire::Problem;
 use tokio::time::{Instant, sleep, sleep_until};
 use utoipa::{IntoParams, ToSchema};
 
 use super::ClusterPath;
 use super::waiting::STALE_MAX;
 use crate::controller::{Event, EventKind};
-use crate::domain::{ClusterName, Rejection, Version, parse_duration};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::accept::EVENT_STREAM;
 use crate::server::extract::query::{PathParams, Query, version};
 use crate::server::middleware::auth;
 use crate::server::{App, Shared, views};
-use crate::wire::Problem;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const HEARTBEAT: &[u8] = b": heartbeat\n\n";

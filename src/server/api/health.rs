@@ -11,10 +11,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::domain::ClusterScope;
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Query, flag};
+use crate::server::extract::scope::CallerScope;
 use crate::server::metrics::Format;
 
 /// The result of a successful health check.
@@ -67,7 +67,8 @@ pub struct IndexView {
 #[utoipa::path(get, path = "/", tag = "health",
     responses((status = 200, description = "Links.", body = IndexView)))]
 pub async fn index(_: Query) -> Json<IndexView> {
-    let (name, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+    let name = env!("CARGO_PKG_NAME");
+    let version = env!("CARGO_PKG_VERSION");
     Json(IndexView { name, version, openapi: "/openapi.json", docs: "/docs", clusters: "/v1/clusters" })
 }
 
@@ -137,7 +138,12 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
 #[utoipa::path(get, path = "/metrics", tag = "health",
     responses((status = 200, description = "Metrics.",
         content((String = "text/plain"), (String = "application/openmetrics-text")))))]
-pub async fn metrics(State(app): State<Shared>, scope: ClusterScope, headers: HeaderMap, _: Query) -> Response {
+pub async fn metrics(
+    State(app): State<Shared>,
+    CallerScope(scope): CallerScope,
+    headers: HeaderMap,
+    _: Query,
+) -> Response {
     let format = Format::negotiate(&headers);
     ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format)).into_response()
 }

@@ -3,16 +3,16 @@
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
+use slotkeeper_core::domain::{Address, Host, Zones};
+use slotkeeper_core::wire::{ImportRequest, ImportResponse, Text, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders};
 use crate::controller::{ImportOptions, ImportResult, Resource};
-use crate::domain::{Address, Host, Zones};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, Payload, unsupported};
 use crate::server::{Shared, views};
-use crate::wire::{ImportRequest, ImportResponse, Text, schema};
 
 /// Import options, for use with a `text/plain` body.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -82,7 +82,8 @@ pub async fn import_cluster(
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<ImportPayload, ImportQuery>,
 ) -> Result<Json<ImportResponse>, ApiError> {
-    let (body, query) = (&input.body, &input.query);
+    let body = &input.body;
+    let query = &input.query;
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref().or(query.reason.as_ref()));
     let options = ImportOptions { replace: body.options.replace || query.replace, ..body.options.clone() };
     let imported = match &body.source {
@@ -94,6 +95,7 @@ pub async fn import_cluster(
     };
     let ImportResult { receipt, cluster, notes } = imported.map_err(|error| app.cluster_error(&name, error))?;
     let version = views::version_after(Some(&receipt), &cluster);
-    let (generation, epoch) = (version.generation.0, version.epoch.0);
+    let generation = version.generation.0;
+    let epoch = version.epoch.0;
     Ok(Json(ImportResponse { generation, epoch, cluster: views::cluster(&cluster), notes }))
 }

@@ -5,23 +5,28 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Deserializer};
+use slotkeeper_core::domain::{ClusterName, MemberId, Rejection, is_peer_address, is_plain_number};
+use slotkeeper_core::wire::{
+    JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
+};
 use utoipa::IntoParams;
 
 use super::WriteHeaders;
 use crate::controller::Removal;
-use crate::domain::{ClusterName, ClusterScope, MemberId, Rejection, is_peer_address, is_plain_number};
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Query};
+use crate::server::extract::scope::CallerScope;
 use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, WriteRequest};
 use crate::server::{App, Shared, views};
-use crate::wire::{
-    JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
-};
 
 /// Show this member's status.
 #[utoipa::path(get, path = "/v1/status", tag = "members",
     responses((status = 200, description = "The status of the responding member.", body = StatusView)))]
-pub async fn status(State(app): State<Shared>, scope: ClusterScope, _: Query) -> Result<Json<StatusView>, ApiError> {
+pub async fn status(
+    State(app): State<Shared>,
+    CallerScope(scope): CallerScope,
+    _: Query,
+) -> Result<Json<StatusView>, ApiError> {
     let status = app.controller.status();
     let leader = status.leader;
     let (state_hash_index, state_hash) = app.controller.state_hash_off_thread().await;

@@ -32,6 +32,8 @@ use axum::http::StatusCode;
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId};
+use slotkeeper_core::wire::{NodeRef, Revision, schema};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -41,8 +43,6 @@ use super::extract::query::{ListQuery, ReadQuery};
 use super::routes::Route;
 use super::{App, Shared};
 use crate::controller::{Cluster, ControlError, PlanRecord, Receipt};
-use crate::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId};
-use crate::wire::{NodeRef, Revision, schema};
 
 /// Returns all routes. Both the router and the `OpenAPI` document are built from them.
 pub fn routes() -> OpenApiRouter<Shared> {

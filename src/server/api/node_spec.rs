@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
+use slotkeeper_core::domain::{ClusterName, NodeId, ShardId};
+use slotkeeper_core::wire::{NodeSpec, Placement, ShardRef};
 
 use crate::controller::{Caller, Candidate, Change, Place};
-use crate::domain::{ClusterName, NodeId, ShardId};
 use crate::server::App;
 use crate::server::error::ApiError;
-use crate::wire::{NodeSpec, Placement, ShardRef};
 
 /// A node to add, and its path in the request body, such as `add[0].`. Error messages put that path before field names.
 pub type RequestedNode<'a> = (&'a NodeSpec, String);
@@ -25,7 +25,9 @@ impl App {
         let taken: Vec<&str> = names.chain(shards).collect();
         let unnamed = requested.iter().filter(|(spec, _)| spec.name.is_none()).count();
         let mut generated_ids = self.controller.fresh_names_for(cluster, unnamed, &taken)?.into_iter();
-        let (mut changes, mut replicas, mut new_shards) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut changes = Vec::new();
+        let mut replicas = Vec::new();
+        let mut new_shards = BTreeMap::new();
         for (spec, prefix) in requested {
             let (id, default_shard) = match &spec.name {
                 // By default a shard takes the name of its first node.

@@ -6,6 +6,10 @@ use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
+use slotkeeper_core::wire::{
+    DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Text,
+};
 use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
@@ -13,13 +17,11 @@ use super::node_spec::InspectedNodes;
 use super::review::refresh_proposal;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
 use crate::controller::{Caller, Change, ChangeResult, Choice, Op, Propose, Resource};
-use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody};
 use crate::server::{App, Shared, views};
-use crate::wire::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Text};
 
 /// Query parameters for cancelling a drain.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -182,14 +184,16 @@ pub async fn remove_node(
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<NodeRemoved>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
-    let (if_match, caller) = (input.if_match, input.caller(input.query.reason.as_ref()));
+    let if_match = input.if_match;
+    let caller = input.caller(input.query.reason.as_ref());
     let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
     let (changed, mut notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
     let after = &changed.cluster;
     if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
         // Update the open plan in a separate commit. The node has already left the cluster, so a planning error must
         // not undo its removal.
-        let (old, caller) = (&open.plan.id, Caller { idempotency: None, ..caller });
+        let old = &open.plan.id;
+        let caller = Caller { idempotency: None, ..caller };
         let result = if after.undo.is_empty() {
             let op = Op::Withdraw { cluster: cluster.clone(), plan: old.clone() };
             app.controller.submit(&caller, op).await.map(|_| None)

@@ -8,6 +8,11 @@ use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
+use slotkeeper_core::wire::{
+    FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema,
+};
+use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
 
 use super::node_spec::InspectedNodes;
@@ -15,17 +20,12 @@ use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, nod
 use crate::controller::{
     Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Resource, Subject,
 };
-use crate::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
-use crate::render::screen::Screen;
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
 use crate::server::extract::write::{ConditionalWrite, Json as Body};
 use crate::server::{App, Shared, views};
-use crate::wire::{
-    FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema,
-};
 
 /// Query parameters for proposing a plan.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -128,7 +128,8 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
     let placement = request.placement.map(TryInto::try_into).transpose();
     let placement =
         placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
-    let (reverts, repair) = (request.revert.clone(), request.repair);
+    let reverts = request.revert.clone();
+    let repair = request.repair;
     Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair })
 }
 
@@ -284,7 +285,8 @@ pub async fn show_plan(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (cluster, record) = app.plan(&path)?;
-    let (plan, name) = (views::plan(&cluster, &record), cluster.name.as_str());
+    let plan = views::plan(&cluster, &record);
+    let name = cluster.name.as_str();
     let global_flags = if name == "default" { String::new() } else { format!(" --cluster {name}") };
     let screen = Screen {
         plan: &plan,

@@ -3,16 +3,16 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use slotkeeper_core::domain::{ClusterName, Plan, PlanId};
+use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::respond;
 use super::{ConditionalHeaders, PlanPath, with_etag};
 use crate::controller::{Caller, Choice, Cluster, Op, Propose, Resource};
-use crate::domain::{ClusterName, Plan, PlanId};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
-use crate::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 impl App {
     /// Commits `op`, which approves, rejects or withdraws a plan, and responds with the updated plan.

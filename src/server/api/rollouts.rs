@@ -7,20 +7,20 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
+use slotkeeper_core::domain::{Instant, Rejection, RolloutState};
+use slotkeeper_core::wire::{
+    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+};
 use utoipa::{IntoParams, ToSchema};
 
 use super::waiting::{STALE_MAX, WAIT_MAX};
 use super::{ConditionalHeaders, PlanPath};
 use crate::controller::{Caller, Op, PlanRecord, Resource, SteerVerb};
-use crate::domain::{Instant, Rejection, RolloutState};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
-use crate::wire::{
-    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
-};
 
 /// The actions to include in a rollout response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]

@@ -4,17 +4,17 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use slotkeeper_core::domain::{Rejection, ShardId};
+use slotkeeper_core::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 use super::nodes::{UndrainQuery, rebalance_proposal};
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, with_etag};
 use crate::controller::{Caller, Change, Propose, Resource};
-use crate::domain::{Rejection, ShardId};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody};
 use crate::server::{App, Shared, views};
-use crate::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 impl App {
     async fn change_shard(

@@ -3,15 +3,15 @@
 use axum::extract::{RawQuery, State};
 use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
+use slotkeeper_core::domain::{ClusterName, Slot, hash_tag, is_plain_number};
+use slotkeeper_core::wire::{ExplainView, KeySlotView, SlotView, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ReadQuery};
-use crate::domain::{ClusterName, Slot, hash_tag, is_plain_number};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, PathParams, Read};
 use crate::server::{Shared, views};
-use crate::wire::{ExplainView, KeySlotView, SlotView, schema};
 
 /// Path parameters of a slot.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -97,7 +97,8 @@ pub async fn key_slot(
 /// Parses the `key` and `consistency` query parameters. The usual extractor requires UTF-8, but a key may contain any
 /// bytes.
 fn read_query(query: &str) -> Result<(Vec<u8>, Consistency), ApiError> {
-    let (mut key, mut consistency) = (None, None);
+    let mut key = None;
+    let mut consistency = None;
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = decode(value).ok_or_else(|| ApiError::malformed("invalid percent-encoding").field(name))?;
@@ -124,7 +125,8 @@ fn read_query(query: &str) -> Result<(Vec<u8>, Consistency), ApiError> {
 /// Decodes an `application/x-www-form-urlencoded` value.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: Option<u8>| char::from(byte?).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let (mut bytes, mut out) = (text.bytes(), Vec::with_capacity(text.len()));
+    let mut bytes = text.bytes();
+    let mut out = Vec::with_capacity(text.len());
     while let Some(byte) = bytes.next() {
         out.push(match byte {
             b'%' => digit(bytes.next())? << 4 | digit(bytes.next())?,

@@ -5,6 +5,7 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use slotkeeper_core::wire::SnapshotTaken;
 
 use super::{ReadQuery, WriteHeaders};
 use crate::controller::Caller;
@@ -13,7 +14,6 @@ use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, Read};
 use crate::server::extract::write::{NoBody, WriteRequest};
-use crate::wire::SnapshotTaken;
 
 /// Take a snapshot.
 ///

@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::extract::State;
+use slotkeeper_core::wire::{LiveSlotView, LiveStatisticsView, Problem, Timestamp};
 
 use super::{ClusterPath, ReadQuery};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Read};
-use crate::wire::{LiveSlotView, LiveStatisticsView, Problem, Timestamp};
 
 /// Collect per-slot statistics.
 ///
@@ -25,7 +25,8 @@ pub async fn show_statistics(
     PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     _: Read,
 ) -> Result<Json<LiveStatisticsView>, ApiError> {
-    let (controller, name) = (app.controller.clone(), cluster.clone());
+    let controller = app.controller.clone();
+    let name = cluster.clone();
     let statistics = app.query_nodes(&cluster, async move { controller.measure(&name).await }).await?;
     let slots = statistics.slots.into_iter().map(|stats| LiveSlotView {
         slot: stats.slot,

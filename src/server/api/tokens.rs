@@ -5,18 +5,18 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+use slotkeeper_core::domain::{Rejection, TokenId};
+use slotkeeper_core::wire::{Page, TokenCreate, TokenCreated, TokenResponse, TokenView, schema};
 use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
 use super::{ListQuery, WriteHeaders};
 use crate::controller::Op;
-use crate::domain::{Rejection, TokenId};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
 use crate::server::extract::write::{Json as Body, NoBody, WriteRequest};
 use crate::server::{Shared, views};
-use crate::wire::{Page, TokenCreate, TokenCreated, TokenResponse, TokenView, schema};
 
 /// Path parameters of a token.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -53,7 +53,8 @@ pub async fn create_token(
         return Err(ApiError::invalid("expires_at", "must be in the future"));
     }
     let caller = input.caller(create.reason.as_ref());
-    let (name, clusters) = (create.name.clone(), create.clusters.clone());
+    let name = create.name.clone();
+    let clusters = create.clusters.clone();
     let created = app.controller.create_scoped_token(&caller, name, create.role, clusters, expires_at).await;
     let (receipt, secret) = created?;
     let id = receipt.token.ok_or_else(|| ApiError::internal("a token was created without an id"))?;

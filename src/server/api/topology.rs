@@ -9,17 +9,17 @@ use axum::http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONT
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use serde::Deserialize;
+use slotkeeper_core::domain::{ClusterName, Epoch, Generation, Rejection, Version, parse_duration};
+use slotkeeper_core::wire::{Problem, TopologyResponse};
 use utoipa::IntoParams;
 
 use super::ClusterPath;
 use super::waiting::WAIT_MAX;
-use crate::domain::{ClusterName, Epoch, Generation, Rejection, Version, parse_duration};
 use crate::publish::{LEADER, ROLE, Rendered, STALE_MS, Snapshot};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, PathParams, Query, duration, flag, version};
 use crate::server::{App, Shared};
-use crate::wire::{Problem, TopologyResponse};
 
 /// The URL path pattern that the [`topology`] handler serves.
 pub const PATH: &str = "/v1/clusters/{cluster}/topology";

@@ -1,12 +1,12 @@
 //! The caller identity handler.
 
 use axum::{Extension, Json};
+use slotkeeper_core::domain::Permission;
+use slotkeeper_core::wire::WhoAmI;
 
-use crate::domain::Permission;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::Query;
-use crate::wire::WhoAmI;
 
 /// Show the caller's identity and permissions.
 #[utoipa::path(get, path = "/v1/whoami", tag = "access",

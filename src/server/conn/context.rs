@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::HeaderValue;
+use slotkeeper_core::domain::{ClusterScope, Principal};
 use tokio::sync::watch;
 
 use crate::controller::Bearer;
-use crate::domain::{ClusterScope, Principal};
 use crate::server::conn::framing::FramingMonitor;
 use crate::server::routes::Route;
 

@@ -91,7 +91,9 @@ pub async fn serve_with_tls(
         match accepted {
             Ok((stream, remote)) => match limiter.reserve().await {
                 Some(permit) => {
-                    let (router, stopping, watcher) = (router.clone(), stopping.clone(), graceful.watcher());
+                    let router = router.clone();
+                    let stopping = stopping.clone();
+                    let watcher = graceful.watcher();
                     let task =
                         ConnectionTask { remote, router, limits, stopping, watcher, authenticated: Arc::default() };
                     limiter.spawn(permit, Arc::clone(&task.authenticated), task.run(stream, handshaker.clone()));

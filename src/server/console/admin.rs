@@ -2,11 +2,11 @@
 
 use axum::http::Method;
 use serde_json::json;
+use slotkeeper_core::domain::parse_duration;
+use slotkeeper_core::wire::{self, MemberView, Timestamp, TokenCreated, TokenView};
+use slotkeeper_render::html::{Admin, Confirm, Page};
 
 use super::{PageRequest, Reply, Result, encode, invalid, not_found};
-use crate::domain::parse_duration;
-use crate::html::{Admin, Confirm, Page};
-use crate::wire::{self, MemberView, Timestamp, TokenCreated, TokenView};
 
 const PATH: &str = "/ui/admin";
 
@@ -51,7 +51,8 @@ pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, 
     };
     let destructive = matches!(op, "revoke" | "remove");
     if request.is_post {
-        let (path, reason) = (format!("/v1/{collection}/{id}"), request.form.text("reason"));
+        let path = format!("/v1/{collection}/{id}");
+        let reason = request.form.text("reason");
         let result = if destructive {
             let query = reason.map(|reason| encode("reason", reason)).unwrap_or_default();
             request.rest.send(Method::DELETE, &format!("{path}?{query}"), None).await

@@ -1,10 +1,11 @@
 //! The audit log page, which shows the newest records first. The API lists records oldest first, so this module fetches
 //! batches backwards from the end of the log and applies the user's filters to them.
 
+use slotkeeper_core::domain::ClusterName;
+use slotkeeper_core::wire::{self, AuditView};
+use slotkeeper_render::html::{Audit, Form, Page};
+
 use super::{PageRequest, Reply, Result};
-use crate::domain::ClusterName;
-use crate::html::{Audit, Form, Page};
-use crate::wire::{self, AuditView};
 
 const RECORDS_SHOWN: usize = 50;
 const BATCH: u64 = 1000;

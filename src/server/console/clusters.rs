@@ -1,10 +1,10 @@
 //! The overview and the cluster page.
 
 use futures::future::try_join_all;
+use slotkeeper_core::wire::{self, ClusterView, NodeView};
+use slotkeeper_render::html::{ClusterPage, ClusterSummary, Overview, Page, Shards};
 
 use super::{PageRequest, Reply, Result, encode};
-use crate::html::{ClusterPage, ClusterSummary, Overview, Page, Shards};
-use crate::wire::{self, ClusterView, NodeView};
 
 async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
     let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;

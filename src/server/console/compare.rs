@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use axum::http::Method;
 use serde_json::json;
+use slotkeeper_core::domain::Comparison;
+use slotkeeper_core::wire::ComparisonView;
+use slotkeeper_hashing::{CHART_STYLE, chart};
+use slotkeeper_render::html::{Compare, Page};
 
 use super::{PageRequest, Reply, Result};
-use crate::domain::Comparison;
-use crate::hashing::{CHART_STYLE, chart};
-use crate::html::{Compare, Page};
 use crate::server::error::ApiError;
-use crate::wire::ComparisonView;
 
 const DEFAULTS: [(&str, &str); 3] = [("count", "10"), ("to", "11"), ("sample", "10000")];
 

@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use slotkeeper_core::domain::ClusterId;
+use slotkeeper_core::wire::{ClusterView, DriftView};
+use slotkeeper_render::html::Health;
 use tokio::sync::watch;
 
 use super::Rest;
-use crate::domain::ClusterId;
-use crate::html::Health;
-use crate::wire::{ClusterView, DriftView};
 
 /// A request starts a new check if the cached result is older than this. The old result is shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(5);
@@ -58,7 +58,9 @@ impl HealthCache {
         }
         let (sender, entry) = watch::channel(previous.and_then(|entry| entry.borrow().clone()));
         entries.insert(cluster.id.clone(), entry.clone());
-        let (rest, turn, path) = (rest.clone(), Arc::clone(&self.turn), format!("/v1/clusters/{}/drift", cluster.name));
+        let rest = rest.clone();
+        let turn = Arc::clone(&self.turn);
+        let path = format!("/v1/clusters/{}/drift", cluster.name);
         tokio::spawn(async move {
             let _turn = turn.lock().await;
             let health = match rest.get::<DriftView>(&path).await {

@@ -26,6 +26,9 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::get;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use slotkeeper_core::wire::{Problem, WhoAmI};
+use slotkeeper_hashing::CHART_STYLE;
+use slotkeeper_render::html::{self, ErrorPage, Form, Layout, Page};
 
 use self::health::HealthCache;
 use self::rest::Rest;
@@ -33,9 +36,6 @@ use super::Shared;
 use super::error::ApiError;
 use super::extract::write;
 use super::middleware::validate;
-use crate::hashing::CHART_STYLE;
-use crate::html::{self, ErrorPage, Form, Layout, Page};
-use crate::wire::{Problem, WhoAmI};
 
 const FORM_MAX_BYTES: usize = 64 * 1024;
 

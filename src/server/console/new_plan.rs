@@ -1,11 +1,11 @@
 //! The form that previews and proposes a plan.
 
 use serde_json::{Map, Value, json};
+use slotkeeper_core::domain::{Address, PlanState, ShardId, Tolerance, Topology, TopologyShard};
+use slotkeeper_core::wire::{self, PlanItem, PlanResponse};
+use slotkeeper_render::html::{Mode, NewPlan, Page, Review};
 
 use super::{PageRequest, Reply, Result, invalid};
-use crate::domain::{Address, PlanState, ShardId, Tolerance, Topology, TopologyShard};
-use crate::html::{Mode, NewPlan, Page, Review};
-use crate::wire::{self, PlanItem, PlanResponse};
 
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
     let topology = request.rest.topology(cluster).await?;

@@ -1,12 +1,12 @@
 //! The pages of a plan: review, rollout, diff and confirmations.
 
 use serde_json::{Value, json};
+use slotkeeper_core::domain::{SlotSet, SlotTable};
+use slotkeeper_core::wire::plan::ActionKindView;
+use slotkeeper_core::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
+use slotkeeper_render::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
 
 use super::{PageRequest, Reply, Rest, Result, not_found};
-use crate::domain::{SlotSet, SlotTable};
-use crate::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
-use crate::wire::plan::ActionKindView;
-use crate::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
 
 /// Shows the review page or one of its subpages.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpage: Option<&str>) -> Result<Reply> {
@@ -142,7 +142,8 @@ fn confirm(
         acks.push((name, "I acknowledge the reported data loss".to_owned()));
     }
     let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });
-    let (destructive, cause) = (!matches!(op, "start" | "resume"), rollout.and_then(|rollout| rollout.cause.as_ref()));
+    let destructive = !matches!(op, "start" | "resume");
+    let cause = rollout.and_then(|rollout| rollout.cause.as_ref());
     Ok(Page::new(action, &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, cause, back }))
 }
 

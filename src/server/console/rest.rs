@@ -7,13 +7,13 @@ use axum::http::{Method, Request};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use slotkeeper_core::domain::Topology;
+use slotkeeper_core::wire::{Page, TopologyBody};
 use tower::ServiceExt;
 
 use super::Result;
-use crate::domain::Topology;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::wire::{Page, TopologyBody};
 
 #[derive(Clone)]
 pub struct Rest {
@@ -57,7 +57,8 @@ impl Rest {
 
     /// Reads all pages of a list from this member's state.
     pub async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
-        let (mut items, mut cursor) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut cursor = String::new();
         loop {
             let page: Page<T> = self.read(&format!("{path}?limit=1000{cursor}")).await?;
             items.extend(page.items);

@@ -7,9 +7,9 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use cookie::{Cookie, CookieBuilder, SameSite};
+use slotkeeper_render::html::{Form, Page, SignIn};
 
 use super::{Console, Rest, Result, encode, header, render};
-use crate::html::{Form, Page, SignIn};
 use crate::server::ServerConfig;
 use crate::server::error::ApiError;
 
@@ -25,7 +25,9 @@ pub fn token(headers: &HeaderMap) -> Option<String> {
 /// Prevents cross-site request forgery: fails unless the `Origin` header matches `Host` or `public_url`. The cookie's
 /// `SameSite` attribute is not enough, because it allows requests from other ports and subdomains.
 pub fn check_origin(headers: &HeaderMap, config: &ServerConfig) -> Result<()> {
-    let (origin, host, public_url) = (header(headers, "origin"), header(headers, "host"), config.public_url.as_deref());
+    let origin = header(headers, "origin");
+    let host = header(headers, "host");
+    let public_url = config.public_url.as_deref();
     // `Host` has no scheme, so comparing it with `Origin` would accept a form sent from http:// to https:// on the same
     // host. Behind a proxy that is not in the configuration, only `Sec-Fetch-Site` detects that case.
     let is_https = config.api_tls.is_some() || public_url.and_then(|url| url.strip_prefix("https://")) == Some(host);

@@ -68,7 +68,9 @@ fn without_position(message: &str) -> &str {
 }
 
 fn check_depth(text: &str) -> Result<(), ApiError> {
-    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut escaped = false;
     for byte in text.bytes() {
         match byte {
             _ if escaped => escaped = false,
@@ -89,8 +91,9 @@ fn check_depth(text: &str) -> Result<(), ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::wire::{ClusterCreate, NodeAdd, PlanRequest, ShardPatch};
+
     use super::*;
-    use crate::wire::{ClusterCreate, NodeAdd, PlanRequest, ShardPatch};
 
     fn parse_error<T: DeserializeOwned + std::fmt::Debug>(body: &[u8]) -> (u16, Option<String>) {
         let error = read::<T>(body).expect_err("the body should be rejected");

@@ -4,5 +4,5 @@ pub mod accept;
 mod json;
 pub mod pagination;
 pub mod query;
-mod scope;
+pub mod scope;
 pub mod write;

@@ -1,10 +1,11 @@
 //! Cursor pagination. A cursor encodes the sort key of the previous page's last entry, so it stays valid when entries
 //! are added or removed.
 
-use crate::domain::hex;
+use slotkeeper_core::domain::hex;
+use slotkeeper_core::wire::Page;
+
 use crate::server::error::ApiError;
 use crate::server::extract::query::ListQuery;
-use crate::wire::Page;
 
 const LIMIT_DEFAULT: u16 = 100;
 const LIMIT_MAX: u16 = 1000;
@@ -42,10 +43,12 @@ pub fn page<E, T>(
     key: impl Fn(&E) -> &str,
     to_view: impl Fn(E) -> T,
 ) -> Result<Page<T>, ApiError> {
-    let (limit, after) = (limit(query)?, after(query)?);
+    let limit = limit(query)?;
+    let after = after(query)?;
     let mut entries =
         entries.into_iter().skip_while(|entry| after.as_deref().is_some_and(|after| key(entry) <= after)).peekable();
-    let (mut items, mut next) = (Vec::new(), None);
+    let mut items = Vec::new();
+    let mut next = None;
     while let Some(entry) = entries.next() {
         if items.len() + 1 == limit && entries.peek().is_some() {
             next = Some(cursor(key(&entry)));

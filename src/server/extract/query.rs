@@ -13,10 +13,10 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
+use slotkeeper_core::domain::{Version, is_plain_number, parse_duration};
 use utoipa::IntoParams;
 
 use crate::controller::Freshness;
-use crate::domain::{Version, is_plain_number, parse_duration};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::middleware::auth;

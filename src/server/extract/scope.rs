@@ -1,20 +1,22 @@
-//! Extracts the `ClusterScope`: the clusters that the caller's token may access. Handlers that return data from several
-//! clusters use it to omit the others.
+//! Extracts the clusters that the caller's token may access.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use slotkeeper_core::domain::ClusterScope;
 
-use crate::domain::ClusterScope;
 use crate::server::Shared;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 
-impl FromRequestParts<Shared> for ClusterScope {
+/// Handlers that return data from several clusters use this to omit the others.
+pub struct CallerScope(pub ClusterScope);
+
+impl FromRequestParts<Shared> for CallerScope {
     type Rejection = ApiError;
 
     fn from_request_parts(parts: &mut Parts, _: &Shared) -> impl Future<Output = Result<Self, ApiError>> + Send {
         let context = parts.extensions.get::<Context>().filter(|context| context.principal.is_some());
-        let scope = context.map(|context| context.scope.clone());
+        let scope = context.map(|context| Self(context.scope.clone()));
         std::future::ready(scope.ok_or_else(|| ApiError::internal("request has no principal")))
     }
 }

@@ -9,15 +9,15 @@ use axum::http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::Principal;
+use slotkeeper_core::wire::{Revision, Text};
 
 use crate::controller::{Caller, Idempotency, Precondition, Resource};
-use crate::domain::Principal;
 use crate::server::Shared;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::json;
 use crate::server::extract::query::{self, NoQuery};
-use crate::wire::{Revision, Text};
 
 /// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -124,7 +124,7 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
                 hash.update((part.len() as u64).to_be_bytes());
                 hash.update(part);
             }
-            let request = crate::domain::hex(&hash.finalize());
+            let request = slotkeeper_core::domain::hex(&hash.finalize());
             Idempotency { key, request }
         });
         let if_match = parse_if_match(&parts.headers)?;

@@ -11,11 +11,11 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
+use slotkeeper_core::domain::{PlanState, Rollout, RolloutState, opens_at};
+use slotkeeper_core::wire::ProgressBody;
 
 use super::{Labels, gauges};
 use crate::controller::{Cluster, Controller};
-use crate::domain::{PlanState, Rollout, RolloutState, opens_at};
-use crate::wire::ProgressBody;
 
 /// Collects per-cluster metrics for one `/metrics` request. `clusters` holds those that the caller's token may access.
 pub(super) struct ClusterCollector {

@@ -4,9 +4,9 @@ use axum::extract::{MatchedPath, Request};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use slotkeeper_core::domain::{ClusterScope, Principal, PrincipalName, Role};
 
 use crate::controller::Bearer;
-use crate::domain::{ClusterScope, Principal, PrincipalName, Role};
 use crate::server::App;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
@@ -41,7 +41,9 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
     if let Some(connection) = context.connection.as_ref().filter(|_| principal.is_some()) {
         connection.mark_authenticated();
     }
-    (context.principal, context.scope, context.route) = (principal, scope, Some(route));
+    context.principal = principal;
+    context.scope = scope;
+    context.route = Some(route);
     Ok(Admission::Granted(Some(route)))
 }
 
@@ -75,7 +77,8 @@ fn admit(app: &App, route: &Route, request: &Request) -> Result<Option<Principal
 fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
     let reject = |detail: &str| Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail));
     let mut values = request.headers().get_all(AUTHORIZATION).iter();
-    let (value, another) = (values.next(), values.next());
+    let value = values.next();
+    let another = values.next();
     match (value, another) {
         (None, _) if app.config.insecure_dev => Ok(dev_principal()),
         (None, _) => reject("missing token; send an `Authorization: Bearer` header"),

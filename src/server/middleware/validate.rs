@@ -63,7 +63,8 @@ fn has_supported_transfer_encoding(headers: &HeaderMap) -> bool {
 /// This protects a development server, which requires no token, from DNS rebinding and cross-site requests.
 fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
     let mut hosts = request.headers().get_all(HOST).iter();
-    let (host, another) = (hosts.next(), hosts.next());
+    let host = hosts.next();
+    let another = hosts.next();
     if another.is_some() {
         return Err(ApiError::malformed("duplicate Host header").close());
     }

@@ -51,7 +51,8 @@ fn simplify_unions(value: &mut Value) {
 
 /// Converts an `allOf`, or a union that is tagged with `kind`, to one object. Returns other schemas unchanged.
 fn flatten(schema: &Value, schemas: &Value) -> Value {
-    let (mut properties, mut required) = (Map::new(), Vec::new());
+    let mut properties = Map::new();
+    let mut required = Vec::new();
     if schema["oneOf"][0]["properties"]["kind"].is_object() {
         properties = merge_variants(&schema["oneOf"]);
         required.push(json!("kind"));
@@ -71,7 +72,8 @@ fn flatten(schema: &Value, schemas: &Value) -> Value {
 /// Merges the properties of all variants of a union that is tagged with `kind`. The description of each merged property
 /// lists the `kind` values whose variants have that property.
 fn merge_variants(variants: &Value) -> Map<String, Value> {
-    let (mut properties, mut kinds) = (Map::new(), Vec::new());
+    let mut properties = Map::new();
+    let mut kinds = Vec::new();
     for variant in variants.as_array().into_iter().flatten() {
         let kind = variant["properties"]["kind"]["enum"][0].as_str().unwrap_or_default();
         kinds.push(kind);

@@ -1,11 +1,11 @@
 //! Authentication, and authorization of every route for every role.
 
+use slotkeeper_core::domain::{DriverKind, PrincipalName, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::fixture::{Server, TestResponse};
 use crate::controller::{Caller, Controller, InMemoryGroup, Op};
-use crate::domain::{DriverKind, PrincipalName, Role};
 use crate::server::ServerConfig;
 use crate::server::routes::{Access, ROUTES};
 use crate::state::Command;

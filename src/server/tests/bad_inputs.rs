@@ -1,10 +1,10 @@
 //! Error responses for invalid requests and unavailable members.
 
 use serde_json::Value;
+use slotkeeper_core::domain::Role;
 
 use super::fixture::Server;
 use crate::controller::LEADER_SILENCE_MAX_MS;
-use crate::domain::Role;
 use crate::server::listener;
 
 const JSON: &str = "content-type: application/json";

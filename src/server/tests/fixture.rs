@@ -5,13 +5,13 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
+use slotkeeper_core::domain::{DriverKind, Policy, PrincipalName, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::controller::{BootstrapConfig, Caller, Controller, InMemoryGroup};
-use crate::domain::{DriverKind, Policy, PrincipalName, Role};
 use crate::server::error::codes::CODES;
 use crate::server::{ServerConfig, listener, router};
 

@@ -2,9 +2,9 @@
 //! that moves the data under the `manual` driver.
 
 use serde_json::{Value, json};
+use slotkeeper_core::domain::{ActionProgress, ActionState, DriverKind, Role, is_open};
 
 use super::fixture::Server;
-use crate::domain::{ActionProgress, ActionState, DriverKind, Role, is_open};
 
 const CLUSTER: &str = "/v1/clusters/default";
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use slotkeeper_core::domain::{DriverKind, Role, SlotSet, Topology};
+use slotkeeper_driver::Driver;
+use slotkeeper_driver::nodes::{Sample, Survey};
+use slotkeeper_driver::observe_only::ObserveOnlyDriver;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::fixture::Server;
-use crate::domain::{DriverKind, Role, SlotSet, Topology};
-use crate::driver::Driver;
-use crate::driver::nodes::{Sample, Survey};
-use crate::driver::observe_only::ObserveOnlyDriver;
 use crate::server::ServerConfig;
 
 /// A driver whose queries block until `open` is set.

@@ -102,7 +102,7 @@ async fn metrics_cover_requests_clusters_raft_and_process() {
     server.get("/v1/clusters/default").await;
     assert!(server.get("/metrics").await.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"));
     let accept = ["accept: application/openmetrics-text"];
-    let response = server.send(crate::domain::Role::Viewer, "GET", "/metrics", &accept, b"").await;
+    let response = server.send(slotkeeper_core::domain::Role::Viewer, "GET", "/metrics", &accept, b"").await;
     assert!(response.header("content-type").unwrap().starts_with("application/openmetrics-text"));
     let text = String::from_utf8(response.body).unwrap();
     for line in [

@@ -22,9 +22,10 @@ async fn handler_panic_returns_500_and_is_counted() {
     let response = service.oneshot(request).await.unwrap();
     assert_eq!(500, response.status().as_u16());
     let body = response.into_body().collect().await.unwrap().to_bytes();
-    let problem: crate::wire::Problem = serde_json::from_slice(&body).unwrap();
+    let problem: slotkeeper_core::wire::Problem = serde_json::from_slice(&body).unwrap();
     assert_eq!(("internal", 500, 16), (problem.code.as_str(), problem.status, problem.request_id.len()));
     assert!(!problem.detail.contains("injected panic"), "the panic message must not reach the client");
-    let metrics = app.metrics.render(&crate::domain::ClusterScope::ALL, crate::server::metrics::Format::Prometheus);
+    let metrics =
+        app.metrics.render(&slotkeeper_core::domain::ClusterScope::ALL, crate::server::metrics::Format::Prometheus);
     assert!(metrics.contains("slotkeeper_http_panics_total 1\n"));
 }

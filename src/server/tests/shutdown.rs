@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use slotkeeper_core::domain::Role;
+
 use super::fixture::{Server, TestResponse};
-use crate::domain::Role;
 
 #[tokio::test]
 async fn shutdown_completes_long_polls_within_two_seconds() {

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Cause, NodeState, PlanId, Rejection, Role, Rollout,
+    RolloutState, ShardId, opens_at, plural,
+};
+
 use super::effect::{Direction, apply_failure, apply_start, apply_success};
 use super::roles::role_change_blocker;
 use super::rollout::{active_rollout, active_rollout_mut, end_when_idle};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES};
-use crate::domain::{
-    Action, ActionId, ActionKind, ActionProgress, ActionState, Cause, NodeState, PlanId, Rejection, Role, Rollout,
-    RolloutState, ShardId, opens_at, plural,
-};
 use crate::state::{ActionBatch, AuditEvent, Cluster};
 
 /// Starts several slot moves between the same two shards as one job, which the driver transfers together. Rejects moves
@@ -232,7 +233,8 @@ pub(super) fn restore_service(
     for action in &urgent {
         apply_success(cluster, action, Direction::Forward, None);
         update(cluster, context, id, action.id, ActionState::Done, |progress| {
-            (progress.attempts, progress.by) = (1, Some(context.by.name.clone()));
+            progress.attempts = 1;
+            progress.by = Some(context.by.name.clone());
         })?;
     }
     Ok((!urgent.is_empty()).then(|| AuditEvent::ActionsFinished(ActionBatch::new(&urgent, false))))
@@ -300,7 +302,8 @@ fn update(
     let mut progress = actions.get(&action).cloned().unwrap_or_else(|| new_progress(context));
     progress.merged_into = None;
     change(&mut progress);
-    (progress.state, progress.since) = (state, context.now);
+    progress.state = state;
+    progress.since = context.now;
     actions.insert(action, progress);
     Ok(())
 }

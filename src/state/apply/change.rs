@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{NodeId, NodeState, Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
+
 use super::{ChangeLog, Context, Outcome, import, nodes, propose, review, rollout};
-use crate::domain::{NodeId, NodeState, Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
 use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
@@ -54,7 +55,8 @@ pub(super) fn change(
     let mut outcome = Outcome::default();
     if cluster.is_interrupted_by(changes) {
         let Outcome { audit, events, .. } = rollout::interrupt(cluster, context)?;
-        (outcome.audit, outcome.events) = (audit, events);
+        outcome.audit = audit;
+        outcome.events = events;
     }
     let mut log = apply_changes(cluster, changes)?;
     if !cluster.undo.is_empty() && changes.iter().any(|change| needs_review(cluster, change)) {

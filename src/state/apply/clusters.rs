@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use serde_json::json;
-
-use super::{Context, Outcome, check_revision};
-use crate::domain::{
+use slotkeeper_core::domain::{
     BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, Generation, Policy, Rejection, SharedMap, SlotTable,
 };
+
+use super::{Context, Outcome, check_revision};
 use crate::state::cluster::CLUSTERS_MAX;
 use crate::state::{AuditEvent, Cluster, Event, Nodes, Receipt, SettingChange, Shards, State, UndoLog, invariants};
 
@@ -55,7 +55,8 @@ impl State {
         };
         invariants::assert_cluster(&cluster);
         self.generation_high = generation;
-        let (version, revision) = (cluster.version(), Some(cluster.revision));
+        let version = cluster.version();
+        let revision = Some(cluster.revision);
         self.clusters.insert(name.clone(), Arc::new(cluster));
         Ok(Outcome {
             cluster: Some(name.clone()),
@@ -86,7 +87,8 @@ pub(super) fn configure(
     policy: Option<&Policy>,
 ) -> Result<Outcome, Rejection> {
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
-    let (new_driver, new_policy) = (driver.unwrap_or(cluster.driver), policy.unwrap_or(&cluster.policy).clone());
+    let new_driver = driver.unwrap_or(cluster.driver);
+    let new_policy = policy.unwrap_or(&cluster.policy).clone();
     validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
@@ -103,7 +105,8 @@ pub(super) fn configure(
     }
     changes.extend(policy_changes(&cluster.policy, &new_policy));
     cluster.revision += u64::from(!changes.is_empty());
-    (cluster.driver, cluster.policy) = (new_driver, new_policy);
+    cluster.driver = new_driver;
+    cluster.policy = new_policy;
     let audit = vec![AuditEvent::ClusterConfigured { changes }];
     Ok(Outcome {
         audit,
@@ -122,7 +125,8 @@ fn check_backoff_support(policy: &Policy, driver: DriverKind) -> Result<(), Reje
 
 fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
     let fields = |policy: &Policy| {
-        let (limits, health) = (&policy.limits, &policy.health);
+        let limits = &policy.limits;
+        let health = &policy.health;
         [
             ("approvals", json!(policy.approvals)),
             ("author_may_approve", json!(policy.author_may_approve)),

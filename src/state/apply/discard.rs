@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{Node, NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
+
 use super::{ChangeLog, Outcome, nodes};
-use crate::domain::{Node, NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
 use crate::state::{AuditEvent, Cluster, NODES_MAX, PendingChange, ShardSettings, UndoLog};
 
 /// Keeps the pending changes permanently if plan `id` completed, and discards them otherwise. A repair plan leaves them

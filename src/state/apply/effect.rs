@@ -3,8 +3,9 @@
 //! If the driver moves data, the source serves a moving range and ownership changes when the action finishes. Otherwise
 //! ownership changes when the action starts, and the target serves the range while it is still listed as moving.
 
+use slotkeeper_core::domain::{Action, ActionKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
+
 use super::nodes::sync_shard_state;
-use crate::domain::{Action, ActionKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
 use crate::state::Cluster;
 
 /// The direction in which an action is executed.

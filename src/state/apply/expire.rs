@@ -1,9 +1,10 @@
 //! Expiry of open plans and idempotency keys. Expired tokens remain listed until the leader revokes them.
 
+use slotkeeper_core::domain::PlanVerb;
+
 use super::discard::resolve_pending;
 use super::review::plan_outcome;
 use super::{Context, Outcome};
-use crate::domain::PlanVerb;
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
 use crate::state::{AuditEvent, State};
 
@@ -37,7 +38,8 @@ impl State {
             outcome.audit.extend(ended.audit.into_iter().take(if expired.len() == 1 { usize::MAX } else { 1 }));
         }
         if let [(cluster, plan)] = expired.as_slice() {
-            (outcome.cluster, outcome.subject) = (Some(cluster.clone()), Some(plan.to_string()));
+            outcome.cluster = Some(cluster.clone());
+            outcome.subject = Some(plan.to_string());
         }
         outcome
     }

@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 
-use super::discard::discard_pending;
-use super::{Context, Outcome, change, review, rollout};
-use crate::domain::{
+use slotkeeper_core::domain::{
     ActionState, Address, FailoverMode, HealthStatus, NodeHealth, NodeId, NodeState, Plan, PlanId, PlanState,
     Rejection, Role, SharedMap,
 };
+
+use super::discard::discard_pending;
+use super::{Context, Outcome, change, review, rollout};
 use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
@@ -26,7 +27,8 @@ impl Cluster {
     /// only once their plan has started.
     #[must_use]
     pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
-        let (mut total, mut down) = (0_usize, 0_usize);
+        let mut total = 0_usize;
+        let mut down = 0_usize;
         for (shard, slots) in self.shards.values().zip(self.table.counts()) {
             for id in shard.value.nodes().filter(|id| self.active.is_some() || !self.undo.added.contains_key(*id)) {
                 let original = self.undo.states.get(id).filter(|_| self.active.is_none());

@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
+use slotkeeper_core::domain::{
+    Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version, plural,
+};
+
 use super::ChangeLog;
 use super::nodes::{check_port, check_shard_settings};
-use crate::domain::{Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version, plural};
 use crate::state::{AuditEvent, Cluster, Nodes, Shards, Versioned};
 
 /// Sets the cluster's nodes, shards and slot table. The cluster must be empty, or its current version must equal
@@ -67,7 +70,9 @@ pub(super) fn import(
 
 /// Checks that the topology may be replaced, then removes and returns all nodes and shards.
 fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Shards), Rejection> {
-    let (name, shards, current) = (&cluster.name, cluster.shards.len(), cluster.version());
+    let name = &cluster.name;
+    let shards = cluster.shards.len();
+    let current = cluster.version();
     if replaces.is_none() && shards > 0 {
         let reason =
             format!("cluster {name} already has {}; import requires an empty cluster", plural(shards, "shard"));
@@ -78,7 +83,8 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
         return Err(Rejection::conflict(reason));
     }
     if let Some(open) = cluster.plans.values().find(|record| !record.state.is_final()).filter(|_| shards > 0) {
-        let (plan, state) = (&open.plan.id, open.state.as_str());
+        let plan = &open.plan.id;
+        let state = open.state.as_str();
         let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
         return Err(Rejection::conflict(reason));
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper_core::domain::{ClusterScope, MemberId, PrincipalName, Rejection, Role, is_peer_address};
+
 use super::Outcome;
-use crate::domain::{ClusterScope, MemberId, PrincipalName, Rejection, Role, is_peer_address};
 use crate::state::{AuditEvent, AuditOnlyOp, Invited, MemberChange, Receipt, State, Token};
 
 /// Maximum Raft member id. Ids are never reused, so this also limits the size of `members.removed`.
@@ -119,8 +120,9 @@ fn outcome(member: MemberId, audit: Vec<AuditEvent>) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::{Instant, TokenId};
+
     use super::*;
-    use crate::domain::{Instant, TokenId};
     use crate::state::fixture::command;
     use crate::state::{Applied, Op, Restoration, RestoreSource};
 
@@ -183,7 +185,7 @@ mod tests {
 
     #[test]
     fn restore_clears_removal_and_invitation_of_initial_members() {
-        let by = crate::domain::Principal::system("test");
+        let by = slotkeeper_core::domain::Principal::system("test");
         let mut state = State::default();
         change(&mut state, remove(1)).unwrap();
         change(&mut state, remove(2)).unwrap();
@@ -222,7 +224,8 @@ mod tests {
     #[test]
     fn commands_from_earlier_terms_are_rejected() {
         let mut state = State::default();
-        let system = |op| crate::state::Command { by: crate::domain::Principal::system("executor"), ..command(0, op) };
+        let system =
+            |op| crate::state::Command { by: slotkeeper_core::domain::Principal::system("executor"), ..command(0, op) };
         let in_term = |term| system(Op::InTerm { term, what: Box::new(Op::Expire) });
         assert!(state.apply(&in_term(3)).outcome.is_ok());
         let fenced = state.apply(&system(Op::Lead { term: 5 }));

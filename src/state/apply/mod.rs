@@ -30,12 +30,13 @@ mod tests;
 
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, Principal, Rejection, Role, ShardId};
+
 use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
     PlanRecord, Receipt, State, invariants,
 };
-use crate::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, Principal, Rejection, Role, ShardId};
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
 /// message is truncated, because the failure must still be recorded.
@@ -66,7 +67,8 @@ impl Outcome {
     fn append(&mut self, later: Self) {
         self.audit.extend(later.audit);
         self.events.extend(later.events);
-        (self.subject, self.receipt) = (later.subject, later.receipt);
+        self.subject = later.subject;
+        self.receipt = later.receipt;
     }
 }
 

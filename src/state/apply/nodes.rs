@@ -1,9 +1,10 @@
 //! Changes to individual nodes and shards. A shard is draining if and only if none of its nodes is active.
 
-use super::{ChangeLog, check_revision};
-use crate::domain::{
+use slotkeeper_core::domain::{
     Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable, Zone, plural,
 };
+
+use super::{ChangeLog, check_revision};
 use crate::state::cluster::REMOVED_MAX;
 use crate::state::{AuditEvent, Change, Cluster, Place, SettingChange, Versioned};
 
@@ -136,7 +137,8 @@ pub(super) fn remove(
     let drain_first = "run `node drain` and roll out the plan first";
     let shard = cluster.shard_of(id).expect("every node is in a shard").value.clone();
     let slots = cluster.table.count_of(&shard.id) as usize;
-    let (name, owned) = (&shard.id, plural(slots, "slot"));
+    let name = &shard.id;
+    let owned = plural(slots, "slot");
     if shard.primary != *id {
         let mut remaining = shard.clone();
         remaining.replicas.retain(|replica| replica != id);
@@ -166,7 +168,9 @@ pub(super) fn remove(
         shard_removed: shard.primary == *id,
     });
     cluster.remove_node(id);
-    (log.node, log.shard, log.revision) = (Some(id.clone()), Some(shard.id), None);
+    log.node = Some(id.clone());
+    log.shard = Some(shard.id);
+    log.revision = None;
     Ok(())
 }
 
@@ -317,5 +321,7 @@ fn shard_state_event(cluster: &Cluster, id: &ShardId) -> AuditEvent {
 }
 
 fn set_subject(log: &mut ChangeLog, node: Option<&NodeId>, shard: Option<&ShardId>, revision: u64) {
-    (log.node, log.shard, log.revision) = (node.cloned(), shard.cloned(), Some(revision));
+    log.node = node.cloned();
+    log.shard = shard.cloned();
+    log.revision = Some(revision);
 }

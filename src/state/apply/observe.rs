@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper_core::domain::{
+    ActionState, Address, CauseCode, Instant, Node, NodeId, NodeState, Rejection, RolloutState, ShardState,
+};
+
 use super::effect::promote;
 use super::nodes::{check_port, set_node_state};
 use super::{Context, Outcome, check_revision, rollout};
-use crate::domain::{
-    ActionState, Address, CauseCode, Instant, Node, NodeId, NodeState, Rejection, RolloutState, ShardState,
-};
 use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, SteerVerb};
 
 /// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
@@ -89,7 +90,8 @@ fn retry_rollout(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome
     let Some(active) = active.filter(|active| !active.restored && active.data_loss.unacknowledged().is_empty()) else {
         return Ok(Outcome::default());
     };
-    let (plan, has_failures) = (active.plan.clone(), active.in_state(&[ActionState::Failed]).next().is_some());
+    let plan = active.plan.clone();
+    let has_failures = active.in_state(&[ActionState::Failed]).next().is_some();
     match (active.state, active.cause.as_ref().map(|cause| cause.code)) {
         (RolloutState::Blocked, Some(ActionFailed | ActionIncomplete | FencingFailed | VerificationFailed)) => {
             rollout::steer(cluster, context, &plan, SteerVerb::Resume, &BTreeSet::new())

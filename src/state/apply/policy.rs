@@ -1,6 +1,7 @@
 //! Checks a plan against the cluster policy when it is proposed, approved and started.
 
-use crate::domain::{CheckLevel, Limits, Plan, Rejection, are_within};
+use slotkeeper_core::domain::{CheckLevel, Limits, Plan, Rejection, are_within};
+
 use crate::state::Cluster;
 
 /// Checks that `plan` is at least as strict as the cluster's policy. Returns `true` if it needs no approval.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{Action, ActionKind, Plan, PlanState, PlanVerb, Rejection, SlotSet};
+
 use super::Context;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
-use crate::domain::{Action, ActionKind, Plan, PlanState, PlanVerb, Rejection, SlotSet};
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, ProposedPlan};
 
 /// Validates and stores a plan. The new plan supersedes the plan that is waiting for review or start, if any, and
@@ -73,7 +74,8 @@ fn supersede(cluster: &mut Cluster, plan: &Plan, events: &mut Vec<Event>) -> Res
     let state = record.state.after(PlanVerb::Supersede);
     let state = state.ok_or_else(|| invalid_plan_state(old, record.state, "supersede"))?;
     let record = cluster.record_mut(old)?;
-    (record.state, record.superseded_by) = (state, Some(plan.id.clone()));
+    record.state = state;
+    record.superseded_by = Some(plan.id.clone());
     events.push(cluster.plan_changed(old));
     Ok(())
 }
@@ -92,7 +94,9 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
             return invalid("actions", format!("expected a-{number}, found {}", action.id));
         }
         if action.kind.slots() > plan.limits.slots_per_move as usize {
-            let (id, slots, limit) = (action.id, action.kind.slots(), plan.limits.slots_per_move);
+            let id = action.id;
+            let slots = action.kind.slots();
+            let limit = plan.limits.slots_per_move;
             return invalid("actions", format!("{id} moves {slots} slots, but slots_per_move is {limit}"));
         }
         if action.kind.source().is_some() && action.kind.source() == action.kind.target() {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper_core::domain::{Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
+
 use super::discard::resolve_pending;
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome};
-use crate::domain::{Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
 use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, Receipt};
 
 /// The decision that closes a plan.
@@ -46,7 +47,8 @@ pub(super) fn approve(
     let record = cluster.record_mut(id)?;
     record.acks = all_acks;
     record.approvals.push(Approval { by: context.by.clone(), at: context.now, digest });
-    let (given, needed) = (record.approvals.len(), record.plan.approvals_required);
+    let given = record.approvals.len();
+    let needed = record.plan.approvals_required;
     if given >= usize::from(needed) {
         record.state = record.state.after(PlanVerb::Approve).expect("proposed plans can be approved");
     }

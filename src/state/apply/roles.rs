@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::effect::Direction;
-use crate::domain::{
+use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, NodeId, NodeState, Placement, PlanBody, Rollout, ShardId, ShardState,
 };
+
+use super::effect::Direction;
 use crate::state::Cluster;
 
 /// Simulates a plan's promotions and replica moves without modifying the cluster.
@@ -19,7 +20,9 @@ pub(super) struct RoleSimulator<'a> {
 
 impl<'a> RoleSimulator<'a> {
     pub fn of(cluster: &'a Cluster) -> Self {
-        let (mut shard_of, mut primary, mut active) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut shard_of = BTreeMap::new();
+        let mut primary = BTreeMap::new();
+        let mut active = BTreeMap::new();
         for (id, shard) in &cluster.shards {
             primary.insert(id, &shard.value.primary);
             shard_of.extend(shard.value.nodes().map(|node| (node, id)));

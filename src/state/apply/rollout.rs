@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper_core::domain::{
+    ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
+    RolloutState, RolloutVerb,
+};
+
 use super::discard::{discard_pending, record_discarded, resolve_pending};
 use super::policy::check_policy;
 use super::review::plan_outcome;
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, TEXT_MAX_BYTES, actions};
-use crate::domain::{
-    ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
-    RolloutState, RolloutVerb,
-};
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
 
 /// The acknowledgement that an operator must give to roll back a cache cluster (`flip` driver). The slots return to
@@ -47,7 +48,8 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
 pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
     let rollout = active_rollout_mut(cluster, &id)?;
-    (rollout.state, rollout.reason) = (RolloutState::Aborting, context.reason.map(str::to_owned));
+    rollout.state = RolloutState::Aborting;
+    rollout.reason = context.reason.map(str::to_owned);
     let in_flight: Vec<_> = rollout.in_flight().collect();
     // Temporarily take the undo log, so that the abort sees no pending changes. Otherwise, the abort would set
     // `max_slots` on partly filled shards, and they could not take over the slots of the lost node.
@@ -312,7 +314,8 @@ fn finish_rollout(
     let rollout = record.rollout.as_mut().expect("the plan is running");
     rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
     rollout.ended_at = Some(context.now);
-    (rollout.restored, rollout.cause) = (false, None);
+    rollout.restored = false;
+    rollout.cause = None;
     cluster.active = None;
     std::iter::once(event).chain(resolve_pending(cluster, id)).collect()
 }
@@ -333,7 +336,8 @@ pub(super) fn active_rollout_mut<'a>(cluster: &'a mut Cluster, id: &PlanId) -> R
 }
 
 pub(super) fn invalid_rollout_state(rollout: &Rollout, verb: &str) -> Rejection {
-    let (plan, state) = (rollout.plan.to_string(), rollout.state.as_str().to_owned());
+    let plan = rollout.plan.to_string();
+    let state = rollout.state.as_str().to_owned();
     Rejection::RolloutState { plan, state, verb: verb.to_owned() }
 }
 

@@ -6,8 +6,9 @@
 use std::slice;
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{Node, Policy, ProbeKind, Rejection};
+
 use super::change::unverified_move;
-use crate::domain::{Node, Policy, ProbeKind, Rejection};
 use crate::state::{Change, Cluster, Op, State, Token};
 
 impl State {

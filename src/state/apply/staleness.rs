@@ -2,12 +2,13 @@
 //!
 //! The reasons why a plan is stale are computed on demand and never stored.
 
-use super::policy::check_policy;
-use super::roles::RoleSimulator;
-use crate::domain::{
+use slotkeeper_core::domain::{
     Action, ActionKind, CheckLevel, Fingerprint, Instant, NodeRepair, NodeState, Plan, PlanId, PlanState, Rejection,
     ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
 };
+
+use super::policy::check_policy;
+use super::roles::RoleSimulator;
 use crate::state::Cluster;
 
 /// Maximum number of cluster changes that are listed as reasons why a plan is stale.
@@ -63,7 +64,8 @@ impl Cluster {
                 None => changes.push(format!("shard {id} was removed")),
                 Some(now) => {
                     if now.weight != planned.weight {
-                        let (planned, now) = (planned.weight.get(), now.weight.get());
+                        let planned = planned.weight.get();
+                        let now = now.weight.get();
                         changes.push(format!("the weight of shard {id} changed from {planned} to {now}"));
                     }
                     if now.state != planned.state {

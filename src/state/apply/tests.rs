@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::domain::{
+use slotkeeper_core::domain::{
     ActionId, Cause, CauseCode, DriverKind, Epoch, Host, Node, NodeState, PlanState, Principal, Rejection, Rollout,
     RolloutState, Slot, Weight,
 };
+
 use crate::state::fixture::{command, create, id, import, plan};
 use crate::state::{Applied, AuditHead, Change, Cluster, Command, Failover, Op, Place, State, SteerVerb};
 
@@ -25,7 +26,7 @@ impl Fixture {
         let mut fixture = Fixture::new();
         fixture.accept(create("main", DriverKind::Manual));
         fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
-        let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+        let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         let plan = Arc::new(plan(cluster, "p-1", &[("a", "b", "0-9")]));
         fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(plan) });
         fixture.accept(Op::Start { cluster: id("main"), plan: id("p-1") });
@@ -49,12 +50,12 @@ impl Fixture {
     }
 
     fn rollout(&self) -> &Rollout {
-        let cluster = &self.state.clusters[&id::<crate::domain::ClusterName>("main")];
-        cluster.plans[&id::<crate::domain::PlanId>("p-1")].rollout.as_ref().unwrap()
+        let cluster = &self.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
+        cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")].rollout.as_ref().unwrap()
     }
 
     fn epoch(&self) -> Epoch {
-        self.state.clusters[&id::<crate::domain::ClusterName>("main")].epoch
+        self.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")].epoch
     }
 }
 
@@ -75,7 +76,8 @@ fn scale_out_completes_with_flip_and_manual_drivers() {
         };
         let place = Place::NewShard { shard: id("c"), weight: Weight::ONE };
         let changes = vec![Change::AddNode { node, place }];
-        let preview = fixture.state.clusters[&id::<crate::domain::ClusterName>("main")].with_changes(&changes).unwrap();
+        let preview =
+            fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")].with_changes(&changes).unwrap();
         let plan = Arc::new(plan(&preview, "p-1", &[("a", "c", "0-9"), ("b", "c", "8192-8201")]));
         fixture.accept(Op::Change { cluster: id("main"), changes, plan: Some(plan) });
         assert_eq!((fixture.epoch(), preview.epoch), (Epoch(3), Epoch(3)));
@@ -90,8 +92,8 @@ fn scale_out_completes_with_flip_and_manual_drivers() {
         assert_eq!(fixture.epoch(), if driver == DriverKind::Flip { Epoch(4) } else { Epoch(5) });
         fixture.accept(Op::Complete { cluster: id("main"), plan: id("p-1") });
 
-        let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
-        let record = &cluster.plans[&id::<crate::domain::PlanId>("p-1")];
+        let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
+        let record = &cluster.plans[&id::<slotkeeper_core::domain::PlanId>("p-1")];
         assert_eq!(record.state, PlanState::Succeeded);
         assert_eq!(record.rollout.as_ref().unwrap().state, RolloutState::Succeeded);
         assert_eq!(cluster.active, None);
@@ -158,12 +160,12 @@ fn withdrawal_keeps_an_empty_shard_that_the_plan_did_not_add() {
     let mut fixture = Fixture::new();
     fixture.accept(create("main", DriverKind::Redis));
     fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")]));
-    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let mut plan = plan(cluster, "p-1", &[("a", "c", "0-9")]);
     plan.intent.add = vec![(id("c"), Weight::ONE)];
     fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(plan)) });
     fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1") });
-    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     assert_eq!((cluster.shards.len(), cluster.leaving.len()), (3, 0));
 }
 
@@ -198,7 +200,7 @@ fn only_failovers_during_an_action_are_reported() {
     let node = Node { id: id("r1"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
     fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
-    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let plan = Arc::new(plan(cluster, "p-1", &[("a", "b", "0-9"), ("a", "b", "10-19")]));
     fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(plan) });
     fixture.accept(Op::Start { cluster: id("main"), plan: id("p-1") });
@@ -208,7 +210,7 @@ fn only_failovers_during_an_action_are_reported() {
         Op::Observe { cluster: id("main"), failovers }
     };
     let failed_over = |fixture: &Fixture, number| {
-        let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+        let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         let shards = cluster.failovers_during(cluster.active_plan().unwrap(), ActionId(number));
         shards.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
@@ -240,7 +242,7 @@ fn with_replicas() -> Fixture {
 #[test]
 fn replica_with_the_last_copy_of_data_cannot_be_removed() {
     let fixture = with_replicas();
-    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let removed = |primary: &str, replica: &str, lost: bool| {
         let drain = |node: &str, lost: bool| Change::DrainNode { node: id(node), lost };
         let remove = Change::RemoveNode { node: id(replica), if_match: None };
@@ -257,7 +259,7 @@ fn replica_with_the_last_copy_of_data_cannot_be_removed() {
 #[test]
 fn rejected_primary_removal_names_the_next_step() {
     let fixture = with_replicas();
-    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let remove = |node: &str| Change::RemoveNode { node: id(node), if_match: None };
     let drained = Change::DrainShard { shard: id("b") };
     let drain = "run `node drain` and roll out the plan first";
@@ -282,7 +284,7 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
         fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
         let failovers = vec![Failover { shard: id("a"), from: id("node-a"), to: id("ra") }];
         fixture.accept(Op::Observe { cluster: id("main"), failovers });
-        let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
-        assert_eq!(cluster.nodes[&id::<crate::domain::NodeId>("ra")].value.state, state);
+        let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
+        assert_eq!(cluster.nodes[&id::<slotkeeper_core::domain::NodeId>("ra")].value.state, state);
     }
 }

@@ -1,7 +1,8 @@
 //! Creating and revoking tokens. Only the hash of a secret is stored.
 
+use slotkeeper_core::domain::{ClusterScope, Instant, PrincipalName, Rejection, Role, TokenId};
+
 use super::Outcome;
-use crate::domain::{ClusterScope, Instant, PrincipalName, Rejection, Role, TokenId};
 use crate::state::cluster::{CLUSTERS_MAX, TOKENS_MAX};
 use crate::state::{AuditEvent, Receipt, State, Token};
 

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use crate::domain::{
+use slotkeeper_core::domain::{
     Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch, Generation,
     HealthStatus, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
 };
+
 use crate::state::{PendingChange, ShardSettings, SteerVerb};
 
 /// One effect of a command. The `Display` implementation renders it for operators.

@@ -3,9 +3,9 @@
 use std::fmt::{self, Display, Formatter};
 
 use serde_json::Value;
+use slotkeeper_core::domain::{NodeState, SLOT_COUNT, Zone, plural};
 
 use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
-use crate::domain::{NodeState, SLOT_COUNT, Zone, plural};
 use crate::state::{PendingChange, SteerVerb};
 
 impl Display for AuditEvent {
@@ -18,7 +18,8 @@ impl Display for AuditEvent {
             Self::ClusterConfigured { changes } if changes.is_empty() => f.write_str("configuration unchanged"),
             Self::ClusterConfigured { changes } => f.write_str(&join(changes, "; ")),
             Self::ClusterImported { shards, nodes, unassigned, replaces } => {
-                let (shards, nodes) = (plural(*shards, "shard"), plural(*nodes, "node"));
+                let shards = plural(*shards, "shard");
+                let nodes = plural(*nodes, "node");
                 let owned = SLOT_COUNT.saturating_sub(*unassigned);
                 write!(f, "imported {shards} with {nodes}, {owned} slots owned, {unassigned} unassigned")?;
                 replaces.map_or(Ok(()), |version| write!(f, ", replacing version {version}"))
@@ -154,7 +155,8 @@ impl Display for SettingChange {
 impl Display for ProposedPlan {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let state = if self.auto_approved { "approved by policy" } else { "proposed" };
-        let (actions, slots) = (plural(self.actions, "action"), plural(self.slots, "slot"));
+        let actions = plural(self.actions, "action");
+        let slots = plural(self.slots, "slot");
         write!(f, "plan {} {state}: {actions}, {slots}, base epoch {}", self.plan, self.base_epoch)?;
         if let Some(old) = &self.supersedes {
             write!(f, ", superseding {old}")?;
@@ -165,7 +167,8 @@ impl Display for ProposedPlan {
 
 impl Display for ActionBatch {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (actions, slots) = (plural(self.actions, "action"), plural(self.slots, "slot"));
+        let actions = plural(self.actions, "action");
+        let slots = plural(self.slots, "slot");
         let ellipsis = if self.actions > self.first_ids.len() { ", …" } else { "" };
         write!(f, "{actions} ({slots}): {}{ellipsis}", join(&self.first_ids, ", "))
     }

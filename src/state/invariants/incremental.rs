@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use slotkeeper_core::domain::{Action, ActionId, ActionState, Node, NodeId, Rollout, Shard, Slot, SlotSet, UNASSIGNED};
+
 use super::{
     assert_action, assert_actions, assert_counts, assert_moving, assert_moving_count, assert_node, assert_plan_counts,
     assert_plans, assert_record, assert_served, assert_shard, assert_table, moving_range_count,
 };
-use crate::domain::{Action, ActionId, ActionState, Node, NodeId, Rollout, Shard, Slot, SlotSet, UNASSIGNED};
 use crate::state::{Cluster, PlanRecord, Versioned};
 
 /// Checks the invariants of `after`, assuming that they hold for `before`.
@@ -126,18 +127,21 @@ struct RolloutDiff<'a> {
 /// Returns the active rollout as it is in `before` and in `after`. Returns `None` if either has no rollout, or if the
 /// plan, driver or set of shards changed. The caller must then run the full check.
 fn rollout_diff<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<RolloutDiff<'a>> {
-    let (old, new) = (before.active_plan()?, after.active_plan()?);
+    let old = before.active_plan()?;
+    let new = after.active_plan()?;
     let same = Arc::ptr_eq(&old.plan, &new.plan)
         && before.active == after.active
         && before.driver == after.driver
         && after.table.has_shards_of(&before.table);
-    let (before, after) = (old.rollout.as_ref()?, new.rollout.as_ref()?);
+    let before = old.rollout.as_ref()?;
+    let after = new.rollout.as_ref()?;
     same.then_some(RolloutDiff { record: new, before, after })
 }
 
 impl RolloutDiff<'_> {
     fn assert_changes(&self, before: &Cluster, after: &Cluster) {
-        let (mut touched, mut expected) = (SlotSet::new(), before.moving.len());
+        let mut touched = SlotSet::new();
+        let mut expected = before.moving.len();
         for action in self.changed() {
             assert_action(after, self.after, action);
             action.kind.ranges().iter().for_each(|range| touched.insert_range(*range));

@@ -5,13 +5,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Once};
 
 use proptest::prelude::*;
+use slotkeeper_core::domain::{
+    ActionId, ClusterName, DriverKind, Epoch, Host, PlanId, RolloutState, SharedMap, Slot, SlotTable, Weight,
+};
 
 use super::super::fixture::{command, create, id, import, plan};
 use super::super::{Cluster, Op, State, Versioned};
 use super::*;
-use crate::domain::{
-    ActionId, ClusterName, DriverKind, Epoch, Host, PlanId, RolloutState, SharedMap, Slot, SlotTable, Weight,
-};
 
 /// A cluster in the middle of a rollout: one action done, one in flight, one pending.
 fn mid_rollout() -> (State, Cluster) {

@@ -3,8 +3,8 @@
 use std::future::ready;
 
 use serde_json::{Value, json};
-use slotkeeper::client::{CacheOptions, Client, TopologyCache, read_topology_file};
-use slotkeeper::domain::{ClusterName, Slot};
+use slotkeeper_client::{CacheOptions, Client, TopologyCache, read_topology_file};
+use slotkeeper_core::domain::{ClusterName, Slot};
 
 use crate::support::harness::eventually;
 use crate::support::mock_server::MockServer;

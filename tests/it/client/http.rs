@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use slotkeeper::client::{Client, ClientError};
-use slotkeeper::domain::{ClusterName, NodeId, PlanId, ShardId};
-use slotkeeper::wire::{
+use slotkeeper_client::{Client, ClientError};
+use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, ShardId};
+use slotkeeper_core::wire::{
     DrainRequest, ImportRequest, PlanRequest, ReasonRequest, Revision, ShardDrainRequest, ShardPatch, Text,
 };
 use tokio::time::Instant;

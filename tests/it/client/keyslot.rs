@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use serde_json::Value;
-use slotkeeper::domain::Slot;
+use slotkeeper_core::domain::Slot;
 
 #[test]
 fn all_implementations_agree_with_redis() {
@@ -15,7 +15,7 @@ fn all_implementations_agree_with_redis() {
         let key: Vec<u8> = (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect();
         let slot = Slot::new(u16::try_from(vector["slot"].as_u64().unwrap()).unwrap()).unwrap();
         assert_eq!(Slot::of_key(&key), slot, "crc16: {hex}");
-        assert_eq!(slotkeeper::client::slot_of_key(&key), slot, "client: {hex}");
+        assert_eq!(slotkeeper_client::slot_of_key(&key), slot, "client: {hex}");
         assert_eq!(reference_slot(&key), slot, "reference: {hex}");
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use slotkeeper::client::{CacheError, CacheOptions, Client, ClientError, TopologyCache};
-use slotkeeper::domain::{ClusterId, ClusterName, Version};
+use slotkeeper_client::{CacheError, CacheOptions, Client, ClientError, TopologyCache};
+use slotkeeper_core::domain::{ClusterId, ClusterName, Version};
 use tokio::time::Instant;
 
 use crate::support::mock_server::{DEADLINE, MockServer, topology, unused_address, within};

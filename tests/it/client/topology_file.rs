@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use slotkeeper::client::{CacheOptions, Client, TopologyCache, read_topology_file, write_topology_file};
-use slotkeeper::domain::{ClusterName, Topology};
-use slotkeeper::wire::TopologyBody;
+use slotkeeper_client::{CacheOptions, Client, TopologyCache, read_topology_file, write_topology_file};
+use slotkeeper_core::domain::{ClusterName, Topology};
+use slotkeeper_core::wire::TopologyBody;
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::support::harness::eventually;

@@ -1,9 +1,9 @@
 //! Auditing of group administration, and recovery from a lost admin token.
 
 use serde_json::json;
-use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
 use slotkeeper::raft::{Backup, RestoreContext};
 use slotkeeper::state::{AuditHead, AuditOnlyOp, AuditRecord, COMMAND_VERSION, Command, Op, State};
+use slotkeeper_core::domain::{Instant, Principal, PrincipalName, Role};
 
 use super::*;
 use crate::support::harness::Group;

@@ -4,8 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use slotkeeper::client::{CacheOptions, Client, TopologyCache};
-use slotkeeper::domain::ClusterName;
+use slotkeeper_client::{CacheOptions, Client, TopologyCache};
+use slotkeeper_core::domain::ClusterName;
+use slotkeeper_test_support::http_client;
 
 use super::*;
 use crate::support::harness::{BINARY, Group, TIMEOUT, free_port};
@@ -187,7 +188,7 @@ async fn snapshot_on_demand_requires_admin() {
     let request_as_operator = |method, path: &'static str| {
         let (operator, url) = (operator.clone(), member.url.clone());
         async move {
-            let client = reqwest::Client::new();
+            let client = http_client().build().unwrap();
             client.request(method, format!("{url}{path}")).bearer_auth(operator).send().await.unwrap().status()
         }
     };

@@ -1,21 +1,21 @@
 //! Tests the SDK and its read-through example against real processes.
 
 #[expect(dead_code, reason = "the test does not call the example's `main`")]
-#[path = "../../../examples/read_through.rs"]
+#[path = "../../../crates/client/examples/read_through.rs"]
 mod read_through;
 
 use std::process::Stdio;
 
 use redis::cmd;
 use serde_json::json;
-use slotkeeper::client::{CacheOptions, Client, Routes, TopologyCache, read_topology_file};
-use slotkeeper::domain::{ClusterName, Topology};
-use slotkeeper::wire::TopologyBody;
+use slotkeeper_client::{CacheOptions, Client, Routes, TopologyCache, read_topology_file};
+use slotkeeper_core::domain::{ClusterName, Topology};
+use slotkeeper_core::wire::TopologyBody;
+use slotkeeper_test_support::free_port;
 
 use self::read_through::{get, invalidate, query};
 use crate::support::harness::{Group, Member, eventually};
 use crate::support::mock_server::topology;
-use crate::test_support::free_port;
 
 /// Makes the node on `port` own every slot.
 async fn route_to(member: &Member, port: u16) {

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::json;
-use slotkeeper::client::{Client, Request};
-use slotkeeper::wire::ClusterCreate;
+use slotkeeper_client::{Client, Request};
+use slotkeeper_core::wire::ClusterCreate;
 
 use super::*;
 use crate::support::harness::{Group, free_port};

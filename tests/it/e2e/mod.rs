@@ -36,6 +36,7 @@ use std::collections::BTreeMap;
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use slotkeeper_test_support::http_client;
 
 use crate::support::harness::{Member, eventually, fixture};
 
@@ -147,7 +148,7 @@ impl Watcher {
         let versions = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
         let recorded = versions.clone();
         let task = tokio::spawn(async move {
-            let client = reqwest::Client::new();
+            let client = http_client().build().unwrap();
             let mut attempt = 0;
             loop {
                 let url = &urls[attempt % urls.len()];

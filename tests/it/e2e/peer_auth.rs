@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use slotkeeper_test_support::http_client;
 
 use crate::support::harness::{BINARY, Group, Member, free_port};
 
@@ -106,7 +107,7 @@ async fn peer_routes_reject_a_wrong_secret_and_leak_no_identity() {
     let dir = tempfile::tempdir().unwrap();
     let group = Group::start(dir.path(), [0, 1, 2]).await;
     let status = group.members[0].get("/v1/status").await.expect(200);
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = http_client().build().unwrap();
     for (id, member) in (1..).zip(&group.members) {
         for route in PEER_ROUTES.iter().chain(&["no-such-route"]) {
             for signature in [None, Some(String::new()), Some("0".repeat(64))] {

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
+use slotkeeper_test_support::http_client;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::bootstrap::{ADMIN_TOKEN, generate_certificates, start_member, wait_for_log, write_secret};
@@ -44,7 +45,7 @@ async fn expiry(member: &Member, listener: &str) -> u64 {
 
 fn client(authorities: &str, identity: Option<[String; 2]>) -> reqwest::Client {
     let roots = reqwest::Certificate::from_pem_bundle(authorities.as_bytes()).unwrap();
-    let mut builder = reqwest::Client::builder().no_proxy().tls_certs_only(roots).timeout(TIMEOUT);
+    let mut builder = http_client().tls_certs_only(roots).timeout(TIMEOUT);
     if let Some(identity) = identity {
         builder = builder.identity(reqwest::Identity::from_pem(identity.concat().as_bytes()).unwrap());
     }
@@ -248,7 +249,7 @@ async fn member_joins_over_tls_and_other_names_are_refused() {
     ];
     let second = start_member(dir.path(), "second", &variables);
     second.ready().await;
-    let sdk = slotkeeper::client::Client::builder([&second.url]).token(ADMIN_TOKEN).timeout(TIMEOUT);
+    let sdk = slotkeeper_client::Client::builder([&second.url]).token(ADMIN_TOKEN).timeout(TIMEOUT);
     let members = sdk.authorities(read(&tls, "ca.pem")).build().unwrap().members().await.unwrap();
     assert_eq!(members.into_iter().map(|member| member.peer_address).collect::<Vec<_>>(), [peer, joining_peer]);
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::StatusCode;
-use slotkeeper::domain::{Instant, MemberId, Principal};
 use slotkeeper::raft::{Config, FatalHook, GroupChange, GroupError, RestoreContext, force_new_group, restore};
+use slotkeeper_core::domain::{Instant, MemberId, Principal};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::sleep;

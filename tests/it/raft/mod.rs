@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use slotkeeper::domain::{ClusterId, ClusterName, DriverKind, Instant, MemberId, Policy, Principal};
 use slotkeeper::raft::{Committed, Config, FatalHook, OpenError, Raft, RaftError, Tuning};
 use slotkeeper::state::{COMMAND_VERSION, Command, Op};
+use slotkeeper_core::domain::{ClusterId, ClusterName, DriverKind, Instant, MemberId, Policy, Principal};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
@@ -124,7 +124,7 @@ pub fn config(dir: &Path, address: SocketAddr) -> Config {
 pub async fn free_addresses(count: usize) -> Vec<SocketAddr> {
     let mut listeners = Vec::new();
     for _ in 0..count {
-        listeners.push(TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap());
+        listeners.push(TcpListener::bind(("127.0.0.1", slotkeeper_test_support::free_port())).await.unwrap());
     }
     listeners.iter().map(|listener| listener.local_addr().unwrap()).collect()
 }

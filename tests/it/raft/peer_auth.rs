@@ -4,6 +4,7 @@ use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use slotkeeper::raft::{GroupChange, RaftError};
 use slotkeeper::state::Command;
+use slotkeeper_test_support::http_client;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -21,7 +22,7 @@ async fn peer_listener_rejects_non_members_and_invalid_requests() {
     let member = Member::start(config(dir.path(), address)).await;
     must_submit(&member.raft, &create("a")).await;
     let group = member.raft.status().group_id;
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = http_client().build().unwrap();
     let post = async |path: &str, group: &str, incarnation: &str, body: Vec<u8>| {
         let request = client
             .post(format!("http://{address}{path}"))
@@ -69,7 +70,7 @@ async fn peers_without_the_secret_are_rejected() {
     let mut members = vec![group.start(0).await, group.start(1).await];
     must_submit(&members[0].raft, &create("a")).await;
     let group_id = members[0].raft.status().group_id;
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = http_client().build().unwrap();
     let address = &group.configs[0].peer_address;
     // Authentication runs before the body is parsed.
     for (signature, verb) in [(None, "identity"), (Some("00"), "identity"), (None, "append")] {
@@ -133,7 +134,7 @@ async fn captured_signature_is_invalid_for_any_other_request() {
     timeout(DEADLINE, impostor).await.unwrap().unwrap();
     members.push(group.start(2).await);
 
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = http_client().build().unwrap();
     let command = serde_json::to_string(&create("forged")).unwrap();
     for (id, route, body, status) in [
         (1, "submit", command.as_str(), 403_u16),

@@ -11,10 +11,10 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
 use futures::future::{BoxFuture, join_all, pending};
 use slotkeeper::controller::{Caller, Controller};
-use slotkeeper::domain::MemberId;
 use slotkeeper::raft::{
     Config, Disk, FatalHook, GroupChange, Lane, Raft, RaftError, Transport, TransportError, Tuning, seeded,
 };
+use slotkeeper_core::domain::MemberId;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;

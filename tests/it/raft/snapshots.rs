@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use slotkeeper::cluster_nodes::{ImportedCluster, adopt};
-use slotkeeper::domain::MemberId;
 use slotkeeper::raft::{Config, GroupChange, Join, Raft, Tuning};
 use slotkeeper::state::{Change, Command, Op};
+use slotkeeper_cluster_nodes::{ImportedCluster, adopt};
+use slotkeeper_core::domain::MemberId;
 use tempfile::TempDir;
 
 use super::{

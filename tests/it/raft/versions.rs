@@ -2,9 +2,10 @@
 
 use futures::StreamExt;
 use serde_json::{Value, json};
-use slotkeeper::domain::Rejection;
 use slotkeeper::raft::{Config, RaftError};
 use slotkeeper::state::Command;
+use slotkeeper_core::domain::Rejection;
+use slotkeeper_test_support::http_client;
 
 use super::*;
 
@@ -68,7 +69,7 @@ impl FakePeer {
         let member = Member::start(Config { ..config(dir.path(), address) }).await;
         must_submit(&member.raft, &create("a")).await;
         let group = member.raft.status().group_id;
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let client = http_client().build().unwrap();
         Self { member, url: format!("http://{address}/raft/v1/1"), group, client, _dir: dir }
     }
 

@@ -8,4 +8,4 @@ mod lifecycle;
 mod resp;
 mod server;
 
-use crate::test_support::free_port;
+use slotkeeper_test_support::free_port;

@@ -8,7 +8,7 @@ use axum::http::Method;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
-use slotkeeper::domain::{Epoch, Generation, Version};
+use slotkeeper_core::domain::{Epoch, Generation, Version};
 use tokio::time::sleep;
 
 use super::member::{Machine, host, is_set};

@@ -15,11 +15,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use slotkeeper::controller::{BootstrapConfig, Controller};
-use slotkeeper::domain::{DriverKind, Instant, Limits, MemberId, Policy};
-use slotkeeper::driver::Driver;
 use slotkeeper::executor;
 use slotkeeper::raft::{Config, Disk, FatalHook, Join, OpenError, Raft, Tuning, seeded};
 use slotkeeper::server::{self, ServerConfig};
+use slotkeeper_core::domain::{DriverKind, Instant, Limits, MemberId, Policy};
+use slotkeeper_driver::Driver;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 

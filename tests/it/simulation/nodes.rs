@@ -7,8 +7,8 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use slotkeeper::controller::Controller;
-use slotkeeper::domain::{ActionState, DriverKind, PlanId, ShardId, Slot, SlotTable};
-use slotkeeper::driver::{Direction, DriverError, Job, Scripted};
+use slotkeeper_core::domain::{ActionState, DriverKind, PlanId, ShardId, Slot, SlotTable};
+use slotkeeper_driver::{Direction, DriverError, Job, Scripted};
 use tokio::time::sleep;
 
 use super::member::Machine;

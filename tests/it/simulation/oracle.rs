@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
-use slotkeeper::domain::{
-    ActionId, ActionState, Digest, MemberId, PlanId, PlanState, SLOT_COUNT, ShardState, UNASSIGNED, Version,
-};
-use slotkeeper::driver::Direction;
 use slotkeeper::raft::Status;
 use slotkeeper::state::{AuditHead, AuditRecord, Cluster, State};
+use slotkeeper_core::domain::{
+    ActionId, ActionState, Digest, MemberId, PlanId, PlanState, SLOT_COUNT, ShardState, UNASSIGNED, Version,
+};
+use slotkeeper_driver::Direction;
 
 use super::nodes::Nodes;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use slotkeeper::domain::MemberId;
 use slotkeeper::raft::Status;
+use slotkeeper_core::domain::MemberId;
 use turmoil::{Builder, Sim};
 
 use super::Options;

@@ -1,9 +1,9 @@
 //! Size limits and eviction order of the state's collections.
 
-use slotkeeper::domain::{ClusterName, Instant, PlanId, Rejection};
 use slotkeeper::state::{
     Applied, CLUSTERS_MAX, Change, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, Op, State, TOKENS_MAX,
 };
+use slotkeeper_core::domain::{ClusterName, Instant, PlanId, Rejection};
 
 use super::script_parser::{command, id};
 

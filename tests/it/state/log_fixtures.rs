@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use slotkeeper::domain::{ActionId, Cause, CauseCode, DataLossReport, Instant, Principal, PrincipalName, Role, Slot};
 use slotkeeper::raft::{self, Config, FatalHook, Raft, RestoreContext, Tuning};
 use slotkeeper::state::{AuditOnlyOp, COMMAND_VERSION, Change, Command, MemberChange, Op, Place, State, SteerVerb};
+use slotkeeper_core::domain::{
+    ActionId, Cause, CauseCode, DataLossReport, Instant, Principal, PrincipalName, Role, Slot,
+};
 use tempfile::TempDir;
 
 use super::script_parser::{Words, command};

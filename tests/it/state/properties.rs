@@ -7,10 +7,10 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
-use slotkeeper::domain::{
+use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State};
+use slotkeeper_core::domain::{
     ClusterName, Instant, PlanId, PlanState, PlanVerb, RolloutState, RolloutVerb, SLOT_COUNT, Serving, Slot,
 };
-use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State};
 
 use super::script_parser::{command, id};
 

@@ -6,14 +6,14 @@ use std::fmt::Debug;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use slotkeeper::domain::{
-    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope, DriverKind,
-    Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal,
-    PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
-};
 use slotkeeper::state::{
     COMMAND_VERSION, Change, Cluster, Command, Failover, HealthReport, Idempotency, ObservedAddress, Op, Place, State,
     SteerVerb,
+};
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope, DriverKind,
+    Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal,
+    PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -110,7 +110,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             Op::CreateCluster { name: name(), id, driver, policy }
         }
         "configure" => {
-            let current = state.clusters.get::<slotkeeper::domain::ClusterName>(&name());
+            let current = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
             let driver = words.get("driver").map(|driver: String| driver_kind(&driver));
             let policy = current.map(|cluster| policy(words, &cluster.policy));
             Op::ConfigureCluster { name: name(), if_match: words.get("if"), driver, policy }
@@ -126,8 +126,8 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         "left" => Op::NodeLeft { cluster: name(), node: id(words.word(2)) },
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {
-                let cluster = state.clusters.get::<slotkeeper::domain::ClusterName>(&name());
-                let record = cluster.and_then(|c| c.plans.get::<slotkeeper::domain::PlanId>(&plan()));
+                let cluster = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
+                let record = cluster.and_then(|c| c.plans.get::<slotkeeper_core::domain::PlanId>(&plan()));
                 record.map_or_else(|| id(&format!("sha256:{}", "0".repeat(64))), |record| record.digest)
             });
             Op::Approve { cluster: name(), plan: plan(), digest, acks: words.list("ack") }
@@ -185,7 +185,7 @@ fn health_op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> O
     let (cluster, node) = (id(words.word(1)), node_at(words.word(2), None, None));
     let nodes = vec![node.id.clone()];
     let plan = |change| {
-        let before = &state.clusters[&id::<slotkeeper::domain::ClusterName>(words.word(1))];
+        let before = &state.clusters[&id::<slotkeeper_core::domain::ClusterName>(words.word(1))];
         let after = before.failover_base().unwrap().with_changes(&[change]).unwrap();
         Arc::new(parse_plan(&after, &Words::of(words.line.split_once("=>").unwrap().1), by, at))
     };
@@ -388,7 +388,7 @@ fn action(cluster: &Cluster, word: &str) -> ActionKind {
         ["promote", shard, from, to] => ActionKind::Promote { shard: id(shard), from: id(from), to: id(to) },
         ["replica", node, shard] => ActionKind::SetReplicaOf { node: id(node), shard: id(shard) },
         ["repair", slot, owner] => {
-            ActionKind::RepairSlot { slot: slotkeeper::domain::Slot::new(id(slot)).unwrap(), owner: id(owner) }
+            ActionKind::RepairSlot { slot: slotkeeper_core::domain::Slot::new(id(slot)).unwrap(), owner: id(owner) }
         }
         _ => panic!("unknown action {word:?}"),
     }

@@ -7,8 +7,8 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use slotkeeper::domain::{ActionState, ClusterName, Instant, NodeState, PlanId, Rollout, ShardState};
 use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, PlanRecord, State};
+use slotkeeper_core::domain::{ActionState, ClusterName, Instant, NodeState, PlanId, Rollout, ShardState};
 
 use super::script_parser::{Words, command, id};
 
@@ -152,7 +152,7 @@ fn show(cluster: &Cluster) -> String {
             .unwrap();
     }
     if !cluster.removed.is_empty() {
-        let removed: Vec<&str> = cluster.removed.iter().map(slotkeeper::domain::NodeId::as_str).collect();
+        let removed: Vec<&str> = cluster.removed.iter().map(slotkeeper_core::domain::NodeId::as_str).collect();
         writeln!(text, "  removed {}", removed.join(" ")).unwrap();
     }
     for node in &cluster.leaving {

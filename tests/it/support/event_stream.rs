@@ -1,6 +1,7 @@
 //! A client for server-sent events.
 
 use serde_json::Value;
+use slotkeeper_test_support::http_client;
 
 use super::harness::{Member, TIMEOUT};
 
@@ -24,7 +25,7 @@ impl EventStream {
 
     /// Opens a stream. `token` and `last_id` may be empty.
     pub async fn open_with(member: &Member, token: &str, path: &str, last_id: &str) -> Self {
-        let client = reqwest::Client::builder().tls_certs_only([]).timeout(2 * TIMEOUT).build().unwrap();
+        let client = http_client().timeout(2 * TIMEOUT).build().unwrap();
         let mut request = client.get(format!("{}{path}", member.url)).header("accept", "text/event-stream");
         if !token.is_empty() {
             request = request.bearer_auth(token);

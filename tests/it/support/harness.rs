@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
-
-pub use crate::test_support::free_port;
+pub use slotkeeper_test_support::free_port;
+use slotkeeper_test_support::http_client;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
 
@@ -211,7 +211,7 @@ impl Member {
         // Loading the system certificates would cost more than the request itself.
         let pem = self.ca_file.as_ref().map(|path| std::fs::read(path).unwrap()).unwrap_or_default();
         let roots = reqwest::Certificate::from_pem_bundle(&pem)?;
-        let client = reqwest::Client::builder().tls_certs_only(roots).timeout(TIMEOUT).build()?;
+        let client = http_client().tls_certs_only(roots).timeout(TIMEOUT).build()?;
         let mut request = client.request(method, format!("{}{path}", self.url));
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);

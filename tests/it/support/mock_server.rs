@@ -6,7 +6,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Request, Response};
 use serde_json::{Value, json};
-use slotkeeper::wire::Problem;
+use slotkeeper_core::wire::Problem;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -124,5 +124,10 @@ pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value 
 
 /// Returns a loopback address with no listener.
 pub async fn unused_address() -> String {
-    TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap().local_addr().unwrap().to_string()
+    TcpListener::bind(("127.0.0.1", slotkeeper_test_support::free_port()))
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string()
 }

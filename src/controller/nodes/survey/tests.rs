@@ -1,7 +1,8 @@
 //! Role changes made by a rollout are not drift.
 
+use slotkeeper_core::domain::{ActionId, Host, Node};
+
 use super::*;
-use crate::domain::{ActionId, Host, Node};
 use crate::state::fixture::{command, create, id, import, plan};
 use crate::state::{Place, State};
 

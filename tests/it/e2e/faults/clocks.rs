@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use slotkeeper::wire::Timestamp;
+use slotkeeper_core::wire::Timestamp;
 
 use super::pauses::start_rollout;
 use super::*;

@@ -1,6 +1,8 @@
 //! Leader crashes during a joint consensus membership change. The next leader must complete or discard the change, and
 //! must never leave the group in the joint configuration.
 
+use slotkeeper_test_support::http_client;
+
 use super::*;
 use crate::e2e::membership::{list_members, prepare_joiner};
 
@@ -44,7 +46,7 @@ async fn kill_in_mid_change(
         (0..4).filter(|&other| other != leader).flat_map(|other| cut(leader, other)).collect()
     });
     let url = format!("{}/v1/members/4/promote", testbed.member(before.0).url);
-    let request = reqwest::Client::new().post(url).bearer_auth(&testbed.member(0).token);
+    let request = http_client().build().unwrap().post(url).bearer_auth(&testbed.member(0).token);
     // Retry, because promotion is rejected while the learner responds slowly on a loaded machine.
     let promotion = tokio::spawn(async move {
         while request.try_clone().expect("the request has no body").send().await.is_ok() {

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use slotkeeper::client::Client;
+use slotkeeper_client::Client;
 use tempfile::TempDir;
 
 use super::verify_audit_log;

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
-use slotkeeper::client::{Client, ClientError, Cluster};
-use slotkeeper::domain::{ClusterName, NodeId, Zone};
-use slotkeeper::wire::{NodePatch, NodeView};
+use slotkeeper_client::{Client, ClientError, Cluster};
+use slotkeeper_core::domain::{ClusterName, NodeId, Zone};
+use slotkeeper_core::wire::{NodePatch, NodeView};
 use tokio::task::JoinHandle;
 
 use super::Testbed;

@@ -1,5 +1,7 @@
 //! Graceful shutdown with pending long polls.
 
+use slotkeeper_test_support::http_client;
+
 use super::*;
 
 /// In-flight requests get 2 s to finish. The remainder allows for a slow machine.
@@ -15,7 +17,7 @@ async fn shutdown_completes_pending_long_polls() {
         "{}/v1/clusters/default/topology?after={}.{}&wait=50",
         member.url, topology["generation"], topology["epoch"]
     );
-    let client = reqwest::Client::new();
+    let client = http_client().build().unwrap();
     let mut waiting = tokio::task::JoinSet::new();
     for _ in 0..200 {
         waiting.spawn(client.get(&url).send());

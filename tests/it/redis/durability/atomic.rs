@@ -1,11 +1,12 @@
 //! Durability of atomic migration on Valkey 9 and Redis 8 with three controllers, client load and crashes.
 
+use slotkeeper_test_support::{Flavor, test_on};
+
 use super::classic::{add_drain_and_rebalance, long_timeout_options, size};
 use super::matrix::{CrashPoint, run_matrix};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server};
-use crate::test_support::{Flavor, test_on};
 
 /// A phase in which the migration is stalled. Valkey can be paused there; Redis can only be slowed down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

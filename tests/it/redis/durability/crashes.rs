@@ -1,6 +1,7 @@
 //! Selected cases of the crash matrix, each on a new cluster. `make proof` runs the full matrix.
 
 use serde_json::json;
+use slotkeeper_test_support::{Flavor, test_on};
 
 use super::atomic::{AtomicCrashPoint, Phase, SLOTS, assert_migrated_atomically, debug_options};
 use super::classic::ClassicCrashPoint;
@@ -8,7 +9,6 @@ use super::fixture::{CrashFixture, Victim};
 use super::load::DataSize;
 use super::matrix::CrashPoint;
 use crate::redis::server::Options;
-use crate::test_support::{Flavor, test_on};
 
 const SIZE: DataSize = DataSize { keys: 6000, big_mb: 0 };
 

@@ -16,6 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
+use slotkeeper_test_support::{Flavor, test_on};
 use tokio::time::sleep;
 
 use super::load::pipeline;
@@ -25,7 +26,6 @@ use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
 use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server, until};
 use crate::support::harness::eventually;
-use crate::test_support::{Flavor, test_on};
 
 const KEYS: u32 = 30_000;
 const SLOTS_PER_ROLLOUT: usize = 480;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use serde_json::json;
+
 use super::fixture::CrashFixture;
 use super::load::DataSize;
 use crate::redis::server::Options;
-
-use serde_json::json;
 
 const PAUSE_COUNT: usize = 4;
 const PAUSE: Duration = Duration::from_secs(1);

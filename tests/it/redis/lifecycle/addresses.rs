@@ -4,13 +4,13 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use slotkeeper_test_support::{Flavor, free_port, test_on};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
-use crate::test_support::{Flavor, free_port, test_on};
 
 /// One key per slot on average, so that every action moves some.
 const KEYS: usize = 16_384;

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
+use slotkeeper_test_support::{Flavor, test_on};
 
 use super::{CLUSTER, Fixture, check, controller};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::{Member, eventually};
-use crate::test_support::{Flavor, test_on};
 
 fn options(flavor: Flavor, arguments: &[&str]) -> Options {
     let extra_args = arguments.iter().map(ToString::to_string).collect();

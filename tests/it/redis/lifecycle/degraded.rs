@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
+use slotkeeper_test_support::{Flavor, free_port, test_on};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
@@ -11,7 +12,6 @@ use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server, until};
 use crate::support::harness::{Member, eventually};
-use crate::test_support::{Flavor, free_port, test_on};
 
 fn options(flavor: Flavor) -> Options {
     Options { binary: flavor.binary(), durable: false, ..Options::default() }

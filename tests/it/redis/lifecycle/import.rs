@@ -5,8 +5,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
 use serde_json::json;
-use slotkeeper::client::{CacheOptions, Client, TopologyCache};
-use slotkeeper::domain::{ClusterName, Slot};
+use slotkeeper_client::{CacheOptions, Client, TopologyCache};
+use slotkeeper_core::domain::{ClusterName, Slot};
 use tokio::time::{Duration, timeout};
 
 use super::{CLUSTER, Fixture, controller};
@@ -92,7 +92,7 @@ async fn import_rejects_invalid_seed_and_reports_unhealthy_cluster() {
         }
     };
     // Try a closed port, an HTTP server and a standalone server.
-    let free = format!("127.0.0.1:{}", crate::test_support::free_port());
+    let free = format!("127.0.0.1:{}", slotkeeper_test_support::free_port());
     assert!(import(free).await.contains("cannot be reached"));
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = other.local_addr().unwrap().to_string();

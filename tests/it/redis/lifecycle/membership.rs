@@ -4,12 +4,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use slotkeeper_test_support::{Flavor, test_on};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server, until};
 use crate::support::harness::eventually;
-use crate::test_support::{Flavor, test_on};
 
 /// Removes a node by its id.
 async fn remove(fixture: &Fixture, id: &str) -> crate::support::harness::Response {

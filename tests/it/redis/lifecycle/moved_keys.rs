@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
+use slotkeeper_test_support::{Flavor, test_on};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, until};
 use crate::support::harness::eventually;
-use crate::test_support::{Flavor, test_on};
 
 const SOURCE: usize = 0;
 const TARGET: usize = 1;

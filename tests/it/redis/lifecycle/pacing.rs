@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
+use slotkeeper_test_support::{Flavor, test_on};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
@@ -10,7 +11,6 @@ use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
-use crate::test_support::{Flavor, test_on};
 
 const KEYS: usize = 20_000;
 const FAILPOINT: &str = "SLOTKEEPER_FAILPOINT";

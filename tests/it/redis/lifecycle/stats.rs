@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use slotkeeper_test_support::{Flavor, test_on};
+
 use super::{Fixture, controller};
 use crate::redis::client::{Client, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
-use crate::test_support::{Flavor, test_on};
 
 /// Checks the CSV header and returns the rows by slot.
 fn rows(csv: &str, header: &str) -> BTreeMap<u16, Vec<u64>> {

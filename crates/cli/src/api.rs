@@ -1,0 +1,169 @@
+//! A blocking wrapper around the controller client, and the mapping from API errors to exit codes.
+
+use std::fmt::Write as _;
+use std::future::Future;
+use std::time::Duration;
+
+use secrecy::ExposeSecret as _;
+use slotkeeper_client::{Client, ClientError, Cluster};
+use slotkeeper_core::domain::{Address, ClusterName, NodeId, ShardId};
+use slotkeeper_core::wire::Problem;
+use tokio::runtime::Runtime;
+
+use crate::error::{CliError, Exit};
+use crate::settings::Settings;
+use crate::term::prefix::resolve_prefix;
+
+/// Maximum length, in characters, of the `detail` field of an API error that also has a `changes` list. If `detail` is
+/// longer, the CLI prints the error's shorter `title` field instead.
+const DETAIL_MAX: usize = 200;
+/// Maximum number of entries printed from an API error's `changes` list.
+const CHANGES_MAX: usize = 5;
+
+/// A blocking client for the controller and the selected cluster.
+pub struct Api {
+    runtime: Runtime,
+    pub client: Client,
+    pub cluster: Cluster,
+}
+
+impl Api {
+    /// Builds a client for the configured endpoints without connecting.
+    pub fn open(settings: &Settings) -> Result<Self, CliError> {
+        let mut builder = Client::builder(settings.endpoints.clone());
+        if settings.timeout_given {
+            builder = builder.timeout(settings.timeout);
+        }
+        if let Some(token) = &settings.token {
+            builder = builder.token(token.expose_secret().to_owned());
+        }
+        let client = settings.tls.apply(builder).build().map_err(|error| settings.tls.annotate(error))?;
+        if settings.verbose {
+            settings.output.note(&format!(
+                "using endpoints {} for cluster {}",
+                client.endpoints().join(", "),
+                settings.cluster
+            ));
+        }
+        let cluster = client.cluster(&ClusterName::new(&settings.cluster)?);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(Self { runtime, client, cluster })
+    }
+
+    /// Blocks on a request and maps its error to an exit code.
+    pub fn call<T>(&self, request: impl Future<Output = Result<T, ClientError>>) -> Result<T, CliError> {
+        self.runtime.block_on(request).map_err(CliError::from)
+    }
+
+    /// Sleeps. The timer is created inside the async block because it needs a runtime context.
+    pub fn pause(&self, time: Duration) {
+        self.runtime.block_on(async { tokio::time::sleep(time).await });
+    }
+
+    /// Blocks on any future.
+    pub fn wait<T>(&self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
+    }
+
+    /// Resolves a node id, unique id prefix or `host:port`.
+    pub fn node(&self, text: &str) -> Result<NodeId, CliError> {
+        let nodes = self.call(self.cluster.nodes())?;
+        let address = text.parse::<Address>().ok();
+        if let Some(node) =
+            nodes.iter().find(|node| address.as_ref().is_some_and(|at| at.host == node.host && at.port == node.port))
+        {
+            return Ok(node.id.clone());
+        }
+        resolve_prefix("node", text, nodes.iter().map(|node| node.id.as_str()), Exit::NotFound)?
+            .parse()
+            .map_err(CliError::from)
+    }
+
+    /// Resolves a shard id, unique id prefix or the `host:port` of one of the shard's nodes.
+    pub fn shard(&self, text: &str) -> Result<ShardId, CliError> {
+        // Ids cannot contain a colon, so this is an address.
+        if text.contains(':') {
+            return Ok(self.call(self.cluster.node(&self.node(text)?))?.shard);
+        }
+        let shards = self.call(self.cluster.shards())?;
+        resolve_prefix("shard", text, shards.iter().map(|shard| shard.id.as_str()), Exit::NotFound)?
+            .parse()
+            .map_err(CliError::from)
+    }
+}
+
+impl From<ClientError> for CliError {
+    fn from(error: ClientError) -> Self {
+        let exit = match &error {
+            ClientError::Problem(problem) if problem.code == "node-unreachable" => Exit::Unavailable,
+            ClientError::Problem(problem) => exit_for_status(problem.status),
+            ClientError::Unreachable { .. } | ClientError::Timeout { .. } => Exit::Unavailable,
+            ClientError::Config { .. } => Exit::Invalid,
+            ClientError::Protocol { .. } => Exit::Error,
+        };
+        let message = match &error {
+            ClientError::Problem(problem) => describe(problem),
+            _ => error.to_string(),
+        };
+        Self::Exit(exit, message)
+    }
+}
+
+/// Converts an API error and appends the follow-up command that `next` suggests, if any.
+pub fn with_next_command(
+    error: ClientError,
+    settings: &Settings,
+    next: impl FnOnce(&Problem) -> Option<String>,
+) -> CliError {
+    let next = match &error {
+        ClientError::Problem(problem) => next(problem),
+        _ => None,
+    };
+    match (CliError::from(error), next) {
+        (CliError::Exit(exit, message), Some(next)) => {
+            CliError::Exit(exit, format!("{message}\n  next: slotkeeper{} {next}", settings.global_flags()))
+        }
+        (other, _) => other,
+    }
+}
+
+const fn exit_for_status(status: u16) -> Exit {
+    match status {
+        400 | 405 | 406 | 413 | 414 | 415 | 422 | 431 => Exit::Invalid,
+        401 | 403 => Exit::Denied,
+        404 => Exit::NotFound,
+        409 | 412 => Exit::Conflict,
+        408 | 429 | 502 | 503 | 504 => Exit::Unavailable,
+        _ => Exit::Error,
+    }
+}
+
+/// Formats an API error response for the terminal.
+fn describe(problem: &Problem) -> String {
+    let mut text = String::new();
+    if let Some(field) = problem.field.as_ref().filter(|field| !problem.detail.starts_with(field.as_str())) {
+        let _ = write!(text, "{field}: ");
+    }
+    let detail = if problem.detail.chars().count() > DETAIL_MAX && !problem.changes.is_empty() {
+        &problem.title
+    } else {
+        &problem.detail
+    };
+    let _ = write!(text, "{detail} ({})", problem.code);
+    let is_unlisted = |change: &&String| !detail.contains(change.as_str());
+    for change in problem.changes.iter().filter(is_unlisted).take(CHANGES_MAX) {
+        let _ = write!(text, "\n  changed since: {change}");
+    }
+    if let Some(more) =
+        problem.changes.iter().filter(is_unlisted).count().checked_sub(CHANGES_MAX).filter(|more| *more > 0)
+    {
+        let _ = write!(text, "\n  … and {more} more changes");
+    }
+    for missing in problem.missing.iter().filter(|missing| !problem.detail.contains(missing.as_str())) {
+        let _ = write!(text, "\n  missing: {missing}");
+    }
+    if problem.status == 401 {
+        text += "\n  pass a token with --token-file FILE or SLOTKEEPER_TOKEN";
+    }
+    text
+}

@@ -1,0 +1,218 @@
+//! `slotkeeper audit`: reads the audit log.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use slotkeeper_core::domain::Role;
+use slotkeeper_core::wire::AuditView;
+use slotkeeper_render::short_ids::ShortIds;
+
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::term::output::{Format, WIDTH, escape, plural, wrap};
+
+const PAGE_SIZE: u16 = 200;
+/// Indentation of continuation lines: the width of the sequence number column.
+const INDENT: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum AuditCommand {
+    /// List the latest records, oldest first
+    #[command(alias = "ls")]
+    List(ListArgs),
+    /// Print the latest records and follow new ones until Ctrl-C
+    Tail(ListArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    /// Maximum number of records
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    pub limit: usize,
+    /// Show only this action, such as plan.approve
+    #[arg(long, value_name = "ACTION")]
+    pub action: Option<String>,
+    /// Include system records, such as rollout steps (always included in JSON output)
+    #[arg(long)]
+    pub all: bool,
+}
+
+impl ListArgs {
+    /// Returns whether to print `record`. JSON output includes system records so that scripts can verify the hash
+    /// chain.
+    fn matches(&self, record: &AuditView, is_human_readable: bool) -> bool {
+        match &self.action {
+            Some(action) => *action == record.action,
+            None => self.all || !is_human_readable || record.by.role != Role::System,
+        }
+    }
+}
+
+pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let (AuditCommand::List(args) | AuditCommand::Tail(args)) = command;
+    let mut reader =
+        Reader { last_seq: 0, first: None, hidden: 0, is_human_readable: settings.output.is_human_readable() };
+    let mut latest = VecDeque::new();
+    reader.read(&api, args, |record| {
+        latest.push_back(record);
+        if latest.len() > args.limit {
+            latest.pop_front();
+        }
+    })?;
+    let latest: Vec<AuditView> = latest.into();
+    if matches!(command, AuditCommand::List(_)) && !settings.output.is_human_readable() {
+        return settings.output.json_list(&latest);
+    }
+    if settings.output.is_human_readable()
+        && let Some(first @ 2..) = reader.first
+        && api.call(api.client.whoami())?.clusters.is_all()
+    {
+        settings.output.note(&format!("records 1 to {} are no longer retained; the log starts at {first}", first - 1));
+    }
+    if args.action.is_none() && reader.hidden > 0 {
+        let records = plural(reader.hidden, "system record");
+        settings.output.note(&format!("{records} hidden; pass --all to include them"));
+    }
+    print(&latest, settings)?;
+    if matches!(command, AuditCommand::List(_)) {
+        return Ok(());
+    }
+    loop {
+        api.pause(POLL_INTERVAL);
+        let mut new = Vec::new();
+        reader.read(&api, args, |record| new.push(record))?;
+        print(&new, settings)?;
+    }
+}
+
+/// A cursor into the audit log.
+struct Reader {
+    last_seq: u64,
+    /// Sequence number of the oldest retained record.
+    first: Option<u64>,
+    hidden: u64,
+    is_human_readable: bool,
+}
+
+impl Reader {
+    /// Reads all new records and passes those that match the filter to `take`.
+    fn read(&mut self, api: &Api, args: &ListArgs, mut take: impl FnMut(AuditView)) -> Result<(), CliError> {
+        loop {
+            let page = api.call(api.client.audit(self.last_seq, PAGE_SIZE))?;
+            let before = self.last_seq;
+            let is_last = page.next.is_none();
+            for record in page.items {
+                self.first.get_or_insert(record.seq);
+                self.last_seq = self.last_seq.max(record.seq);
+                if args.matches(&record, self.is_human_readable) {
+                    take(record);
+                } else {
+                    self.hidden += 1;
+                }
+            }
+            if is_last || self.last_seq == before {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn print(records: &[AuditView], settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return records.iter().try_for_each(|record| settings.output.json(record));
+    }
+    let lines: Vec<String> = records.iter().map(line).collect();
+    let names = match settings.output.format {
+        Format::Wide => ShortIds::full(),
+        _ => ShortIds::within(lines.iter().map(String::as_str)),
+    };
+    let is_wide = settings.output.format == Format::Wide;
+    lines.iter().map(|line| names.shorten(line)).try_for_each(|line| {
+        let line = if is_wide { line } else { wrap_record(&line) };
+        settings.output.text(&line)
+    })
+}
+
+/// Wraps a record with a hanging indent.
+fn wrap_record(line: &str) -> String {
+    if line.chars().count() <= WIDTH {
+        return line.to_owned();
+    }
+    let text = line.trim_start();
+    let before = &line[..line.len() - text.len()];
+    before.to_owned() + &wrap(text, WIDTH - INDENT).join(&format!("\n{:INDENT$}", ""))
+}
+
+fn line(record: &AuditView) -> String {
+    let target = [record.cluster.as_ref().map(ToString::to_string), record.subject.clone()];
+    let target: Vec<String> = target.into_iter().flatten().collect();
+    let reason = record.reason.as_ref().map(|reason| format!(" | {reason}")).unwrap_or_default();
+    escape(&format!(
+        "{:>6}  {}  {} ({})  {}  {}  {}{reason}",
+        record.seq,
+        record.at,
+        record.by.name,
+        record.by.role,
+        record.action,
+        target.join("/"),
+        record.summary
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_core::domain::{Instant, Principal};
+    use slotkeeper_core::wire::{PrincipalBody, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn system_records_are_hidden_by_default_in_tables() {
+        let record = |by: &Principal, action: &str| AuditView {
+            seq: 1,
+            at: Timestamp(Instant(0)),
+            by: PrincipalBody::from(by),
+            action: action.to_owned(),
+            cluster: None,
+            subject: None,
+            events: serde_json::Value::Null,
+            summary: String::new(),
+            reason: None,
+            generation: None,
+            epoch: None,
+            previous: String::new(),
+            hash: String::new(),
+        };
+        let operator = Principal { name: "ops-1".parse().unwrap(), role: Role::Operator, token: None };
+        let records = [record(&operator, "rollout.start"), record(&Principal::system("executor"), "action.begin")];
+        for (action, all, is_human_readable, shown) in [
+            (None, false, true, [true, false]),
+            (None, true, true, [true, true]),
+            (None, false, false, [true, true]),
+            (Some("action.begin"), false, true, [false, true]),
+            (Some("rollout.start"), true, false, [true, false]),
+        ] {
+            let args = ListArgs { limit: 50, action: action.map(str::to_owned), all };
+            let found = records.each_ref().map(|record| args.matches(record, is_human_readable));
+            assert_eq!(found, shown, "{args:?} {is_human_readable}");
+        }
+    }
+
+    #[test]
+    fn long_record_wraps_without_losing_text() {
+        let head = "     7  2026-03-02T14:05:00Z  ops-1 (operator)  cluster.change  prod-eu/p-7q2m4xkz  ";
+        let long = format!("{head}{} | {}", "shard 01234567 of 8192 slots is draining; ".repeat(9), "x".repeat(300));
+        let shown = wrap_record(&long);
+        assert!(shown.lines().count() > 5 && shown.lines().all(|line| line.chars().count() <= 94), "{shown}");
+        assert!(shown.starts_with(head.trim_end()), "{shown}");
+        assert!(shown.lines().skip(1).all(|line| line.starts_with("        ")), "{shown}");
+        let bare = |text: &str| text.split_whitespace().collect::<String>();
+        assert_eq!(bare(&shown), bare(&long));
+        let short = format!("{head}ok");
+        assert_eq!(wrap_record(&short), short);
+    }
+}

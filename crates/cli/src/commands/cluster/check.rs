@@ -1,0 +1,199 @@
+//! `slotkeeper cluster check`: reports unassigned slots and topology drift.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use slotkeeper_core::domain::{NodeId, Topology, Zone};
+use slotkeeper_core::wire::{DriftItem, DriftView};
+
+use crate::error::{CliError, Exit};
+use crate::settings::Settings;
+use crate::shared::hints::Report;
+use crate::term::output::{Format, escape, plural};
+
+/// Maximum number of drift items of one kind listed without `-o wide`.
+const MAX_ITEMS: usize = 5;
+const UNREACHABLE: &str = "unreachable";
+
+/// Prints the report. Returns [`Exit::Conflict`] if it contains any problem.
+pub fn check(
+    topology: &Topology,
+    drift: Option<&DriftView>,
+    health: &[String],
+    settings: &Settings,
+) -> Result<(), CliError> {
+    let mut violations = violations(topology);
+    violations.extend_from_slice(health);
+    let items = drift.map_or(&[][..], |drift| &drift.drift);
+    if settings.output.is_human_readable() {
+        let mut text = heading(topology, drift, &settings.cluster);
+        for moving in &topology.moving {
+            let range = moving.range.to_string();
+            let from = moving.from.as_str();
+            let to = moving.to.as_str();
+            text.extend(["      slots ", &range, " are migrating from ", from, " to ", to, "\n"]);
+        }
+        for violation in &violations {
+            text.extend(["FAIL  ", &escape(violation), "\n"]);
+        }
+        let mut report = Report::default();
+        report.push_str(&text);
+        report.append(format_drift(topology, items, settings));
+        settings.output.text(&report.render(settings.output))?;
+    } else {
+        let ok = violations.is_empty() && items.is_empty();
+        settings.output.json(&serde_json::json!({"ok": ok, "violations": violations, "drift": items}))?;
+    }
+    if violations.is_empty() && items.is_empty() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
+}
+
+fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> String {
+    let mut text = format!(
+        "cluster {cluster}, epoch {}: {}, {}, {} of 16384 slots assigned",
+        topology.version.epoch,
+        plural(topology.shards.len() as u64, "shard"),
+        plural(topology.table.range_count() as u64, "range"),
+        16384 - topology.table.unassigned_count()
+    );
+    if let Some(drift) = drift {
+        let _ = write!(text, "; {} of {} reachable", drift.nodes_reachable, plural(drift.nodes_queried, "node"));
+        let down = drift.drift.iter().filter(|item| [UNREACHABLE, "other-node"].contains(&item.kind.as_str()));
+        let unserved: usize = down.flat_map(|item| &item.ranges).map(|range| range.count()).sum();
+        if unserved > 0 {
+            let _ = write!(text, "; {} unavailable", plural(unserved as u64, "slot"));
+        }
+    }
+    text.push('\n');
+    text
+}
+
+/// Formats drift items, each with a hint on how to fix it. If more than `MAX_ITEMS` items have the same kind, lists
+/// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
+pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
+    let format_item = |message: &str, item: &DriftItem| {
+        Report::entry(&format!("FAIL  {}: {}", escape(&item.kind), escape(message)), Some(&item.hint), settings)
+    };
+    let mut text = Report::default();
+    for group in
+        items.chunk_by(|one, other| (&one.kind, one.ranges.is_empty()) == (&other.kind, other.ranges.is_empty()))
+    {
+        let all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
+        if !all && group[0].kind == UNREACHABLE && group[0].ranges.is_empty() {
+            for (message, item) in by_zone(topology, items, group) {
+                text.append(format_item(&message, item));
+            }
+            text.push_str("      -o wide lists all\n");
+            continue;
+        }
+        let shown = if all { group.len() } else { MAX_ITEMS };
+        for item in &group[..shown] {
+            text.append(format_item(&item.message, item));
+        }
+        if shown < group.len() {
+            let _ = writeln!(text, "      … and {} more like these (-o wide lists all)", group.len() - shown);
+        }
+    }
+    text
+}
+
+/// Returns a summary line for each zone that has a node in `candidates`, paired with that node's drift item. The line
+/// counts the zone's unreachable nodes in `items` and quotes the paired item as an example.
+fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftItem]) -> Vec<(String, &'a DriftItem)> {
+    let unreachable: BTreeSet<&NodeId> =
+        items.iter().filter(|item| item.kind == UNREACHABLE).filter_map(|item| item.node.as_ref()).collect();
+    let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
+    let mut zones: BTreeMap<Option<&Zone>, BTreeSet<&NodeId>> = BTreeMap::new();
+    for node in nodes {
+        zones.entry(node.zone.as_ref()).or_default().insert(&node.id);
+    }
+    let summaries = zones.into_iter().filter_map(|(zone, nodes)| {
+        let first = candidates.iter().find(|item| item.node.as_ref().is_some_and(|node| nodes.contains(node)))?;
+        let unreachable = nodes.iter().filter(|node| unreachable.contains(*node)).count();
+        let place = zone.map_or_else(|| "without a zone".to_owned(), |zone| format!("in zone {zone}"));
+        Some((
+            format!("{unreachable} of {} {place}, such as {}", plural(nodes.len() as u64, "node"), first.message),
+            first,
+        ))
+    });
+    summaries.collect()
+}
+
+fn violations(topology: &Topology) -> Vec<String> {
+    let mut violations = Vec::new();
+    let unassigned = topology.table.unassigned();
+    if !unassigned.is_empty() {
+        violations.push(format!("{} unassigned: {unassigned}", plural(unassigned.len() as u64, "slot")));
+    }
+    violations
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_core::domain::{
+        ClusterId, Host, Node, NodeState, ShardId, ShardState, SlotTable, TopologyShard, Weight,
+    };
+
+    use super::*;
+    use crate::settings::GlobalArgs;
+
+    fn node(name: &str, zone: &str) -> Node {
+        let (host, zone) = (Host::new(name).unwrap(), Some(zone.parse().unwrap()));
+        Node { id: name.parse().unwrap(), host, port: 6379, zone, state: NodeState::Active, announced: None }
+    }
+
+    /// Eight shards, with their primaries in one zone and their replicas in another.
+    fn topology() -> Topology {
+        let ids: Vec<ShardId> = (0..8).map(|n| format!("s{n}").parse().unwrap()).collect();
+        let mut table = SlotTable::with_shards(ids.clone()).unwrap();
+        table.assign("0-16383".parse().unwrap(), Some(&ids[0])).unwrap();
+        let shard = |(n, id): (usize, &ShardId)| TopologyShard {
+            id: id.clone(),
+            weight: Weight::ONE,
+            state: ShardState::Active,
+            primary: node(&format!("p{n}"), "zone-1"),
+            replicas: vec![node(&format!("r{n}"), "zone-2")],
+        };
+        let shards = ids.iter().enumerate().map(shard).collect();
+        let (cluster_id, version) = (ClusterId::new("c").unwrap(), "7.41".parse().unwrap());
+        Topology { cluster_id, version, shards, table, moving: Vec::new() }
+    }
+
+    fn item(kind: &str, node: &str, ranges: &[&str]) -> DriftItem {
+        DriftItem {
+            kind: kind.to_owned(),
+            node: Some(node.parse().unwrap()),
+            shard: None,
+            ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
+            message: format!("{node} is down"),
+            hint: "plan create --repair".to_owned(),
+        }
+    }
+
+    #[test]
+    fn similar_items_are_grouped_and_outages_listed_separately() {
+        let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        settings.cluster = "prod-07".to_owned();
+        let mut drift = vec![item("unreachable", "p0", &["0-99", "200-299"])];
+        drift.extend((0..7).map(|n| item("unreachable", &format!("r{n}"), &[])));
+        drift.extend((0..7).map(|n| item("missing-node", &format!("r{n}"), &[])));
+        let drift = DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift };
+        let topology = topology();
+        let heading = heading(&topology, Some(&drift), &settings.cluster);
+        let expected = "cluster prod-07, epoch 41: 8 shards, 1 range, 16384 of 16384 slots assigned; 8 of 16 nodes reachable; \
+         200 slots unavailable\n";
+        assert_eq!(heading, expected);
+
+        let text = format_drift(&topology, &drift.drift, &settings).render(settings.output);
+        let hint = "      hint: slotkeeper --cluster prod-07 plan create --repair\n";
+        let entry = |kind: &str, message: &str| format!("FAIL  {kind}: {message} is down\n{hint}");
+        let mut expected =
+            entry("unreachable", "p0") + &entry("unreachable", "7 of 8 nodes in zone zone-2, such as r0");
+        expected += "      -o wide lists all\n";
+        expected.extend((0..5).map(|n| entry("missing-node", &format!("r{n}"))));
+        expected += "      … and 2 more like these (-o wide lists all)\n";
+        assert_eq!(text, expected);
+        settings.output.format = Format::Wide;
+        let text = format_drift(&topology, &drift.drift, &settings).render(settings.output);
+        assert_eq!(text.matches("FAIL").count(), 15, "{text}");
+    }
+}

@@ -1,0 +1,104 @@
+//! `slotkeeper cluster import`: imports the topology of a running cluster.
+
+use std::fmt::Write as _;
+
+use clap::Args;
+use slotkeeper_core::domain::{Address, Host};
+use slotkeeper_core::wire::ImportRequest;
+
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::shared::args::ReasonArgs;
+use crate::shared::prompt::confirm;
+use crate::shared::zones::ZoneArgs;
+use crate::term::output::plural;
+use crate::term::{input, table};
+
+#[derive(Args, Clone, Debug)]
+pub struct ImportArgs {
+    /// File with CLUSTER NODES output (- for stdin)
+    #[arg(value_name = "FILE", required_unless_present = "seed", conflicts_with = "seed")]
+    pub file: Option<String>,
+    /// Any node of the running cluster, which may be degraded or empty
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "default_host")]
+    pub seed: Option<Address>,
+    /// Host to use for nodes that FILE lists without one
+    #[arg(long, value_name = "HOST")]
+    pub default_host: Option<String>,
+    /// Replace the existing topology; clients switch to the imported one
+    #[arg(long)]
+    pub replace: bool,
+    #[command(flatten)]
+    pub zones: ZoneArgs,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    input::ensure_single_stdin("FILE and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
+    let zones = args.zones.read()?;
+    let body = ImportRequest {
+        nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
+        default_host: args.default_host.as_deref().map(Host::new).transpose()?,
+        seed: args.seed.clone(),
+        zones: zones.named,
+        zone_pattern: zones.pattern,
+        replace: args.replace,
+        reason: args.reason.text()?,
+    };
+    if args.replace {
+        let name = api.cluster.name();
+        confirm(settings, &format!("Replace the topology of cluster {name} with the imported one?"))?;
+    }
+    let response = api.call(api.cluster.import(&body))?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&response);
+    }
+    let cluster = &response.cluster;
+    let mut text = format!(
+        "Cluster {} imported: {} in {}, {} unassigned; epoch {}.\n",
+        cluster.name,
+        plural(cluster.nodes, "node"),
+        plural(cluster.shards, "shard"),
+        plural(cluster.unassigned, "slot"),
+        response.epoch
+    );
+    if !cluster.driver.capabilities().moves_data && args.file.is_some() {
+        let _ = writeln!(
+            text,
+            "The flip driver only updates the slot table and sends nothing to the servers. To migrate their \
+             slots, run:\n  slotkeeper{} cluster configure {} --driver redis",
+            settings.global_flags(),
+            cluster.name
+        );
+    }
+    text += &table::notes(&response.notes);
+    settings.output.prose(&text)?;
+    if args.seed.is_none() {
+        return Ok(());
+    }
+    show_problems(api, settings).map_err(|error| error.context("the cluster was imported, but it could not be checked"))
+}
+
+/// Prints the drift of the imported cluster and the commands that fix it.
+fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let topology = api.call(api.cluster.topology_linearizable())?;
+    let create = format!("Next: slotkeeper{} plan create", settings.global_flags());
+    if topology.table.range_count() == 0 {
+        return settings.output.text(&format!(
+            "No server owns a slot yet. To include more servers, append --add HOST:PORT[,replica-of=HOST:PORT].\n\
+             {create}"
+        ));
+    }
+    let drift = api.call(api.cluster.drift())?.drift;
+    let unassigned = topology.table.unassigned_count();
+    if drift.is_empty() && unassigned == 0 {
+        return Ok(());
+    }
+    settings.output.text("The cluster is degraded. The import changed nothing on the servers.")?;
+    if drift.is_empty() {
+        return settings.output.text(&create);
+    }
+    settings.output.text(&super::check::format_drift(&topology, &drift, settings).render(settings.output))
+}

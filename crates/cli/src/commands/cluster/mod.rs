@@ -1,0 +1,397 @@
+//! `slotkeeper cluster`: creates, inspects and configures clusters.
+
+mod check;
+mod import;
+mod stats;
+
+use clap::{Args, Subcommand};
+use slotkeeper_cluster_nodes as cluster_nodes;
+use slotkeeper_core::domain::{ClusterName, ProbeKind, Topology, Window, format_millis};
+use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
+
+use self::import::ImportArgs;
+use self::stats::StatsArgs;
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::shared::args::{Driver, PolicyArgs, ReasonArgs};
+use crate::shared::hints;
+use crate::shared::prompt::{confirm, require_interactive};
+use crate::term::output::{escape, plural};
+use crate::term::table::{left, render, right};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum ClusterCommand {
+    /// Create an empty cluster
+    Create(CreateArgs),
+    /// List clusters
+    #[command(alias = "ls")]
+    List,
+    /// Show a cluster
+    #[command(visible_alias = "status")]
+    Show(NameArgs),
+    /// Change a cluster's driver, review policy, rollout limits or health checks
+    #[command(visible_alias = "set")]
+    Configure(ConfigureArgs),
+    /// Import a running cluster from a seed node or from CLUSTER NODES output
+    Import(ImportArgs),
+    /// Check slot coverage and topology drift; exits with 3 if there are problems
+    Check(NameArgs),
+    /// Print per-slot statistics as CSV for plan create --stats
+    Stats(StatsArgs),
+    /// Print a cluster in CLUSTER NODES format
+    Export(NameArgs),
+    /// Delete a cluster and its history
+    Delete(DeleteArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct NameArgs {
+    /// Cluster name [default: the value of --cluster]
+    #[arg(value_name = "NAME")]
+    pub name: Option<ClusterName>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct CreateArgs {
+    /// Cluster name
+    #[arg(value_name = "NAME")]
+    pub name: ClusterName,
+    /// Driver that migrates the slots
+    #[arg(long, value_enum, default_value_t = Driver::Flip)]
+    pub driver: Driver,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+    #[command(flatten)]
+    pub policy: PolicyArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ConfigureArgs {
+    /// Cluster name [default: the value of --cluster]
+    #[arg(value_name = "NAME")]
+    pub name: Option<ClusterName>,
+    /// Driver that migrates the slots
+    #[arg(long, value_enum)]
+    pub driver: Option<Driver>,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+    #[command(flatten)]
+    pub policy: PolicyArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct DeleteArgs {
+    /// Cluster name
+    #[arg(value_name = "NAME")]
+    pub name: ClusterName,
+}
+
+pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let select = |name: Option<ClusterName>| name.map_or_else(|| api.cluster.clone(), |name| api.client.cluster(&name));
+    match command {
+        ClusterCommand::Create(args) => create(&args, &api, settings),
+        ClusterCommand::List => {
+            let clusters = api.call(api.client.clusters())?;
+            if settings.output.is_human_readable() {
+                let status = api.call(api.client.status())?;
+                settings.output.text(&list(&clusters, &status, settings))
+            } else {
+                settings.output.json_list(&clusters)
+            }
+        }
+        ClusterCommand::Show(args) => show(&api.call(select(args.name).show())?, settings),
+        ClusterCommand::Configure(args) => {
+            let cluster = select(args.name);
+            let body = ClusterPatch {
+                driver: args.driver.map(Driver::kind),
+                policy: args.policy.patch(),
+                reason: args.reason.text()?,
+            };
+            if body.driver.is_none() && body.policy.is_none() {
+                return Err(CliError::invalid("nothing to change: see slotkeeper cluster configure --help"));
+            }
+            let revision = api.call(cluster.show())?.revision;
+            let response = api.call(cluster.configure(revision, &body))?;
+            if settings.output.is_human_readable() {
+                show(&response.cluster, settings)
+            } else {
+                settings.output.json(&response)
+            }
+        }
+        ClusterCommand::Import(args) => import::import(&args, &api, settings),
+        ClusterCommand::Check(args) => {
+            let cluster = select(args.name);
+            let topology = api.call(cluster.topology_linearizable())?;
+            let view = api.call(cluster.show())?;
+            let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
+            let drift = if is_monitored { Some(api.call(cluster.drift())?) } else { None };
+            check::check(&topology, drift.as_ref(), health_problems(&view), &settings.for_cluster(cluster.name()))
+        }
+        ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),
+        ClusterCommand::Export(args) => export(&api.call(select(args.name).topology_linearizable())?, settings),
+        ClusterCommand::Delete(args) => {
+            require_interactive(settings)?;
+            let cluster = api.client.cluster(&args.name);
+            let revision = api.call(cluster.show())?.revision;
+            confirm(settings, &format!("Delete cluster {} and its plans?", args.name))?;
+            let response = api.call(cluster.delete(revision))?;
+            if settings.output.is_human_readable() {
+                settings.output.text(&format!(
+                    "Cluster {} deleted. Clients keep their cached topology; restart them if you recreate the \
+                     cluster.",
+                    args.name
+                ))
+            } else {
+                settings.output.json(&response)
+            }
+        }
+    }
+}
+
+fn create(args: &CreateArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let name = args.name.clone();
+    let driver = args.driver.kind();
+    let body = ClusterCreate { name, driver, policy: args.policy.patch(), reason: args.reason.text()? };
+    let response = api.call(api.client.create_cluster(&body))?;
+    if settings.output.is_human_readable() {
+        show(&response.cluster, settings)
+    } else {
+        settings.output.json(&response)
+    }
+}
+
+/// Formats the cluster table, followed by node problems and stalled rollouts.
+#[must_use]
+pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
+    let columns = [
+        left("CLUSTER"),
+        left("DRIVER"),
+        right("EPOCH"),
+        right("NODES"),
+        right("SHARDS"),
+        right("UNASSIGNED"),
+        left("ROLLOUT"),
+    ];
+    let row = |cluster: &ClusterView| {
+        vec![
+            cluster.name.to_string(),
+            cluster.driver.as_str().to_owned(),
+            cluster.epoch.to_string(),
+            cluster.nodes.to_string(),
+            cluster.shards.to_string(),
+            cluster.unassigned.to_string(),
+            rollout(cluster).unwrap_or_else(|| "-".to_owned()),
+        ]
+    };
+    let causes: String = clusters.iter().map(|cluster| health(cluster) + &cause(cluster, settings)).collect();
+    let text = nodes(clusters, status, settings) + &causes;
+    render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &text
+}
+
+/// Formats node problems with their hints. Only the leader monitors nodes, so other members print a notice instead.
+fn nodes(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
+    let is_monitored = |cluster: &ClusterView| cluster.driver.capabilities().observes_nodes && cluster.nodes > 0;
+    if let Some(monitored) = clusters.iter().find(|cluster| is_monitored(cluster)).filter(|_| status.role != "leader") {
+        let message = format!("member {} is not the leader and does not monitor node health\n", status.member_id);
+        return message + &hints::line(Some("cluster check"), &settings.for_cluster(&monitored.name));
+    }
+    let mut text = String::new();
+    for brief in &status.nodes {
+        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
+        text += &hints::line(Some(&brief.hint), &settings.for_cluster(&brief.cluster));
+    }
+    text
+}
+
+/// Formats the active plan and its rollout state: `p-7q2m4xkz blocked`.
+fn rollout(cluster: &ClusterView) -> Option<String> {
+    let plan = cluster.active_plan.as_ref()?;
+    let state = cluster.rollout.as_ref().map(|rollout| rollout.state.as_str().replace('_', " "));
+    Some(state.map_or_else(|| plan.to_string(), |state| format!("{plan} {state}")))
+}
+
+/// Explains why the cluster's rollout is stalled. Returns an empty string if it is not.
+fn cause(cluster: &ClusterView, settings: &Settings) -> String {
+    let Some(rollout) = &cluster.rollout else { return String::new() };
+    let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) else {
+        return String::new();
+    };
+    let settings = settings.for_cluster(&cluster.name);
+    let state = rollout.state.as_str().replace('_', " ");
+    let mut text = format!("{}: {state}: {}\n", cluster.name, settings.output.shorten_ids(&detail));
+    text += &hints::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
+    text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
+    text
+}
+
+fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(cluster);
+    }
+    let policy = &cluster.policy;
+    let limits = &cluster.policy.limits;
+    let optional = |number: Option<u64>| number.map_or_else(|| "none".to_owned(), |number| number.to_string());
+    let rows = [
+        ("cluster", format!("{} (id {}, revision {})", cluster.name, cluster.id, cluster.revision)),
+        ("version", format!("generation {}, epoch {}", cluster.generation, cluster.epoch)),
+        (
+            "size",
+            format!(
+                "{}, {}, {}",
+                plural(cluster.nodes, "node"),
+                plural(cluster.shards, "shard"),
+                plural(cluster.unassigned, "unassigned slot")
+            ),
+        ),
+        ("driver", cluster.driver.as_str().to_owned()),
+        (
+            "review",
+            format!(
+                "{}, author may approve: {}, auto-approve max slots: {}, plan TTL {} s",
+                plural(policy.approvals, "approval"),
+                policy.author_may_approve,
+                optional(policy.auto_approve_max_slots.map(u64::from)),
+                policy.ttl_ms / 1000
+            ),
+        ),
+        (
+            "limits",
+            format!(
+                "slots/s {}, bytes/s {}, {} per move, {} per source, {} per target, overlap {} ms",
+                optional(limits.slots_per_second.map(u64::from)),
+                optional(limits.bytes_per_second),
+                plural(limits.slots_per_move, "slot"),
+                plural(limits.moves_per_source, "move"),
+                limits.moves_per_target,
+                limits.overlap_ms
+            ),
+        ),
+        ("windows", windows(&limits.windows)),
+        ("probes", probes(&policy.health)),
+        ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
+    ];
+    let text: Vec<String> =
+        rows.iter().chain(&server_load(cluster)).map(|(name, value)| format!("{name:<9}{value}\n")).collect();
+    settings.output.text(&(text.concat() + &health(cluster) + &cause(cluster, settings)))
+}
+
+fn probes(policy: &HealthPolicyBody) -> String {
+    if policy.probe == ProbeKind::Off {
+        return "off".to_owned();
+    }
+    let [interval, timeout, recovery] = [policy.interval_ms, policy.timeout_ms, policy.recovery_ms].map(format_millis);
+    format!(
+        "{} every {interval}, timeout {timeout}, unhealthy after {}, recovery {recovery}\n\
+         failover {}, at most {}% ejected, flush on return: {}",
+        policy.probe.as_str(),
+        plural(policy.failures, "failure"),
+        policy.failover.as_str(),
+        policy.max_ejected_percent,
+        policy.flush_on_return
+    )
+}
+
+fn health_problems(cluster: &ClusterView) -> &[String] {
+    cluster.health.as_ref().map_or(&[], |health| &health.problems)
+}
+
+fn health(cluster: &ClusterView) -> String {
+    let line = |problem: &String| format!("{}: {}\n", cluster.name, escape(problem));
+    health_problems(cluster).iter().map(line).collect()
+}
+
+/// Formats the `load` row of `cluster show`: the limits that keep a rollout from overloading Redis and Valkey servers.
+/// Returns `None` for other drivers.
+fn server_load(cluster: &ClusterView) -> Option<(&'static str, String)> {
+    let policy = &cluster.policy;
+    let limit = |value: Option<u64>, unit: &str| value.map_or_else(|| "none".to_owned(), |n| format!("{n}{unit}"));
+    let text = format!(
+        "max transfer {} bytes, node latency {}, target memory {}, replica lag {}",
+        policy.max_transfer_bytes,
+        limit(policy.max_node_latency_ms, " ms"),
+        limit(policy.max_target_memory_percent.map(u64::from), "%"),
+        limit(policy.max_replica_lag_bytes, " bytes")
+    );
+    cluster.driver.capabilities().observes_nodes.then_some(("load", text))
+}
+
+fn windows(windows: &[Window]) -> String {
+    let texts: Vec<String> = windows.iter().map(ToString::to_string).collect();
+    if texts.is_empty() { "any time".to_owned() } else { format!("{} (UTC)", texts.join(", ")) }
+}
+
+fn export(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
+    if settings.output.is_human_readable() {
+        settings.output.text(&cluster_nodes::print(topology))
+    } else {
+        settings.output.json(&TopologyBody::from(topology))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use slotkeeper_core::domain::DriverKind;
+    use slotkeeper_core::domain::Policy;
+    use slotkeeper_core::wire::Revision;
+
+    use super::*;
+    use crate::settings::GlobalArgs;
+
+    fn cluster(name: &str, driver: DriverKind) -> ClusterView {
+        ClusterView {
+            pending_changes: Vec::new(),
+            leaving_nodes: Vec::new(),
+            health: None,
+            name: name.parse().unwrap(),
+            id: "c-1".parse().unwrap(),
+            generation: 1,
+            epoch: 7,
+            revision: Revision(1),
+            created_at: "2026-01-01T00:00:00Z".parse().unwrap(),
+            driver,
+            policy: (&Policy::default_for(driver)).into(),
+            nodes: 4,
+            shards: 4,
+            unassigned: 0,
+            active_plan: None,
+            rollout: None,
+        }
+    }
+
+    fn status(role: &str, unreachable: &[&str]) -> StatusView {
+        let brief =
+            |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unreachable", "hint": "cluster check"});
+        let status = json!({
+            "version": "1", "member_id": 3, "group_id": "g", "leader": 2, "role": role, "term": 1, "committed": 1, "applied": 1,
+            "state_hash": "", "state_hash_index": 1, "stale_ms": null, "ready": true, "waiting": 0, "clusters": 2, "members": [],
+            "nodes": unreachable.iter().map(brief).collect::<Vec<_>>(),
+        });
+        serde_json::from_value(status).unwrap()
+    }
+
+    #[test]
+    fn list_reports_node_problems_only_on_the_leader() {
+        let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        settings.cluster = "east".to_owned();
+        let clusters = [cluster("east", DriverKind::Redis), cluster("west", DriverKind::Flip)];
+        let below = |clusters: &[ClusterView], status: &StatusView| {
+            let text = list(clusters, status, &settings);
+            text.split_inclusive('\n').skip(1 + clusters.len()).collect::<String>()
+        };
+        assert_eq!(below(&clusters, &status("leader", &[])), "");
+        let expected = "east: 2 of 4 nodes are unreachable\n      hint: slotkeeper --cluster east cluster check\n";
+        assert_eq!(below(&clusters, &status("leader", &["east"])), expected);
+        let on_follower = below(&clusters, &status("follower", &[]));
+        assert!(
+            on_follower.starts_with("member 3 is not the leader and does not monitor node health\n"),
+            "{on_follower}"
+        );
+        assert!(on_follower.contains(" --cluster east cluster check"), "{on_follower}");
+        let elsewhere = below(&[cluster("west", DriverKind::Redis)], &status("follower", &[]));
+        assert!(elsewhere.contains(" --cluster west cluster check"), "{elsewhere}");
+        assert_eq!(below(&clusters[1..], &status("follower", &[])), "", "flip clusters are not monitored");
+    }
+}

@@ -1,0 +1,161 @@
+//! Renders a comparison as two tables and a recommendation.
+
+use slotkeeper_core::domain::{Comparison, FamilyMetrics, Millionths};
+
+use crate::term::output::{WIDTH, escape, wrap};
+use crate::term::table::{left, render, right};
+
+pub fn text(comparison: &Comparison) -> String {
+    let mut text = String::new();
+    push_wrapped(&mut text, &format!("Event: {}", comparison.event));
+    push_wrapped(
+        &mut text,
+        &format!(
+            "Workload: {} keys, {} requests at {}/s; rebalancing must move {} keys",
+            comparison.keys, comparison.requests, comparison.requests_per_second, comparison.least_keys
+        ),
+    );
+    text.push('\n');
+    text += &event_table(comparison);
+    text.push('\n');
+    text += "Stale clients (spread, load), replica placement (nodes, zones, moved) and lookup cost:\n";
+    text += &client_table(comparison);
+    text.push('\n');
+    for outcome in &comparison.outcomes {
+        if let Err(message) = &outcome.figures {
+            push_wrapped(&mut text, &format!("{}: {message}", outcome.family));
+        }
+    }
+    push_wrapped(&mut text, &evenness(comparison));
+    push_wrapped(&mut text, &hot(comparison));
+    for sentence in &comparison.advice {
+        push_wrapped(&mut text, sentence);
+    }
+    text += "Column legend: slotkeeper compare --help\n";
+    text
+}
+
+/// Appends a line, wrapped with a hanging indent.
+fn push_wrapped(text: &mut String, line: &str) {
+    for (index, line) in wrap(&escape(line), WIDTH - 2).iter().enumerate() {
+        text.push_str(if index == 0 { "" } else { "  " });
+        text.push_str(line);
+        text.push('\n');
+    }
+}
+
+/// Renders the cost of the scaling event for each family. If some keys are requested more often than others, the `BUSY`
+/// column (load on the busiest node) replaces `CV` (variation of the key counts).
+fn event_table(comparison: &Comparison) -> String {
+    let uneven = comparison.requests_are_uneven();
+    let columns = [
+        left("FAMILY"),
+        right("MOVED"),
+        right("/MIN"),
+        right("STRAY"),
+        right("HEAVY"),
+        right("LIGHT"),
+        right(if uneven { "BUSY" } else { "CV" }),
+        right("RECV"),
+        right("GROWTH"),
+        right("MISSES"),
+        right("PEAK/s"),
+    ];
+    let row = |metrics: &FamilyMetrics| {
+        let takeover = metrics.takeover;
+        vec![
+            metrics.keys_moved.to_string(),
+            metrics.moved_to_least.map_or_else(|| "-".to_owned(), |ratio| ratio.to_string()),
+            metrics.stray_moves.to_string(),
+            metrics.balance.heaviest.to_string(),
+            metrics.balance.lightest.to_string(),
+            if uneven { metrics.heaviest_requests.to_string() } else { format!("{:.3}", metrics.balance.variation) },
+            takeover.map_or_else(|| "-".to_owned(), |takeover| takeover.receivers.to_string()),
+            takeover
+                .and_then(|takeover| takeover.receiver_growth)
+                .map_or_else(|| "-".to_owned(), |growth| growth.to_string()),
+            metrics.misses.total.to_string(),
+            metrics.misses.peak_per_second.to_string(),
+        ]
+    };
+    render(&columns, &rows(comparison, columns.len(), row))
+}
+
+fn client_table(comparison: &Comparison) -> String {
+    let columns = [
+        left("FAMILY"),
+        right("SPREAD"),
+        right("MAX"),
+        right("LOAD"),
+        right("NODES"),
+        right("ZONES"),
+        right("MOVED"),
+        right("LOOKUP"),
+        right("MEMORY"),
+        right("META"),
+    ];
+    let row = |metrics: &FamilyMetrics| {
+        let copies = metrics.copies;
+        vec![
+            metrics.views.spread_mean.to_string(),
+            metrics.views.spread_max.to_string(),
+            metrics.views.load_max.to_string(),
+            percent(copies.distinct_nodes),
+            copies.distinct_zones.map_or_else(|| "-".to_owned(), percent),
+            percent(copies.moved),
+            format!("{:.1} ns", Millionths(metrics.lookup_ps.saturating_mul(1000))),
+            bytes(metrics.memory_bytes),
+            bytes(metrics.metadata_bytes),
+        ]
+    };
+    render(&columns, &rows(comparison, columns.len(), row))
+}
+
+/// Builds one table row per hash family. The row shows dashes if the family cannot handle the requested node change.
+fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyMetrics) -> Vec<String>) -> Vec<Vec<String>> {
+    let family_row = |outcome: &slotkeeper_core::domain::Outcome| {
+        let cells = outcome.figures.as_ref().map_or_else(|_| vec!["-".to_owned(); columns - 1], &row);
+        [vec![outcome.family.to_string()], cells].concat()
+    };
+    comparison.outcomes.iter().map(family_row).collect()
+}
+
+fn percent(ratio: Millionths) -> String {
+    format!("{:.1}%", Millionths(ratio.0.saturating_mul(100)))
+}
+
+fn bytes(count: u64) -> String {
+    const UNITS: [&str; 3] = ["KiB", "MiB", "GiB"];
+    let mut tenths = count * 10;
+    if count < 10_240 {
+        return format!("{count} B");
+    }
+    let mut unit = "B";
+    for larger in UNITS {
+        if tenths < 10_240 {
+            break;
+        }
+        tenths /= 1024;
+        unit = larger;
+    }
+    format!("{}.{} {unit}", tenths / 10, tenths % 10)
+}
+
+fn evenness(comparison: &Comparison) -> String {
+    let shards = comparison.evenness.per_shard.map_or_else(String::new, |chi| format!(", {chi} per shard"));
+    format!(
+        "CRC16 over these keys: chi2/df {} per slot{shards} (a random function gives 1; lower is more even)",
+        comparison.evenness.per_slot
+    )
+}
+
+fn hot(comparison: &Comparison) -> String {
+    let hot = &comparison.hot;
+    let keys = if hot.keys == 1 { "the hottest key".to_owned() } else { format!("the {} hottest keys", hot.keys) };
+    format!(
+        "Random cache trees of arity {} for {keys}, load on the busiest node relative to its share: {:.1} \
+         without a tree, {:.1} with node forwarding (bound {:.1}), {:.1} with client traversal and warm caches, \
+         {:.1} in a cold burst",
+        hot.arity, hot.owner_alone, hot.nodes_climb, hot.bound, hot.clients_climb_warm, hot.clients_climb_cold
+    )
+}

@@ -1,0 +1,287 @@
+//! `slotkeeper node`: manages the nodes of a cluster.
+
+use std::num::NonZeroU16;
+
+use clap::{Args, Subcommand};
+use slotkeeper_core::domain::{Address, Host, NodeState};
+use slotkeeper_core::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeRole, NodeView};
+use slotkeeper_render::short_ids::ShortIds;
+
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::shared::args::ReasonArgs;
+use crate::shared::node_spec::{parse_address, parse_optional, parse_weight};
+use crate::shared::prompt::{confirm, require_interactive};
+use crate::shared::proposal;
+use crate::term::output::Format;
+use crate::term::table::{left, notes, render};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum NodeCommand {
+    /// Add a node and propose a plan to rebalance
+    Add(AddArgs),
+    /// Mark a node as draining and propose a plan to empty it
+    Drain(DrainArgs),
+    /// Mark a draining node as active again
+    Undrain(NodeArgs),
+    /// List nodes
+    #[command(alias = "ls")]
+    List,
+    /// Show a node
+    Show(NodeArgs),
+    /// Change a node's address or zone
+    Set(SetArgs),
+    /// Remove a node that owns no slots
+    #[command(aliases = ["rm", "delete"])]
+    Remove(RemoveArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct NodeArgs {
+    /// Node id, unique id prefix or HOST:PORT
+    #[arg(value_name = "NODE")]
+    pub node: String,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct RemoveArgs {
+    /// Node id, unique id prefix or HOST:PORT
+    #[arg(value_name = "NODE")]
+    pub node: String,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct AddArgs {
+    /// Address that clients connect to
+    #[arg(value_name = "HOST:PORT")]
+    pub address: String,
+    /// Node id [default: assigned automatically]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Zone (failure domain)
+    #[arg(long, value_name = "ZONE")]
+    pub zone: Option<String>,
+    /// Weight of the new shard, 0..=10000 [default: 1]
+    #[arg(long, value_name = "W", conflicts_with = "replica_of")]
+    pub weight: Option<String>,
+    /// Id of the new shard [default: the node id]
+    #[arg(long, value_name = "SHARD", conflicts_with = "replica_of")]
+    pub shard: Option<String>,
+    /// Add as a replica of this shard, given by id or by a node's HOST:PORT
+    #[arg(long, value_name = "SHARD")]
+    pub replica_of: Option<String>,
+    /// Leave the change pending for the next plan
+    #[arg(long)]
+    pub no_propose: bool,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct DrainArgs {
+    /// Node id, unique id prefix or HOST:PORT
+    #[arg(value_name = "NODE")]
+    pub node: String,
+    /// Treat the node as permanently lost: reassign its slots without migrating keys
+    #[arg(long)]
+    pub lost: bool,
+    /// Leave the change pending for the next plan
+    #[arg(long)]
+    pub no_propose: bool,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SetArgs {
+    /// Node id, unique id prefix or HOST:PORT
+    #[arg(value_name = "NODE")]
+    pub node: String,
+    /// New host
+    #[arg(long, value_name = "HOST")]
+    pub host: Option<String>,
+    /// New port
+    #[arg(long, value_name = "PORT")]
+    pub port: Option<NonZeroU16>,
+    /// New zone; none clears it
+    #[arg(long, value_name = "ZONE|none")]
+    pub zone: Option<String>,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let cluster = &api.cluster;
+    match command {
+        NodeCommand::Add(args) => add(&args, &api, settings),
+        NodeCommand::Drain(args) => {
+            require_interactive(settings)?;
+            let node = api.call(cluster.node(&api.node(&args.node)?))?;
+            let label = prompt_label(&node);
+            let cluster_name = &settings.cluster;
+            let (question, outcome) = if args.lost {
+                let question = format!(
+                    "Mark node {label} of cluster {cluster_name} as lost? Keys that are not on a replica will be lost."
+                );
+                (question, "is marked as lost")
+            } else {
+                (format!("Drain node {label} of cluster {cluster_name}?"), "is draining")
+            };
+            confirm(settings, &question)?;
+            let propose = if args.no_propose { Some(false) } else { None };
+            let body = DrainRequest { lost: args.lost, propose, reason: args.reason.text()? };
+            print_response(&api.call(cluster.drain_node(&node.id, &body))?, outcome, settings)
+        }
+        NodeCommand::Undrain(args) => {
+            let node = api.node(&args.node)?;
+            print_response(&api.call(cluster.undrain_node(&node))?, "is active again", settings)
+        }
+        NodeCommand::List => list(&api.call(cluster.nodes())?, settings),
+        NodeCommand::Show(args) => {
+            let node = api.node(&args.node)?;
+            let node = api.call(cluster.node(&node))?;
+            if settings.output.is_human_readable() { list(&[node], settings) } else { settings.output.json(&node) }
+        }
+        NodeCommand::Set(args) => set(&args, &api, settings),
+        NodeCommand::Remove(args) => {
+            require_interactive(settings)?;
+            let node = api.call(cluster.node(&api.node(&args.node)?))?;
+            confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;
+            let because = args.reason.text()?.map(|reason| cluster.with_reason(reason));
+            let handle = because.as_ref().unwrap_or(cluster);
+            let removed = api.call(handle.remove_node(&node.id, node.revision))?;
+            if settings.output.is_human_readable() {
+                let text = format!("Node {} removed; epoch {}.\n", removed.removed, removed.epoch);
+                settings.output.prose(&(text + &notes(&removed.notes)))
+            } else {
+                settings.output.json(&removed)
+            }
+        }
+    }
+}
+
+fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let mut body = add_request(args)?;
+    body.replica_of = args.replica_of.as_deref().map(|text| api.shard(text).map(Into::into)).transpose()?;
+    print_response(&api.call(api.cluster.add_node(&body))?, "added", settings)
+}
+
+fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
+    if let Some((host_port, options)) = args.address.split_once(',') {
+        let flags = "--name, --zone, --weight, --shard and --replica-of (HOST:PORT,name=N is for plan create --add)";
+        return Err(CliError::invalid(format!(
+            "invalid address {:?}: pass only {host_port}, and set {options:?} with {flags}",
+            args.address
+        )));
+    }
+    let (host, port) = parse_address(&args.address)?;
+    Ok(NodeAdd {
+        name: parse_optional(args.name.as_deref())?,
+        host,
+        port,
+        zone: parse_optional(args.zone.as_deref())?,
+        weight: args.weight.as_deref().map(parse_weight).transpose()?,
+        shard: parse_optional(args.shard.as_deref())?,
+        replica_of: None,
+        propose: if args.no_propose { Some(false) } else { None },
+        reason: args.reason.text()?,
+    })
+}
+
+fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let zone = match args.zone.as_deref() {
+        Some("none") => Some(None),
+        other => parse_optional(other)?.map(Some),
+    };
+    let host = args.host.as_deref().map(Host::new).transpose()?;
+    let body = NodePatch { host, port: args.port, zone, reason: args.reason.text()? };
+    if body.host.is_none() && body.port.is_none() && body.zone.is_none() {
+        return Err(CliError::invalid("nothing to change: pass --host, --port or --zone"));
+    }
+    let node = api.call(api.cluster.node(&api.node(&args.node)?))?;
+    print_response(&api.call(api.cluster.set_node(&node.id, node.revision, &body))?, "updated", settings)
+}
+
+fn print_response(response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    let head = format!("Node {} of shard {} {outcome}; epoch {}.\n", response.node.id, response.shard, response.epoch);
+    let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
+    settings.output.prose(&(head + &notes(&response.notes) + &plan))
+}
+
+fn node_address(node: &NodeView) -> Address {
+    Address { host: node.host.clone(), port: node.port }
+}
+
+/// Formats a node for a prompt. Includes the address because the operator may not recognize the id.
+fn prompt_label(node: &NodeView) -> String {
+    format!("{} ({})", node.id, node_address(node))
+}
+
+fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json_list(nodes);
+    }
+    let ids = nodes.iter().flat_map(|node| [node.id.as_str(), node.shard.as_str()]);
+    let names = if settings.output.format == Format::Wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let has_health = nodes.iter().any(|node| node.health.is_some());
+    let row = |node: &NodeView| {
+        let state = match node.state {
+            NodeState::Active => "active",
+            NodeState::Draining => "draining",
+            NodeState::Lost => "lost",
+        };
+        let mut cells = vec![
+            names.show(node.id.as_str()).to_owned(),
+            node_address(node).to_string(),
+            names.show(node.shard.as_str()).to_owned(),
+            if node.role == NodeRole::Primary { "primary" } else { "replica" }.to_owned(),
+            state.to_owned(),
+            node.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+        ];
+        cells.extend(has_health.then(|| node.health.as_ref().map_or("-", |health| health.status.as_str()).to_owned()));
+        cells
+    };
+    let mut columns = vec![left("NODE"), left("ADDRESS"), left("SHARD"), left("ROLE"), left("STATE"), left("ZONE")];
+    columns.extend(has_health.then(|| left("HEALTH")));
+    settings.output.text(&render(&columns, &nodes.iter().map(row).collect::<Vec<_>>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inline_options_are_rejected_with_a_hint() {
+        let reason = ReasonArgs::default();
+        let args = AddArgs {
+            address: "127.0.0.1:6379,name=x".to_owned(),
+            name: None,
+            zone: None,
+            weight: None,
+            shard: None,
+            replica_of: None,
+            no_propose: false,
+            reason,
+        };
+        let Err(CliError::Exit(_, message)) = add_request(&args) else { panic!("expected an invalid address") };
+        assert!(message.contains("pass only 127.0.0.1:6379,") && message.contains("--name"), "{message}");
+    }
+
+    #[test]
+    fn prompt_label_includes_id_and_address() {
+        let node = |host: &str| {
+            let node = serde_json::json!({"id": "n-1", "host": host, "port": 21102, "zone": null, "state": "active",
+                                          "shard": "s-1", "role": "primary", "revision": "r1"});
+            serde_json::from_value::<NodeView>(node).unwrap()
+        };
+        assert_eq!(prompt_label(&node("127.0.0.1")), "n-1 (127.0.0.1:21102)");
+        assert_eq!(prompt_label(&node("::1")), "n-1 ([::1]:21102)");
+    }
+}

@@ -1,0 +1,333 @@
+//! Arguments of `slotkeeper plan`.
+
+use clap::{Args, Subcommand, ValueEnum};
+use slotkeeper_core::domain::{LoadMetric, Objective, PlacementGoal, Spread};
+
+use crate::shared::args::{Driver, LimitArgs};
+use crate::shared::zones::ZoneArgs;
+
+/// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert` or
+/// `--repair`, which determine the plan's moves themselves.
+const GOAL_FLAGS: [&str; 14] = [
+    "offline",
+    "add",
+    "drain",
+    "drain_shard",
+    "weight",
+    "tolerance",
+    "max_moves",
+    "drain_only",
+    "goal",
+    "trigger_above",
+    "metric",
+    "objective",
+    "stats",
+    "replicas",
+];
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum PlanCommand {
+    /// Propose a plan, or compute one offline from a file
+    Create(Box<CreateArgs>),
+    /// List plans, newest first
+    #[command(alias = "ls")]
+    List(ListArgs),
+    /// Show a plan for review
+    Show(ShowArgs),
+    /// Compare two plans
+    Diff(DiffArgs),
+    /// Verify a plan file offline: format, digest, base topology and certificate
+    Check(CheckArgs),
+    /// Approve a plan by its digest
+    Approve(ApproveArgs),
+    /// Reject a plan and discard its changes
+    Reject(EndArgs),
+    /// Withdraw a plan and discard its changes
+    Withdraw(EndArgs),
+    /// Recompute an open plan, or propose the rest of an aborted one
+    Refresh(PlanArgs),
+    /// Start the rollout of an approved plan
+    Start(StartArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct PlanArgs {
+    /// Plan id
+    #[arg(value_name = "PLAN")]
+    pub plan: String,
+}
+
+#[expect(clippy::struct_excessive_bools, reason = "one field per command line flag")]
+#[derive(Args, Clone, Debug, Default)]
+pub struct CreateArgs {
+    /// Plan without a controller from CLUSTER NODES output or topology JSON (- for stdin)
+    #[arg(long, value_name = "FILE")]
+    pub offline: Option<String>,
+    /// Add a node: HOST:PORT[,weight=W][,name=N][,zone=Z][,replica-of=S|HOST:PORT]; with --offline, a shard count or
+    /// NAME=WEIGHT
+    #[arg(long, value_name = "SPEC")]
+    pub add: Vec<String>,
+    /// Drain a node; no slots move if another node in its shard can take over
+    #[arg(long, value_name = "NODE")]
+    pub drain: Vec<String>,
+    /// Drain a shard
+    #[arg(long, value_name = "SHARD")]
+    pub drain_shard: Vec<String>,
+    /// Change a shard's weight, 0..=10000
+    #[arg(long, value_name = "SHARD=W")]
+    pub weight: Vec<String>,
+    /// Planning goal [default: inferred from the other flags]
+    #[arg(long, value_enum)]
+    pub goal: Option<GoalKind>,
+    /// Allowed deviation from each shard's share, in percent
+    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "drain_only", "trigger_above"])]
+    pub tolerance: Option<String>,
+    /// Rebalance only if a shard deviates by more than this percentage (like redis-cli's threshold)
+    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "drain_only", "metric"])]
+    pub trigger_above: Option<String>,
+    /// Balance this metric instead of slot counts; needs --stats, except for keys and bytes with the redis driver
+    #[arg(long, value_enum, conflicts_with_all = ["max_moves", "drain_only"])]
+    pub metric: Option<Metric>,
+    /// What to minimize when choosing slots (ranges by default); bytes needs --stats, except with the redis driver
+    #[arg(long, value_enum)]
+    pub objective: Option<ObjectiveArg>,
+    /// Per-slot statistics (- for stdin): CSV with the columns slot and any of keys, bytes, ops; or JSON such as
+    /// [{"slot":7,"keys":120}]
+    #[arg(long, value_name = "FILE")]
+    pub stats: Option<String>,
+    /// Move at most this many slots, for the best achievable balance
+    #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(0..=16384), conflicts_with = "drain_only")]
+    pub max_moves: Option<u32>,
+    /// Only empty draining shards; do not rebalance
+    #[arg(long)]
+    pub drain_only: bool,
+    /// Replicas per active shard; reassigns as few nodes as possible, then spreads primaries evenly
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub replicas: Option<u16>,
+    /// Failure domain to spread each shard's nodes across
+    #[arg(long, value_enum, requires = "replicas", default_value_t)]
+    pub spread: SpreadArg,
+    #[command(flatten)]
+    pub zones: ZoneArgs,
+    /// Slots that must not move, such as 0-99,4000 (offline)
+    #[arg(long, value_name = "RANGES")]
+    pub pin: Vec<String>,
+    /// Maximum slot count of a shard (offline)
+    #[arg(long, value_name = "SHARD=N")]
+    pub max_slots: Vec<String>,
+    /// Minimum slot count of a shard (offline)
+    #[arg(long, value_name = "SHARD=N")]
+    pub min_slots: Vec<String>,
+    /// Use this driver's default limits (offline)
+    #[arg(long, value_enum)]
+    pub driver: Option<Driver>,
+    /// Propose a plan that reverts a completed or aborted rollout
+    #[arg(long, value_name = "PLAN", conflicts_with_all = GOAL_FLAGS)]
+    pub revert: Option<String>,
+    /// Repair open, unowned or doubly owned slots, detached replicas and stale node entries
+    #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with = "revert")]
+    pub repair: bool,
+    /// Show the plan without storing it or changing the cluster
+    #[arg(long, conflicts_with = "offline")]
+    pub dry_run: bool,
+    /// Reason, shown to reviewers and recorded in the audit log
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+    /// List every shard and range
+    #[arg(long)]
+    pub full: bool,
+    /// Plot the minimum number of moves for each tolerance
+    #[arg(long)]
+    pub curve: bool,
+    /// Explain the decision for this slot instead of showing the plan (offline)
+    #[arg(long, value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
+    pub explain_slot: Option<u16>,
+    /// Explain the decision for this shard instead of showing the plan (offline)
+    #[arg(long, value_name = "SHARD", conflicts_with = "explain_slot")]
+    pub explain_shard: Option<String>,
+    /// Exit with 10 if the plan has actions
+    #[arg(long)]
+    pub detailed_exitcode: bool,
+    #[command(flatten)]
+    pub limits: LimitArgs,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum SpreadArg {
+    /// Distinct hosts, and distinct zones where possible
+    #[default]
+    Zone,
+    /// Distinct hosts
+    Host,
+}
+
+/// Returns whether a `PLAN` argument is a file rather than a plan id.
+#[must_use]
+pub fn is_file(plan: &str) -> bool {
+    let is_json = std::path::Path::new(plan).extension().is_some_and(|extension| extension == "json");
+    plan == "-" || plan.contains('/') || is_json
+}
+
+impl CreateArgs {
+    #[must_use]
+    pub fn placement(&self) -> Option<PlacementGoal> {
+        let spread = match self.spread {
+            SpreadArg::Zone => Spread::Zone,
+            SpreadArg::Host => Spread::Host,
+        };
+        self.replicas.map(|replicas| PlacementGoal { replicas, spread })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum GoalKind {
+    /// Balance slot counts, within --tolerance if given
+    Balance,
+    /// Only empty draining shards; do not rebalance
+    DrainOnly,
+    /// Balance as far as --max-moves allows
+    Budget,
+    /// Balance --metric within --tolerance
+    BalanceLoad,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Metric {
+    /// Number of keys
+    Keys,
+    /// Bytes of memory
+    Bytes,
+    /// Load, such as operations per second or CPU time
+    Ops,
+}
+
+impl Metric {
+    #[must_use]
+    pub const fn metric(self) -> LoadMetric {
+        match self {
+            Self::Keys => LoadMetric::Keys,
+            Self::Bytes => LoadMetric::Bytes,
+            Self::Ops => LoadMetric::Ops,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ObjectiveArg {
+    /// Minimize the number of slot ranges; with --metric, moves up to 10% more data to do so
+    Ranges,
+    /// Minimize the bytes moved
+    Bytes,
+    /// With --metric, minimize the slots moved, even if that fragments the slot table
+    Moves,
+}
+
+impl ObjectiveArg {
+    #[must_use]
+    pub const fn objective(self) -> Objective {
+        match self {
+            Self::Ranges => Objective::Ranges,
+            Self::Bytes => Objective::Bytes,
+            Self::Moves => Objective::Moves,
+        }
+    }
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    /// Only plans in this state
+    #[arg(long, value_name = "STATE")]
+    pub state: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ShowArgs {
+    /// Plan id, or a JSON file: a path that contains / or ends in .json (- for stdin)
+    #[arg(value_name = "PLAN")]
+    pub plan: String,
+    /// List every shard and range
+    #[arg(long)]
+    pub full: bool,
+    /// Plot the minimum number of moves for each tolerance
+    #[arg(long)]
+    pub curve: bool,
+    /// Explain the decision for this slot
+    #[arg(long, value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
+    pub slot: Option<u16>,
+    /// Explain the decision for this shard and its nodes
+    #[arg(long, value_name = "SHARD", conflicts_with = "slot")]
+    pub shard: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct DiffArgs {
+    /// First plan id or file
+    #[arg(value_name = "PLAN")]
+    pub plan: String,
+    /// Second plan id or file
+    #[arg(value_name = "OTHER")]
+    pub other: String,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct CheckArgs {
+    /// Plan JSON (- for stdin)
+    #[arg(value_name = "FILE")]
+    pub file: String,
+    /// Base topology of the plan: CLUSTER NODES output or topology JSON (- for stdin)
+    #[arg(long, value_name = "FILE")]
+    pub nodes: String,
+    /// Per-slot statistics used to create the plan, if any
+    #[arg(long, value_name = "FILE")]
+    pub stats: Option<String>,
+    #[command(flatten)]
+    pub zones: ZoneArgs,
+    /// JSON of the original plan, if this plan reverts one
+    #[arg(long, value_name = "FILE")]
+    pub reverts: Option<String>,
+    /// Also explain the decision for this slot
+    #[arg(long, value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
+    pub explain_slot: Option<u16>,
+    /// Also explain the decision for this shard
+    #[arg(long, value_name = "SHARD")]
+    pub explain_shard: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ApproveArgs {
+    /// Plan id
+    #[arg(value_name = "PLAN")]
+    pub plan: String,
+    /// Digest of the plan that you reviewed
+    #[arg(long, value_name = "sha256:HEX")]
+    pub digest: String,
+    /// Acknowledge a warning by its code or name
+    #[arg(long, value_name = "CODE")]
+    pub ack: Vec<String>,
+    /// Reason to record in the audit log
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct EndArgs {
+    /// Plan id
+    #[arg(value_name = "PLAN")]
+    pub plan: String,
+    /// Reason, shown to the author and recorded in the audit log
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct StartArgs {
+    /// Plan id
+    #[arg(value_name = "PLAN")]
+    pub plan: String,
+    /// Watch the rollout until it ends
+    #[arg(long)]
+    pub watch: bool,
+    /// Reason to record in the audit log
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+}

@@ -1,0 +1,133 @@
+//! `slotkeeper plan`: proposing, reviewing and checking plans.
+
+mod args;
+mod check;
+mod diff;
+mod explain;
+mod offline;
+mod online;
+mod cluster_file;
+mod statistics;
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub use args::PlanCommand;
+use slotkeeper_core::domain::{Instant, SlotTable};
+use slotkeeper_core::wire::plan::{PlanStatus, PlanView};
+use slotkeeper_render::curve;
+use slotkeeper_render::html::{Export, Mode, Review};
+use slotkeeper_render::screen::Screen;
+
+use self::args::{CreateArgs, ShowArgs};
+use crate::error::{CliError, Exit};
+use crate::settings::Settings;
+use crate::term::output::Format;
+
+pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
+    match command {
+        PlanCommand::Create(args) => match &args.offline {
+            Some(file) => create_offline(file, &args, settings),
+            None => online::create(&args, settings),
+        },
+        PlanCommand::List(args) => online::list(&args, settings),
+        PlanCommand::Show(args) if args::is_file(&args.plan) => show_file(&args.plan, &args, settings),
+        PlanCommand::Show(args) => online::show_one(&args, settings),
+        PlanCommand::Diff(args) => diff::run(&args, settings),
+        PlanCommand::Check(args) => check::run(&args, settings.output),
+        PlanCommand::Approve(args) => online::approve(&args, settings),
+        PlanCommand::Reject(args) => online::end(&args, false, settings),
+        PlanCommand::Withdraw(args) => online::end(&args, true, settings),
+        PlanCommand::Refresh(args) => online::refresh(&args, settings),
+        PlanCommand::Start(args) => online::start(&args, settings),
+    }
+}
+
+fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+    let offline::OfflinePlan { plan, table, members, addresses } = offline::create(file, args)?;
+    if args.explain_slot.is_some() || args.explain_shard.is_some() {
+        let explanation = explain::offline(&plan, &table, args.explain_slot, args.explain_shard.as_deref())?;
+        explain::show(&explanation, settings.output)?;
+        return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
+    }
+    let mut view = PlanView::new(&plan, PlanStatus { members, ..PlanStatus::proposed(&plan) });
+    if settings.output.format == Format::Html {
+        for shard in &mut view.shards {
+            shard.addresses = shard.nodes.iter().map_while(|node| addresses.get(node).cloned()).collect();
+        }
+        export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
+    } else if settings.output.is_human_readable() && args.curve {
+        settings.output.text(&curve::draw(&view))?;
+    } else if settings.output.is_human_readable() {
+        let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true, file: None };
+        show(&view, &options, settings)?;
+    } else {
+        settings.output.json(&view)?;
+    }
+    detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
+}
+
+/// Prints a plan file after checking its digest. Unlike `plan check`, does not verify the numbers in the plan.
+fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
+    if args.slot.is_some() || args.shard.is_some() {
+        return Err(CliError::invalid(
+            "explaining a plan file requires its topology: run `slotkeeper plan check FILE --nodes NODES` with \
+             --explain-slot N or --explain-shard S",
+        ));
+    }
+    let (view, _) = check::read_verified(file)?;
+    if settings.output.format == Format::Html {
+        return export(&view, None, view.base.cluster_id.as_str(), settings);
+    }
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&view);
+    }
+    if args.curve {
+        return settings.output.text(&curve::draw(&view));
+    }
+    let cluster = view.base.cluster_id.as_str();
+    show(&view, &ShowOptions { cluster, full: args.full, stored: true, file: Some(file) }, settings)
+}
+
+/// Returns whether the command supports `-o html`.
+pub fn supports_html(command: &PlanCommand) -> bool {
+    match command {
+        PlanCommand::Create(args) => {
+            args.offline.is_some() && args.explain_slot.is_none() && args.explain_shard.is_none()
+        }
+        PlanCommand::Show(args) => args.slot.is_none() && args.shard.is_none(),
+        _ => false,
+    }
+}
+
+/// Prints the review page as a self-contained file.
+fn export(plan: &PlanView, table: Option<&SlotTable>, cluster: &str, settings: &Settings) -> Result<(), CliError> {
+    let page = Export { review: Review::new(plan, table, Mode::Export), cluster, now: now().into() };
+    settings.output.text(&page.to_string())
+}
+
+/// Implements `--detailed-exitcode`: if `not_empty` is set, exits with code 10 to signal that the plan has actions.
+fn detailed_exit(not_empty: bool) -> Result<(), CliError> {
+    if not_empty { Err(CliError::Exit(Exit::NotEmpty, String::new())) } else { Ok(()) }
+}
+
+fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Result<(), CliError> {
+    let wide = settings.output.format == Format::Wide;
+    let global_flags = settings.global_flags();
+    let output = settings.output;
+    let ShowOptions { cluster, full, stored, file } = *options;
+    let color = output.color;
+    let screen = Screen { plan, cluster, global_flags: &global_flags, now: now(), full, wide, stored, file, color };
+    output.text(&screen.render())
+}
+
+struct ShowOptions<'a> {
+    cluster: &'a str,
+    full: bool,
+    stored: bool,
+    file: Option<&'a str>,
+}
+
+fn now() -> Instant {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Instant(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}

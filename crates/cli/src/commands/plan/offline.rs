@@ -1,0 +1,396 @@
+//! `plan create --offline`: computes a plan from a file, without network access.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{
+    ActionKind, Address, Base, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective,
+    PlacementGoal, Plan, PlanBody, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable,
+    Statistics, Tolerance, Weight,
+};
+use slotkeeper_planner::{self as planner, Input, PlacementError, PlacementInput, PlanError, ReviewInput};
+
+use super::args::{CreateArgs, GoalKind, ObjectiveArg};
+use super::cluster_file::ClusterFile;
+use super::statistics;
+use crate::error::CliError;
+use crate::term::input;
+
+const TTL_MS: u64 = 24 * 3600 * 1000;
+/// Default `--tolerance` with `--metric`: a shard's load may differ from its fair share by 5%. An exact balance is
+/// rarely possible, because a slot cannot be split.
+const LOAD_TOLERANCE: Tolerance = Tolerance(50_000);
+/// Maximum shard count for one `--add`.
+const ADD_MAX: u32 = 4096;
+
+pub struct OfflinePlan {
+    pub plan: Plan,
+    /// The slot table before the plan.
+    pub table: SlotTable,
+    /// The nodes of each shard, primary first.
+    pub members: BTreeMap<ShardId, Vec<NodeId>>,
+    pub addresses: BTreeMap<NodeId, Address>,
+}
+
+/// Reads the cluster in `file`, applies the shard additions, drains and weight changes in `args`, and computes a plan
+/// for the changed cluster.
+pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
+    let goal = goal(args)?;
+    let limits = limits(args)?;
+    let files = [args.offline.as_ref(), args.stats.as_ref(), args.zones.zones.as_ref()];
+    input::ensure_single_stdin("--offline, --stats and --zones", files)?;
+    let source = ClusterFile::read(file, &args.zones)?;
+    let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
+    let members = |shard: &Shard| (shard.id.clone(), shard.nodes().cloned().collect());
+    let members = source.shards.iter().map(members).collect();
+    let addresses = source.nodes.iter().map(|node| (node.id.clone(), Address::from(node))).collect();
+    let mut desired = DesiredCluster::new(source);
+    desired.add(&args.add)?;
+    desired.drain(args)?;
+    desired.reweight(&args.weight)?;
+    desired.bound(args)?;
+    let driver = args.driver.unwrap_or_default().kind();
+    let objective = args.objective.map(ObjectiveArg::objective).unwrap_or_default();
+    let reason = args
+        .reason
+        .clone()
+        .or_else(|| desired.replicas().map(|description| format!("drain {description}")))
+        .unwrap_or_default();
+    let table = desired.source.table.clone();
+    let goals = Goals { goal, objective, placement: args.placement() };
+    let plan = desired.plan(goals, statistics.as_ref(), driver, &limits, reason)?;
+    Ok(OfflinePlan { plan, table, members, addresses })
+}
+
+/// Infers the goal from the flags and checks that it agrees with `--goal`.
+pub fn goal(args: &CreateArgs) -> Result<Goal, CliError> {
+    let percent = |text: Option<&str>| text.map(Tolerance::from_percent).transpose();
+    let tolerance = percent(args.tolerance.as_deref())?;
+    let trigger =
+        percent(args.trigger_above.as_deref()).map_err(|error| CliError::from(error).context("--trigger-above"))?;
+    let inferred = if args.drain_only {
+        GoalKind::DrainOnly
+    } else if args.max_moves.is_some() {
+        GoalKind::Budget
+    } else if args.metric.is_some() {
+        GoalKind::BalanceLoad
+    } else {
+        GoalKind::Balance
+    };
+    let kind = args.goal.unwrap_or(inferred);
+    let conflict = |flag: &str| Err(CliError::invalid(format!("--goal conflicts with {flag}; omit one of them")));
+    if kind != inferred && inferred != GoalKind::Balance {
+        return conflict(match inferred {
+            GoalKind::DrainOnly => "--drain-only",
+            GoalKind::Budget => "--max-moves",
+            GoalKind::BalanceLoad | GoalKind::Balance => "--metric",
+        });
+    }
+    match (kind, args.metric, args.max_moves) {
+        (GoalKind::Balance, ..) => Ok(match trigger {
+            Some(trigger) => Goal::BalanceAbove { trigger },
+            None => Goal::Balance { tolerance: tolerance.unwrap_or_default() },
+        }),
+        _ if trigger.is_some() => conflict("--trigger-above"),
+        (GoalKind::DrainOnly | GoalKind::Budget, ..) if tolerance.is_some() => conflict("--tolerance"),
+        (GoalKind::DrainOnly, ..) => Ok(Goal::DrainOnly),
+        (GoalKind::Budget, _, Some(max_moves)) => Ok(Goal::Budget { max_moves }),
+        (GoalKind::Budget, _, None) => Err(CliError::invalid("--goal budget needs --max-moves")),
+        (GoalKind::BalanceLoad, Some(metric), _) => {
+            Ok(Goal::BalanceLoad { metric: metric.metric(), tolerance: tolerance.unwrap_or(LOAD_TOLERANCE) })
+        }
+        (GoalKind::BalanceLoad, None, _) => {
+            Err(CliError::invalid("--goal balance-load needs --metric keys, bytes or ops"))
+        }
+    }
+}
+
+fn limits(args: &CreateArgs) -> Result<Limits, CliError> {
+    let mut limits = args.driver.unwrap_or_default().kind().default_limits();
+    args.limits.apply(&mut limits);
+    limits.validate()?;
+    Ok(limits)
+}
+
+struct Goals {
+    goal: Goal,
+    objective: Objective,
+    placement: Option<PlacementGoal>,
+}
+
+/// The cluster with the requested changes applied, and a record of those changes.
+struct DesiredCluster {
+    source: ClusterFile,
+    add: Vec<(ShardId, Weight)>,
+    reweight: Vec<(ShardId, Weight)>,
+    promotions: Vec<ActionKind>,
+    /// Drained replicas, which require no slot moves.
+    replicas: Vec<NodeId>,
+}
+
+impl DesiredCluster {
+    fn new(source: ClusterFile) -> Self {
+        Self { source, add: Vec::new(), reweight: Vec::new(), promotions: Vec::new(), replicas: Vec::new() }
+    }
+
+    /// Applies the `--add` values. A number `N` adds `N` shards of weight 1, and `NAME=WEIGHT` adds one named shard.
+    fn add(&mut self, values: &[String]) -> Result<(), CliError> {
+        for value in values {
+            if let Some((name, weight)) = value.split_once('=') {
+                let name = ShardId::new(name).map_err(|error| CliError::invalid(format!("--add {value}: {error}")))?;
+                self.add_shard(name, parse_weight("--add", value, weight)?)?;
+                continue;
+            }
+            let count = value.parse::<u32>().ok().filter(|count| (1..=ADD_MAX).contains(count)).ok_or_else(|| {
+                CliError::invalid(format!("--add {value:?}: expected a count in 1..={ADD_MAX} or NAME=WEIGHT"))
+            })?;
+            let mut number = 0;
+            for _ in 0..count {
+                let free = loop {
+                    number += 1;
+                    let name = ShardId::new(&format!("new-{number}"))?;
+                    if self.source.shards.iter().all(|shard| shard.id != name) {
+                        break name;
+                    }
+                };
+                self.add_shard(free, Weight::ONE)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_shard(&mut self, id: ShardId, weight: Weight) -> Result<(), CliError> {
+        let shards = &mut self.source.shards;
+        let Err(position) = shards.binary_search_by(|shard| shard.id.cmp(&id)) else {
+            return Err(CliError::invalid(format!("--add: shard {id} already exists")));
+        };
+        // Redis ids are displayed as 8-character prefixes. Reject a name that equals such a prefix, because the two
+        // shards would look the same in the output.
+        let is_short_for = |shard: &&Shard| id.as_str().len() == 8 && shard.id.as_str().len() == 40;
+        if let Some(existing) =
+            shards.iter().filter(is_short_for).find(|shard| shard.id.as_str().starts_with(id.as_str()))
+        {
+            return Err(CliError::invalid(format!(
+                "--add: {id} is the abbreviated id of existing shard {}",
+                existing.id
+            )));
+        }
+        if shards.len() == SLOT_COUNT {
+            return Err(CliError::invalid(format!("--add {id}: too many shards (limit {SLOT_COUNT})")));
+        }
+        shards.insert(position, new_shard(&id, weight));
+        self.source.table.insert_shard(id.clone());
+        self.add.push((id, weight));
+        Ok(())
+    }
+
+    /// Applies `--drain` and `--drain-shard`. Draining all active nodes of a shard drains the shard. If the primary is
+    /// drained but an active replica remains, the shard keeps its slots and that replica is promoted.
+    fn drain(&mut self, args: &CreateArgs) -> Result<(), CliError> {
+        let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
+        for text in &args.drain {
+            nodes.insert(self.source.node(text).map_err(|error| error.context("--drain"))?);
+        }
+        let mut shards: BTreeSet<ShardId> = BTreeSet::new();
+        for text in &args.drain_shard {
+            shards.insert(self.source.shard(text).map_err(|error| error.context("--drain-shard"))?);
+        }
+        for i in 0..self.source.shards.len() {
+            let shard = &self.source.shards[i];
+            let successor = shard.nodes().find(|node| !nodes.contains(*node) && self.source.serves(node));
+            let loses_nodes = shard.nodes().any(|node| nodes.contains(node));
+            if shards.contains(&shard.id) || (loses_nodes && successor.is_none()) {
+                self.source.shards[i].state = ShardState::Draining;
+                continue;
+            }
+            self.replicas.extend(shard.replicas.iter().filter(|node| nodes.contains(*node)).cloned());
+            if let Some(successor) = successor.filter(|_| nodes.contains(&shard.primary)) {
+                let from = shard.primary.clone();
+                let to = successor.clone();
+                self.promotions.push(ActionKind::Promote { shard: shard.id.clone(), from, to });
+            }
+        }
+        for node in self.source.nodes.iter_mut().filter(|node| nodes.contains(&node.id)) {
+            node.state = NodeState::Draining;
+        }
+        Ok(())
+    }
+
+    /// Describes the drained replicas: `replica r-1` or `3 replicas`.
+    fn replicas(&self) -> Option<String> {
+        match self.replicas.as_slice() {
+            [] => None,
+            [one] => Some(format!("replica {one}")),
+            several => Some(format!("{} replicas", several.len())),
+        }
+    }
+
+    fn reweight(&mut self, values: &[String]) -> Result<(), CliError> {
+        for value in values {
+            let (shard, weight) = self.shard_and_value("--weight", value)?;
+            let weight = parse_weight("--weight", value, weight)?;
+            let shard = &mut self.source.shards[shard];
+            if let Some(entry) = self.add.iter_mut().find(|(id, _)| *id == shard.id) {
+                entry.1 = weight;
+            } else if shard.weight != weight {
+                self.reweight.retain(|(id, _)| *id != shard.id);
+                self.reweight.push((shard.id.clone(), weight));
+            }
+            shard.weight = weight;
+        }
+        Ok(())
+    }
+
+    fn bound(&mut self, args: &CreateArgs) -> Result<(), CliError> {
+        for (flag, values) in [("--max-slots", &args.max_slots), ("--min-slots", &args.min_slots)] {
+            for value in values {
+                let (shard, number) = self.shard_and_value(flag, value)?;
+                let number =
+                    number.parse::<u16>().ok().filter(|number| *number <= 16384).ok_or_else(|| {
+                        CliError::invalid(format!("{flag} {value}: expected a slot count in 0..=16384"))
+                    })?;
+                let shard = &mut self.source.shards[shard];
+                let bound = if flag == "--max-slots" { &mut shard.max_slots } else { &mut shard.min_slots };
+                *bound = Some(number);
+            }
+        }
+        for range in args.pin.iter().flat_map(|list| list.split(',')) {
+            let range: SlotRange = range.parse().map_err(|error| CliError::invalid(format!("--pin: {error}")))?;
+            self.pin(range)?;
+        }
+        Ok(())
+    }
+
+    fn pin(&mut self, range: SlotRange) -> Result<(), CliError> {
+        for slot in range.slots() {
+            let owner = self
+                .source
+                .table
+                .owner(slot)
+                .ok_or_else(|| CliError::invalid(format!("--pin {range}: cannot pin unassigned slot {slot}")))?;
+            let shard = self
+                .source
+                .shards
+                .iter_mut()
+                .find(|shard| shard.id == *owner)
+                .expect("each slot owner is a known shard");
+            shard.pinned.insert(slot);
+        }
+        Ok(())
+    }
+
+    /// Parses `SHARD=VALUE` into the shard's index and the value.
+    fn shard_and_value<'a>(&self, flag: &str, text: &'a str) -> Result<(usize, &'a str), CliError> {
+        let (shard, value) = text
+            .rsplit_once('=')
+            .ok_or_else(|| CliError::invalid(format!("{flag} {text:?}: expected SHARD=NUMBER")))?;
+        let id = self.source.shard(shard).map_err(|error| error.context(flag))?;
+        let index = self.source.shards.iter().position(|shard| shard.id == id).expect("the resolved shard exists");
+        Ok((index, value))
+    }
+
+    fn plan(
+        mut self,
+        Goals { goal, objective, placement }: Goals,
+        statistics: Option<&Statistics>,
+        driver: DriverKind,
+        limits: &Limits,
+        reason: String,
+    ) -> Result<Plan, CliError> {
+        self.add.sort();
+        self.reweight.sort();
+        let replicas = self.replicas();
+        let ClusterFile { shards, table, .. } = &self.source;
+        let lost = BTreeSet::new();
+        let input = Input { table, shards, lost: &lost, statistics };
+        let body =
+            planner::plan_for(&input, goal, objective, limits).map_err(|error| CliError::invalid(error.to_string()))?;
+        let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
+        let mut body = with_roles(body, self.promotions, &PlacementInput { shards, nodes: &nodes }, placement)?;
+        if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
+            *message = format!("{description} can be removed without moving slots; {message}");
+        }
+        planner::check(&input, goal, limits, &body).map_err(|violations| verification_error(&violations))?;
+        body.summary.eta_seconds = planner::eta_seconds(&body, limits, driver);
+        let checks = planner::checks(&ReviewInput {
+            facts: None,
+            input,
+            nodes: &nodes,
+            // No slot is moving, because `ClusterFile::read` rejects files with migrating or importing slots.
+            moving: 0,
+            notes: &self.source.notes,
+            driver,
+            body: &body,
+            goal,
+            limits,
+            reverts: false,
+            returning: &[],
+        });
+        let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());
+        let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);
+        let drain = drain.map(|shard| shard.id.clone()).collect();
+        let now = super::now();
+        Ok(Plan {
+            id: PlanId::new("p-offline")?,
+            supersedes: None,
+            reverts: None,
+            intent: Intent { goal, add: self.add, drain, reweight: self.reweight, reason, placement },
+            base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },
+            body,
+            checks,
+            limits: limits.clone(),
+            approvals_required: 1,
+            author_may_approve: false,
+            author: Principal::system("offline"),
+            created_at: now,
+            expires_at: now.plus_ms(TTL_MS),
+        })
+    }
+}
+
+/// Inserts the actions that change primaries and replicas before the slot moves in `body`. If `goal` is set, computes
+/// these actions from it. Otherwise, uses `promotions`.
+fn with_roles(
+    body: PlanBody,
+    promotions: Vec<ActionKind>,
+    input: &PlacementInput<'_>,
+    goal: Option<PlacementGoal>,
+) -> Result<PlanBody, CliError> {
+    let Some(goal) = goal else { return Ok(planner::with_leading_actions(body, promotions)) };
+    let placed = planner::place(input, goal).map_err(|error| {
+        // The planner's error explains how to set zones on a controller. Add how to set them with `--offline`.
+        let hint = if matches!(
+            error,
+            PlanError::Placement(PlacementError::ZonesUnknown { .. } | PlacementError::ZonesDiffer { .. })
+        ) {
+            "; with --offline, pass --zones FILE or --zone-pattern"
+        } else {
+            ""
+        };
+        CliError::invalid(format!("{error}{hint}"))
+    })?;
+    let mut body = planner::with_leading_waves(body, placed.waves);
+    if body.actions.is_empty() {
+        body.no_plan_reason =
+            body.no_plan_reason.map(|message| message + ", and replicas are already placed as requested");
+    }
+    body.placement = Some(placed.placement);
+    planner::check_placement(input, goal, &body).map_err(|violations| verification_error(&violations))?;
+    Ok(body)
+}
+
+fn verification_error(violations: &[String]) -> CliError {
+    CliError::error(format!("internal error: the plan failed verification: {}", violations.join("; ")))
+}
+
+/// Creates a shard for offline planning, with a placeholder primary named after it.
+pub fn new_shard(id: &ShardId, weight: Weight) -> Shard {
+    let node = NodeId::new(id.as_str()).expect("shard ids and node ids have the same syntax");
+    Shard::new(id.clone(), node, weight)
+}
+
+fn parse_weight(flag: &str, value: &str, weight: &str) -> Result<Weight, CliError> {
+    let number = weight.bytes().all(|b| b.is_ascii_digit()).then(|| weight.parse().ok()).flatten();
+    number
+        .and_then(|number| Weight::new(number).ok())
+        .ok_or_else(|| CliError::invalid(format!("{flag} {value}: weight must be an integer in 0..=10000")))
+}

@@ -1,0 +1,313 @@
+//! Plan commands that use a controller.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use slotkeeper_client::{ClientError, PlanHandle};
+use slotkeeper_core::domain::{Digest, PlanId, PlanState, Slot};
+use slotkeeper_core::wire::plan::{GoalView, PlanView};
+use slotkeeper_core::wire::{
+    ApprovalRequest, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Text, Timestamp,
+};
+use slotkeeper_render::screen::fit;
+
+use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
+use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
+use crate::api::{self, Api};
+use crate::commands::rollout;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::shared::args::{limits_patch, parse_reason};
+use crate::shared::node_spec::{parse_spec, parse_weight};
+use crate::shared::prompt::{confirm, require_interactive};
+use crate::shared::proposal::review_url;
+use crate::term::output::{Format, escape};
+use crate::term::table::{left, render, right};
+
+const REASON_SHOWN: usize = 30;
+
+/// The JSON output of a plan command: like [`PlanResponse`], but `plan` holds the full plan instead of a summary.
+#[derive(serde::Serialize)]
+struct PlanOutput {
+    generation: u64,
+    epoch: u64,
+    plan: Option<PlanView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_plan_reason: Option<String>,
+}
+
+impl PlanOutput {
+    fn fetch(api: &Api, response: PlanResponse) -> Result<Self, CliError> {
+        let PlanResponse { generation, epoch, plan, mut document, no_plan_reason } = response;
+        if let (Some(plan), None) = (plan, &document) {
+            let context = format!("plan {} is {}, but it could not be read back", plan.id, plan.state.as_str());
+            document = Some(api.call(api.cluster.plan(&plan.id).show()).map_err(|error| error.context(context))?);
+        }
+        Ok(Self { generation, epoch, plan: document, no_plan_reason })
+    }
+}
+
+pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+    reject_offline_flags(args)?;
+    let goal = offline::goal(args)?;
+    let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
+    let add = args.add.iter().map(|text| parse_spec(text).map_err(|error| error.context("--add")));
+    let add = add.collect::<Result<_, _>>()?;
+    let mut body = PlanRequest {
+        add,
+        repair: args.repair,
+        goal: if args.revert.is_some() || args.repair { None } else { Some(GoalView::from(goal)) },
+        objective: args.objective.map(ObjectiveArg::objective),
+        statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
+        limits: limits_patch(&args.limits),
+        placement: args.placement().map(Into::into),
+        revert: args.revert.as_deref().map(PlanId::new).transpose()?,
+        reason: parse_reason(args.reason.as_deref())?,
+        ..PlanRequest::default()
+    };
+    let api = Api::open(settings)?;
+    let added: Vec<_> = body.add.iter().map(|node| (node.host.clone(), node.port.get())).collect();
+    for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
+        let shard = match &*primary {
+            // Keep an ID that the controller cannot resolve, because it may name a shard that this plan adds.
+            ShardRef::Id(shard) => api.shard(shard.as_str()).unwrap_or_else(|_| shard.clone()),
+            ShardRef::Address(address) if added.contains(&(address.host.clone(), address.port)) => continue,
+            ShardRef::Address(address) => api.shard(&address.to_string()).map_err(|error| error.context("--add"))?,
+        };
+        *primary = ShardRef::Id(shard);
+    }
+    body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
+    body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
+    body.reweight = reweight(&args.weight, &api)?;
+    body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
+    let response = api.call(api.cluster.propose(&body, args.dry_run))?;
+    let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
+    let response = PlanOutput::fetch(&api, response)?;
+    let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
+    // Print the plan even if `--curve` asks for the chart, because the new plan needs a review.
+    show_response(&response, args.full, !args.dry_run, settings)?;
+    if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
+        settings.output.text(&format!("Review: {link}"))?;
+    }
+    if let Some(plan) = response.plan.as_ref().filter(|_| args.curve && settings.output.is_human_readable()) {
+        settings.output.text(&format!("\n{}", curve::draw(plan)))?;
+    }
+    detailed_exit(args.detailed_exitcode && not_empty)
+}
+
+/// Rejects flags that require `--offline`, naming the equivalent controller command.
+fn reject_offline_flags(args: &CreateArgs) -> Result<(), CliError> {
+    let offline_flags = [
+        (!args.pin.is_empty(), "--pin", "slotkeeper shard set SHARD --pin RANGES"),
+        (!args.max_slots.is_empty(), "--max-slots", "slotkeeper shard set SHARD --max-slots N"),
+        (!args.min_slots.is_empty(), "--min-slots", "slotkeeper shard set SHARD --min-slots N"),
+        (args.driver.is_some(), "--driver", "slotkeeper cluster configure --driver DRIVER"),
+        (!args.zones.is_empty(), "--zones and --zone-pattern", "slotkeeper node set NODE --zone ZONE"),
+        (args.explain_slot.is_some(), "--explain-slot", "slotkeeper plan show PLAN --slot SLOT, once it is proposed"),
+        (
+            args.explain_shard.is_some(),
+            "--explain-shard",
+            "slotkeeper plan show PLAN --shard SHARD, once it is proposed",
+        ),
+    ];
+    match offline_flags.into_iter().find(|(given, ..)| *given) {
+        Some((_, flag, instead)) => {
+            Err(CliError::invalid(format!("{flag}: requires --offline FILE. With a controller, run: {instead}")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn reweight(
+    values: &[String],
+    api: &Api,
+) -> Result<BTreeMap<slotkeeper_core::domain::ShardId, slotkeeper_core::domain::Weight>, CliError> {
+    let mut weights = BTreeMap::new();
+    for value in values {
+        let (shard, number) = value
+            .rsplit_once('=')
+            .ok_or_else(|| CliError::invalid(format!("--weight {value:?}: expected SHARD=NUMBER")))?;
+        let number = parse_weight(number).map_err(|error| error.context("--weight"))?;
+        weights.insert(api.shard(shard)?, number);
+    }
+    Ok(weights)
+}
+
+fn show_response(response: &PlanOutput, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    if let Some(plan) = &response.plan {
+        return show(plan, &ShowOptions { cluster: &settings.cluster, full, stored, file: None }, settings);
+    }
+    let message = response.no_plan_reason.as_deref().unwrap_or("no slots need to move");
+    settings.output.text(&format!("No plan is needed: {}.", escape(message)))
+}
+
+pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let mut plans = api.call(api.cluster.plans())?;
+    if let Some(state) = &args.state {
+        plans.retain(|plan| plan.state.as_str() == state);
+    }
+    plans.sort_by_key(|plan| std::cmp::Reverse(plan.created_at));
+    if !settings.output.is_human_readable() {
+        return settings.output.json_list(&plans);
+    }
+    let max_width = if settings.output.format == Format::Wide { usize::MAX } else { REASON_SHOWN };
+    let row = |plan: &PlanItem| {
+        vec![
+            plan.id.to_string(),
+            plan.rollout_state
+                .filter(|_| plan.state == PlanState::Running)
+                .map_or(plan.state.as_str(), |state| state.as_str())
+                .to_owned(),
+            plan.slots.to_string(),
+            format!("{}/{}", plan.approvals, plan.approvals_required),
+            plan.base_epoch.to_string(),
+            plan.author.to_string(),
+            plan.created_at.to_string(),
+            fit(&plan.reason, max_width),
+        ]
+    };
+    let columns = [
+        left("PLAN"),
+        left("STATE"),
+        right("SLOTS"),
+        right("APPROVALS"),
+        right("EPOCH"),
+        left("AUTHOR"),
+        left("PROPOSED"),
+        left("REASON"),
+    ];
+    settings.output.text(&render(&columns, &plans.iter().map(row).collect::<Vec<_>>()))
+}
+
+pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
+    if args.slot.is_some() || args.shard.is_some() {
+        let slot = args.slot.map(Slot::new).transpose()?;
+        let shard = args.shard.as_deref().map(|text| api.shard(text)).transpose()?;
+        let response = api.call(handle.explain(slot, shard.as_ref()))?;
+        if !settings.output.is_human_readable() {
+            return settings.output.json(&response);
+        }
+        return super::explain::show(&response.explanation, settings.output);
+    }
+    let plan = api.call(handle.show())?;
+    if settings.output.format == Format::Html {
+        super::export(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
+    } else if args.curve && settings.output.is_human_readable() {
+        settings.output.text(&curve::draw(&plan))
+    } else if settings.output.is_human_readable() {
+        show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true, file: None }, settings)
+    } else {
+        settings.output.json(&plan)
+    }
+}
+
+pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> {
+    let digest: Digest = args.digest.parse().map_err(|error| CliError::from(error).context("--digest"))?;
+    let acks = args.ack.iter().map(|ack| Text::new(ack)).collect::<Result<_, _>>()?;
+    let body = ApprovalRequest { digest, acks, reason: parse_reason(args.reason.as_deref())? };
+    let api = Api::open(settings)?;
+    let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
+    show_state(&PlanOutput::fetch(&api, response)?, settings)
+}
+
+/// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.
+fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> CliError {
+    api::with_next_command(error, settings, |problem| match (problem.code.as_str(), problem.state.as_deref()) {
+        // A reviewer who refreshes the plan becomes its author.
+        ("plan-stale", _) => Some(format!(
+            "plan refresh {}    # the author should run this: refreshing makes you the author, and the policy \
+             may forbid approving your own plan",
+            plan.id()
+        )),
+        // `plan show` prints the approval command with the digest and required acknowledgements.
+        ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
+        // A plan keeps the approval policy that it was created under. A policy change therefore takes effect only after
+        // `plan refresh`.
+        ("self-approval", _) => Some(format!(
+            "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
+             approver is available: requires an admin and applies to all later plans",
+            settings.global_flags(),
+            plan.id()
+        )),
+        _ => None,
+    })
+}
+
+pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), CliError> {
+    let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
+    let api = Api::open(settings)?;
+    let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let response = if withdraw { api.call(plan.withdraw(&body)) } else { api.call(plan.reject(&body)) }?;
+    show_state(&PlanOutput::fetch(&api, response)?, settings)
+}
+
+/// Prints a plan's state after it was approved, rejected or withdrawn, and suggests which command to run next.
+fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    let Some(plan) = &response.plan else { return settings.output.text("Done.") };
+    let mut text = format!("Plan {} is {}", plan.id, plan.state.as_str());
+    if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+        let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
+    }
+    text += ".\n";
+    for change in &plan.discarded {
+        let _ = writeln!(text, "Discarded: {}.", escape(&settings.output.shorten_ids(change)));
+    }
+    for line in slotkeeper_render::screen::next(plan, &settings.global_flags()) {
+        let _ = writeln!(text, "{line}");
+    }
+    settings.output.text(&text)
+}
+
+pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let response = PlanOutput::fetch(&api, api.call(plan.refresh(&ReasonRequest::default()))?)?;
+    show_response(&response, false, true, settings)?;
+    if response.plan.is_some() || !settings.output.is_human_readable() {
+        return Ok(());
+    }
+    // The refresh produced no new plan, so the old plan may still be open. Suggest withdrawing it, because an open plan
+    // blocks `cluster import` and driver changes.
+    if matches!(api.call(plan.show())?.state, PlanState::Proposed | PlanState::Approved) {
+        settings.output.text(&format!("Next: slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id()))?;
+    }
+    Ok(())
+}
+
+pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
+    require_interactive(settings)?;
+    let api = Api::open(settings)?;
+    let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
+    if !settings.yes {
+        let plan = api.call(handle.show())?;
+        let slots = plan.summary.slots + plan.summary.assigned;
+        confirm(settings, &format!("Start {} and move {slots} slots in cluster {}?", plan.id, settings.cluster))?;
+    }
+    let response = api.wait(handle.start(&body)).or_else(|error| {
+        rollout::retry::already_started(&error, &api, &handle, settings)?
+            .ok_or_else(|| review_error(error, &handle, settings))
+    })?;
+    if args.watch {
+        return rollout::watch(&api, &handle, settings);
+    }
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&response);
+    }
+    let plan = handle.id();
+    let global_flags = settings.global_flags();
+    settings.output.text(&format!(
+        "The rollout of {plan} is {}.\nNext: slotkeeper{global_flags} rollout watch {plan}",
+        response.rollout.state.as_str()
+    ))
+}

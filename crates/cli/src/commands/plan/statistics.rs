@@ -1,0 +1,204 @@
+//! Parses per-slot statistics from CSV or JSON. Errors include the line number.
+
+use std::time::UNIX_EPOCH;
+
+use slotkeeper_core::domain::{Instant, Invalid, LoadMetric, SLOT_COUNT, Slot, Statistics};
+use slotkeeper_core::wire::{StatisticsFile, Timestamp};
+
+use crate::error::CliError;
+use crate::term::input;
+
+/// Prefix of the CSV comment that holds the collection time.
+const TAKEN_AT: &str = "# taken_at:";
+
+/// Reads per-slot statistics for planning. Fails if their collection time is more than 24 hours ago or in the future.
+/// If the file does not state a collection time, uses its modification time, or the current time for stdin.
+pub fn read(path: &str) -> Result<Statistics, CliError> {
+    let mut statistics = read_any_age(path)?;
+    let now = super::now();
+    let taken_at = statistics.taken_at().or_else(|| modified(path)).unwrap_or(now);
+    statistics.set_taken_at(taken_at);
+    let hours = now.since_ms(taken_at) / 3_600_000;
+    if now.since_ms(taken_at) > Statistics::AGE_MAX_MS {
+        let message = format!("the statistics are {hours} hours old (limit 24); collect them again");
+        return Err(CliError::invalid(message).context(display_name(path)));
+    }
+    if taken_at.since_ms(now) > Statistics::AHEAD_MAX_MS {
+        let message = format!("the statistics have a timestamp in the future: {}", Timestamp(taken_at));
+        return Err(CliError::invalid(message).context(display_name(path)));
+    }
+    Ok(statistics)
+}
+
+/// Reads statistics without checking their age, for verifying an existing plan.
+pub fn read_any_age(path: &str) -> Result<Statistics, CliError> {
+    let bytes = input::read_text(path)?;
+    let text = input::without_bom(&bytes);
+    let is_json = matches!(text.iter().find(|b| !b.is_ascii_whitespace()), Some(b'{' | b'['));
+    let statistics = if is_json { from_json(text) } else { from_csv(text) };
+    statistics.map_err(|error| CliError::invalid(error).context(display_name(path)))
+}
+
+fn display_name(path: &str) -> &str {
+    if path == "-" { "stdin" } else { path }
+}
+
+fn modified(path: &str) -> Option<Instant> {
+    let since = std::fs::metadata(path).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    u64::try_from(since.as_millis()).ok().map(Instant)
+}
+
+fn from_json(text: &[u8]) -> Result<Statistics, String> {
+    let file = StatisticsFile::read(text).map_err(|error| format!("invalid statistics: {error}"))?;
+    Statistics::try_from(&file).map_err(|error| error.to_string())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Column {
+    Slot,
+    Metric(LoadMetric),
+}
+
+fn from_csv(text: &[u8]) -> Result<Statistics, String> {
+    let text = std::str::from_utf8(text).map_err(|error| {
+        let line = text[..error.valid_up_to()].split(|b| *b == b'\n').count();
+        format!("line {line}: not UTF-8")
+    })?;
+    let mut columns: Option<Vec<Column>> = None;
+    let mut taken_at = None;
+    let mut statistics: Option<Statistics> = None;
+    for (number, line) in (1..).zip(text.lines()) {
+        let at = |message: &dyn std::fmt::Display| format!("line {number}: {message}");
+        let line = line.trim_end_matches('\r');
+        let is_comment = line.is_empty() || line.starts_with('#');
+        if let Some(time) = line.strip_prefix(TAKEN_AT) {
+            let time: Timestamp = time.trim().parse().map_err(|error: Invalid| at(&error))?;
+            if taken_at.replace(time.0).is_some() {
+                return Err(at(&"duplicate taken_at"));
+            }
+        } else if let (Some(columns), Some(statistics), false) = (&columns, &mut statistics, is_comment) {
+            let (slot, values) = row(columns, line).map_err(|message| at(&message))?;
+            statistics.add(slot, &values).map_err(|error| at(&error))?;
+        } else if !is_comment {
+            let found = header(line).map_err(|message| at(&message))?;
+            let metrics: Vec<LoadMetric> = found.iter().filter_map(|column| column.metric()).collect();
+            statistics = Some(Statistics::new(&metrics, None).map_err(|error| at(&error))?);
+            columns = Some(found);
+        }
+    }
+    let mut statistics = statistics.ok_or("line 1: missing header, such as slot,keys,bytes,ops")?;
+    if let Some(at) = taken_at {
+        statistics.set_taken_at(at);
+    }
+    Ok(statistics)
+}
+
+impl Column {
+    fn metric(self) -> Option<LoadMetric> {
+        match self {
+            Self::Slot => None,
+            Self::Metric(metric) => Some(metric),
+        }
+    }
+}
+
+fn header(line: &str) -> Result<Vec<Column>, String> {
+    let mut columns = Vec::new();
+    for name in line.split(',').map(str::trim) {
+        let metric_column = LoadMetric::ALL.into_iter().find(|metric| metric.as_str() == name).map(Column::Metric);
+        let column = if name == "slot" { Some(Column::Slot) } else { metric_column };
+        let column = column.ok_or_else(|| {
+            let excerpt: String = name.chars().take(32).collect();
+            format!("unknown column {excerpt:?}: expected slot, keys, bytes or ops")
+        })?;
+        if columns.contains(&column) {
+            return Err(format!("duplicate column {name}"));
+        }
+        columns.push(column);
+    }
+    if !columns.contains(&Column::Slot) {
+        return Err("missing column slot".to_owned());
+    }
+    Ok(columns)
+}
+
+fn row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
+    let cells: Vec<&str> = line.split(',').map(str::trim).collect();
+    if cells.len() != columns.len() {
+        return Err(format!("{} fields, but the header has {} columns", cells.len(), columns.len()));
+    }
+    let mut slot = None;
+    let mut values = Vec::with_capacity(columns.len());
+    for (column, cell) in columns.iter().zip(cells) {
+        let is_number = !cell.is_empty() && cell.bytes().all(|b| b.is_ascii_digit());
+        let number = is_number.then(|| cell.parse::<u64>().ok()).flatten();
+        let name = column.metric().map_or("slot", LoadMetric::as_str);
+        let number = number.ok_or_else(|| {
+            let excerpt: String = cell.chars().take(32).collect();
+            format!("{name} {excerpt:?} is not an integer in 0..=18446744073709551615")
+        })?;
+        match column {
+            Column::Slot if number < SLOT_COUNT as u64 => slot = u16::try_from(number).ok(),
+            Column::Slot => return Err(format!("slot {number} is not in 0..=16383")),
+            Column::Metric(_) => values.push(number),
+        }
+    }
+    let slot = Slot::new(slot.expect("the header has a `slot` column")).expect("the slot number is below 16384");
+    Ok((slot, values))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn csv_columns_may_be_in_any_order() {
+        let text = "# taken_at: 2026-03-02T14:04:00Z\r\nbytes, slot\r\n\r\n7,3\r\n# more\n0,1\n";
+        let statistics = from_csv(text.as_bytes()).unwrap();
+        assert_eq!(statistics.of(LoadMetric::Bytes).unwrap()[3], 7);
+        assert_eq!(statistics.listed().len(), 2);
+        assert_eq!(statistics.taken_at(), Some(Instant(1_772_460_240_000)));
+    }
+
+    #[test]
+    fn json_timestamp_is_optional() {
+        let rows = r#"[{"slot":3,"bytes":7}, {"slot":1,"bytes":0}]"#;
+        for (text, taken_at) in [
+            (format!(r#"{{"taken_at":"2026-03-02T14:04:00Z","slots":{rows}}}"#), Some(Instant(1_772_460_240_000))),
+            (format!(r#"{{"slots":{rows}}}"#), None),
+            (format!("\n {rows}\n"), None),
+        ] {
+            let statistics = from_json(text.as_bytes()).unwrap();
+            assert_eq!((statistics.of(LoadMetric::Bytes).unwrap()[3], statistics.listed().len()), (7, 2), "{text}");
+            assert_eq!(statistics.taken_at(), taken_at, "{text}");
+        }
+        let error = from_json(br#"[{"slot":3,"bytes":7}, {"slot":3,"bytes":7}]"#).unwrap_err();
+        assert!(error.starts_with("invalid statistics: slots[1]: slot 3 is listed twice"), "{error}");
+        assert!(from_json(b"[] 1").is_err());
+    }
+
+    #[test]
+    fn csv_errors_include_the_line_number() {
+        for (text, expected) in [
+            ("", "line 1: missing header"),
+            ("keys,bytes\n", "line 1: missing column slot"),
+            ("slot\n", "line 1: columns: expected at least one of keys, bytes and ops"),
+            ("slot,keys,keys\n", "line 1: duplicate column keys"),
+            ("slot,hits\n", "line 1: unknown column \"hits\": expected slot, keys, bytes or ops"),
+            ("slot,keys\n1,2\n1,3\n", "line 3: slot: 1 is listed twice"),
+            ("slot,keys\n16384,2\n", "line 2: slot 16384 is not in 0..=16383"),
+            ("slot,keys\n1,-2\n", "line 2: keys \"-2\" is not an integer"),
+            ("slot,keys\n1,2.5\n", "line 2: keys \"2.5\" is not an integer"),
+            ("slot,keys\n1,18446744073709551616\n", "line 2: keys \"18446744073709551616\" is not an integer"),
+            ("slot,keys\n1,9007199254740991\n2,1\n", "line 3: keys: adds up to more than 9007199254740991"),
+            ("slot,keys\n1\n", "line 2: 1 fields, but the header has 2 columns"),
+            ("slot,keys\n1,2,3\n", "line 2: 3 fields, but the header has 2 columns"),
+            ("slot,keys\n1,\n", "line 2: keys \"\" is not an integer"),
+            ("# taken_at: noon\nslot,keys\n", "line 1: time: \"noon\" is not an RFC 3339 time"),
+        ] {
+            let found = from_csv(text.as_bytes()).unwrap_err();
+            assert!(found.starts_with(expected), "{found:?} for {text:?}");
+        }
+        assert_eq!(from_csv(b"slot,keys\n1,\xff\n").unwrap_err(), "line 2: not UTF-8");
+    }
+}

@@ -1,0 +1,425 @@
+//! `slotkeeper rollout`: monitors and controls rollouts.
+
+pub mod retry;
+mod pause;
+mod watch;
+
+use std::fmt::Write as _;
+
+use clap::{Args, Subcommand};
+use slotkeeper_client::{ClientError, PlanHandle, Steer};
+use slotkeeper_core::domain::{PlanId, RolloutState};
+use slotkeeper_core::wire::{
+    ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, Text, ThrottleRequest,
+};
+use slotkeeper_render::format::duration;
+
+pub use self::watch::watch;
+use crate::api::{self, Api};
+use crate::error::{CliError, Exit};
+use crate::settings::Settings;
+use crate::shared::args::{Bound, ReasonArgs, number_or_none};
+use crate::shared::hints::{self, Report};
+use crate::shared::prompt::{confirm, require_interactive};
+use crate::term::output::escape;
+
+/// Maximum number of actions listed without `--full`.
+const ACTIONS_SHOWN: usize = 20;
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum RolloutCommand {
+    /// Show a rollout's progress and failed actions
+    #[command(visible_alias = "status")]
+    Show(ShowArgs),
+    /// Watch a rollout until it ends or is blocked
+    Watch(RolloutArgs),
+    /// Pause a rollout; actions in flight finish
+    Pause(PauseArgs),
+    /// Resume a rollout and retry failed actions
+    Resume(SteerArgs),
+    /// Stop a rollout after the actions in flight; moved slots are not returned
+    Abort(SteerArgs),
+    /// Stop a rollout and return moved slots to their sources
+    Rollback(SteerArgs),
+    /// Lower the rate limit, or restore the approved one
+    Throttle(ThrottleArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct RolloutArgs {
+    /// Plan id [default: the active rollout]
+    #[arg(value_name = "PLAN")]
+    pub plan: Option<PlanId>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ShowArgs {
+    /// Plan id [default: the active rollout]
+    #[arg(value_name = "PLAN")]
+    pub plan: Option<PlanId>,
+    /// List every action
+    #[arg(long)]
+    pub full: bool,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SteerArgs {
+    /// Plan id [default: the active rollout]
+    #[arg(value_name = "PLAN")]
+    pub plan: Option<PlanId>,
+    /// Acknowledge a risk by its name, such as stale-cache or lost-node:ID
+    #[arg(long, value_name = "NAME")]
+    pub ack: Vec<String>,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct PauseArgs {
+    #[command(flatten)]
+    pub one: SteerArgs,
+    /// Pause the rollouts of all clusters
+    #[arg(long, conflicts_with = "plan")]
+    pub all: bool,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ThrottleArgs {
+    /// Plan id [default: the active rollout]
+    #[arg(value_name = "PLAN")]
+    pub plan: Option<PlanId>,
+    /// New rate limit, at most the approved one; none restores the approved limit
+    #[arg(long, value_name = "N|none", value_parser = number_or_none)]
+    pub slots_per_second: Bound,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    match command {
+        RolloutCommand::Show(args) => {
+            let handle = handle(&api, args.plan)?;
+            let rollout = if args.full { api.call(handle.rollout_in_full())? } else { api.call(handle.rollout())? };
+            show(&rollout, args.full, settings)
+        }
+        RolloutCommand::Watch(args) => watch(&api, &handle(&api, args.plan)?, settings),
+        RolloutCommand::Pause(args) if args.all => pause::all(&api, &args.one.body()?, settings),
+        RolloutCommand::Pause(args) => steer(&api, args.one, Steer::Pause, settings),
+        RolloutCommand::Resume(args) => steer(&api, args, Steer::Resume, settings),
+        RolloutCommand::Abort(args) => steer(&api, args, Steer::Abort, settings),
+        RolloutCommand::Rollback(args) => steer(&api, args, Steer::RollBack, settings),
+        RolloutCommand::Throttle(args) => {
+            let reason = args.reason.text()?;
+            let body = ThrottleRequest { slots_per_second: args.slots_per_second.0, reason };
+            body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
+            let response = api.call(handle(&api, args.plan)?.throttle(&body))?;
+            show_response(&response, settings)
+        }
+    }
+}
+
+impl SteerArgs {
+    fn body(&self) -> Result<SteerRequest, CliError> {
+        let acks = self.ack.iter().map(|ack| Text::new(ack)).collect::<Result<_, _>>()?;
+        Ok(SteerRequest { acks, reason: self.reason.text()? })
+    }
+}
+
+/// Returns a handle to `plan`, or to the cluster's active plan.
+fn handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
+    if let Some(plan) = plan {
+        return Ok(api.cluster.plan(&plan));
+    }
+    let cluster = api.call(api.cluster.show())?;
+    cluster
+        .active_plan
+        .map(|plan| api.cluster.plan(&plan))
+        .ok_or_else(|| CliError::Exit(Exit::NotFound, format!("no active rollout in cluster {}", cluster.name)))
+}
+
+fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result<(), CliError> {
+    if matches!(verb, Steer::Abort | Steer::RollBack) {
+        require_interactive(settings)?;
+    }
+    let body = args.body()?;
+    let handle = handle(api, args.plan)?;
+    let plan = handle.id();
+    let cluster = &settings.cluster;
+    match verb {
+        Steer::Pause | Steer::Resume => {}
+        Steer::Abort => confirm(
+            settings,
+            &format!(
+                "Abort the rollout of {plan} in cluster {cluster}? Moved slots stay on their targets. A stuck \
+                 slot is rolled back, and its migrated keys read as missing until they return to the source."
+            ),
+        )?,
+        Steer::RollBack => {
+            confirm(settings, &format!("Roll back {plan} in cluster {cluster}? Moved slots return to their sources."))?;
+        }
+    }
+    let response = api.wait(handle.steer(verb, &body)).or_else(|error| {
+        retry::already_applied(&error, verb, api, &handle, settings)?
+            .ok_or_else(|| steer_error(error, verb, plan, settings))
+    })?;
+    show_response(&response, settings)?;
+    if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
+        let flags = settings.global_flags();
+        settings.output.text("If the plan was filling a new shard, `max_slots` now keeps it at its current size.")?;
+        settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
+    }
+    Ok(())
+}
+
+/// Converts the API error from a pause, resume, abort or rollback to a CLI error that suggests which command to run
+/// next.
+fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settings) -> CliError {
+    api::with_next_command(error, settings, |problem| match (problem.code.as_str(), verb, problem.state.as_deref()) {
+        ("acknowledgement-missing", Steer::RollBack, _) => {
+            let acks: String = problem.missing.iter().flat_map(|name| [" --ack ", name]).collect();
+            Some(format!("rollout rollback {plan}{acks}"))
+        }
+        // Suggest `rollout show` instead of `--ack`, so that the operator reads the data loss reports before
+        // acknowledging them.
+        ("acknowledgement-missing", Steer::Resume, _) => Some(format!("rollout show {plan}")),
+        // A running rollout cannot be resumed. Suggest pausing it first, so that `resume` retries its failed actions
+        // immediately.
+        ("invalid-rollout-state", Steer::Resume, Some("running")) => {
+            let resume = format!("slotkeeper{} rollout resume {plan}", settings.global_flags());
+            Some(format!("rollout pause {plan} && {resume}    # retries failed actions"))
+        }
+        ("invalid-rollout-state", Steer::Pause, Some("rolling_back")) => {
+            Some(format!("rollout abort {plan}    # stops the rollback"))
+        }
+        // A finished rollout can only be undone by a new plan.
+        ("invalid-rollout-state", Steer::RollBack, Some("aborted" | "succeeded" | "completed_with_data_loss")) => {
+            Some(format!("plan create --revert {plan}"))
+        }
+        _ => None,
+    })
+}
+
+fn show_response(response: &RolloutResponse, settings: &Settings) -> Result<(), CliError> {
+    if settings.output.is_human_readable() {
+        show(&response.rollout, false, settings)
+    } else {
+        settings.output.json(response)
+    }
+}
+
+fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(rollout);
+    }
+    settings.output.text(&render(rollout, full, settings))
+}
+
+fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
+    let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
+    let mut text = Report::entry(&heading, rollout.hint(), settings);
+    let _ = writeln!(text, "started by {} {}", rollout.started_by.name, rollout.started_at);
+    if let Some(ended) = rollout.ended_at {
+        let _ = writeln!(text, "ended {ended}");
+    }
+    for warning in format_warnings(rollout, settings) {
+        text.append(warning);
+    }
+    let rate = |rate: Option<u32>| rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} slots/s"));
+    if rollout.slots_per_second.is_some() {
+        let _ = writeln!(
+            text,
+            "throttled to {} (approved: {})",
+            rate(rollout.slots_per_second),
+            rate(rollout.slots_per_second_max)
+        );
+    }
+    // List failures first so that truncation does not hide them.
+    let mut actions: Vec<&RolloutAction> = rollout.actions.iter().collect();
+    let shown = if full { actions.len() } else { actions.len().min(ACTIONS_SHOWN) };
+    if shown < actions.len() {
+        actions.sort_by_key(|action| !(is_failed(action.state) || action.error.is_some()));
+    }
+    for action in &actions[..shown] {
+        // Show the time of the failure, because the problem that the error describes may have been fixed since then.
+        let failed_at = action.since.filter(|_| is_failed(action.state));
+        let when = failed_at.map(|at| format!(" (at {at})")).unwrap_or_default();
+        let hint = action_hint(action, rollout.state).filter(|_| action.hint() != rollout.hint());
+        text.append(Report::entry(&format!("  {}{when}", watch::action_line(action)), hint, settings));
+    }
+    if shown < actions.len() {
+        let more = actions.len() - shown;
+        let global_flags = settings.global_flags();
+        let _ = writeln!(text, "  … and {more} more (slotkeeper{global_flags} rollout show --full lists all)");
+    }
+    text.render(settings.output)
+}
+
+/// Returns the advice to show the operator for `action`. Returns `None` for a failed action during an abort or
+/// rollback, because that action will not be retried.
+fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
+    let is_over = is_failed(action.state) && matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
+    action.hint().filter(|_| !is_over)
+}
+
+/// Formats each data loss report and each warning, with its hint.
+fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
+    let losses = rollout.data_loss.iter().map(|report| {
+        let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
+        (format!("data loss in slots {}", slots.join(",")), &report.evidence)
+    });
+    let warnings = rollout.warnings.iter().map(|warning| ("warning".to_owned(), warning));
+    losses
+        .chain(warnings)
+        .map(|(label, cause)| {
+            Report::entry(&format!("{label}: {}", escape(&cause.to_string())), cause.hint.as_deref(), settings)
+        })
+        .collect()
+}
+
+/// Returns the unit of progress and the counts `[done, in flight, total]`. The unit is slots, or actions if the plan
+/// moves no slots, such as a plan that only promotes replicas.
+const fn progress_counts(rollout: &RolloutView) -> (&'static str, [u32; 3]) {
+    let progress = &rollout.progress;
+    if progress.slots_total == 0 {
+        ("actions", [progress.actions_done, progress.actions_in_flight, progress.actions_total])
+    } else {
+        ("slots", [progress.slots_done, progress.slots_in_flight, progress.slots_total])
+    }
+}
+
+/// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
+fn line(rollout: &RolloutView) -> String {
+    let progress = &rollout.progress;
+    let (unit, [done, in_flight, total]) = progress_counts(rollout);
+    let state = rollout.state.as_str().replace('_', " ");
+    let mut text = format!("{state}, {done}/{total} {unit}, {in_flight} in flight");
+    if progress.actions_failed > 0 {
+        let actions = if progress.actions_failed == 1 { "action" } else { "actions" };
+        let _ = write!(text, ", {} {actions} failed", progress.actions_failed);
+    }
+    if let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max).filter(|_| progress.slots_total > 0) {
+        let _ = write!(text, ", {rate} slots/s");
+    }
+    if let Some(until) = rollout.next_window_at {
+        let _ = write!(text, ", waiting for the maintenance window at {until}");
+    }
+    if let Some((seconds, _)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final()) {
+        let _ = write!(text, ", ETA {}", duration(seconds));
+    }
+    if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
+        let _ = write!(text, ": {detail}");
+    }
+    text
+}
+
+/// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching.
+fn outcome(state: RolloutState) -> Option<Result<(), CliError>> {
+    match state {
+        RolloutState::Succeeded => Some(Ok(())),
+        RolloutState::Aborted
+        | RolloutState::RolledBack
+        | RolloutState::Blocked
+        | RolloutState::CompletedWithDataLoss => Some(Err(CliError::Exit(Exit::RolloutStopped, String::new()))),
+        RolloutState::Running | RolloutState::Paused | RolloutState::Aborting | RolloutState::RollingBack => None,
+    }
+}
+
+fn is_failed(status: ActionStatus) -> bool {
+    status == ActionStatus::Failed
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::settings::GlobalArgs;
+
+    #[test]
+    fn data_loss_is_shown_and_fails_the_watch() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let rollout: RolloutView = serde_json::from_value(json!({
+            "plan": "p-1", "state": "completed_with_data_loss", "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z", "progress": slotkeeper_core::wire::ProgressBody::default(), "actions": [],
+            "data_loss": [{"slots": [[0, 3]], "acknowledged": true,
+                           "evidence": {"code": "data-loss", "action": "a-1", "message": "7 keys are missing"}}],
+        }))
+        .unwrap();
+        let text = render(&rollout, false, &settings);
+        assert!(text.contains(": completed with data loss, "), "{text}");
+        assert!(text.ends_with("data loss in slots 0-3: action a-1: 7 keys are missing\n"), "{text}");
+        assert!(matches!(outcome(rollout.state), Some(Err(CliError::Exit(Exit::RolloutStopped, _)))));
+    }
+
+    #[test]
+    fn warnings_are_shown_for_a_successful_rollout() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let rollout: RolloutView = serde_json::from_value(json!({
+            "plan": "p-1", "state": "succeeded", "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z", "ended_at": "2026-03-02T14:06:00Z",
+            "warnings": [{"code": "action-warning", "action": "a-1", "message": "slot 5: a key is lost"},
+                         {"code": "action-warning", "action": "a-2", "message": "slot 6: a key may come",
+                          "hint": "rollout abort"}],
+            "progress": {"actions_total": 2, "actions_done": 2, "actions_in_flight": 0, "actions_failed": 0,
+                         "slots_total": 2, "slots_done": 2, "slots_in_flight": 0},
+            "actions": [],
+        }))
+        .unwrap();
+        let shown = render(&rollout, false, &settings);
+        let warnings = "ended 2026-03-02T14:06:00Z\n\
+                        warning: action a-1: slot 5: a key is lost\n\
+                        warning: action a-2: slot 6: a key may come\n      hint: slotkeeper rollout abort\n";
+        assert!(shown.ends_with(warnings), "{shown}");
+    }
+
+    #[test]
+    fn failed_action_has_a_hint_only_if_it_can_be_retried() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let shown = |state: &str| {
+            let rollout: RolloutView = serde_json::from_value(json!({
+                "plan": "p-1", "state": state, "started_by": {"name": "ops", "role": "operator"},
+                "started_at": "2026-03-02T14:05:00Z",
+                "progress": {"actions_total": 2, "actions_done": 0, "actions_in_flight": 1, "actions_failed": 1,
+                             "slots_total": 0, "slots_done": 0, "slots_in_flight": 0},
+                "actions": [{"id": "a-1", "kind": "set_replica_of", "node": "n", "shard": "s", "state": "failed",
+                             "since": "2026-03-02T14:06:00Z", "attempts": 1,
+                             "error": {"code": "action-failed", "message": "h:1 is unreachable",
+                                       "hint": "start it, then rollout resume to retry"}}],
+            }))
+            .unwrap();
+            render(&rollout, false, &settings)
+        };
+        let failed = "\n  a-1 n replica of s: failed: h:1 is unreachable (at 2026-03-02T14:06:00Z)\n";
+        let advice = "      hint: start it, then slotkeeper rollout resume to retry\n";
+        assert!(shown("running").ends_with(&[failed, advice].concat()), "{}", shown("running"));
+        for state in ["aborting", "rolling_back"] {
+            assert!(shown(state).ends_with(failed), "{}", shown(state));
+        }
+    }
+
+    #[test]
+    fn truncated_list_shows_failed_actions_first() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let action = |n: u32, state: &str| {
+            json!({"id": format!("a-{n}"), "kind": "set_replica_of", "node": "n", "shard": "s",
+                   "state": state, "attempts": 1})
+        };
+        let actions = (1..=30).map(|n| action(n, if n > 28 { "failed" } else { "begun" })).collect::<Vec<_>>();
+        let rollout: RolloutView = serde_json::from_value(json!({
+            "plan": "p-1", "state": "running", "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z",
+            "progress": {"actions_total": 30, "actions_done": 0, "actions_in_flight": 28, "actions_failed": 2,
+                         "slots_total": 0, "slots_done": 0, "slots_in_flight": 0},
+            "actions": actions,
+        }))
+        .unwrap();
+        let brief = render(&rollout, false, &settings);
+        assert!(brief.contains(": running, 0/30 actions, 28 in flight, 2 actions failed\n"), "{brief}");
+        let ids = brief.lines().filter_map(|line| line.strip_prefix("  a-")?.split(' ').next());
+        let expected: Vec<String> = [29, 30].into_iter().chain(1..=18).map(|n| n.to_string()).collect();
+        assert_eq!(ids.collect::<Vec<_>>(), expected, "{brief}");
+        assert!(brief.ends_with("\n  … and 10 more (slotkeeper rollout show --full lists all)\n"), "{brief}");
+        assert_eq!(render(&rollout, true, &settings).matches("\n  a-").count(), 30);
+    }
+}

@@ -1,0 +1,359 @@
+//! `rollout watch`: shows a progress bar on a terminal, and otherwise one line or JSONL document per change.
+
+use std::collections::BTreeSet;
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use slotkeeper_client::{ClientError, PlanHandle};
+use slotkeeper_core::domain::RolloutState;
+use slotkeeper_core::wire::plan::ActionKindView;
+use slotkeeper_core::wire::{RolloutAction, RolloutView};
+
+use super::{format_warnings, is_failed, line, outcome, progress_counts};
+use crate::api::Api;
+use crate::error::{CliError, Exit};
+use crate::settings::Settings;
+use crate::shared::hints::Report;
+use crate::term::output::{Format, Output, escape, warn_line, wrap};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval once all remaining slots are in flight. It is short so that completion is noticed promptly, and
+/// applies for at most [`FAST_POLL_PERIOD`].
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(15);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
+/// How long `rollout watch` keeps retrying while no controller responds. Giving up does not stop the rollout.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum observation time before estimating an ETA.
+const MIN_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
+/// Assumed terminal width; the progress bar does not expose the real one.
+const COLUMNS: usize = 80;
+
+/// Watches until the rollout ends or is blocked.
+///
+/// # Errors
+/// [`Exit::RolloutStopped`] if the rollout did not succeed, [`Exit::Interrupted`] on Ctrl-C, and [`Exit::Unavailable`]
+/// if no controller responds for a minute.
+pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    api.wait(async {
+        tokio::select! {
+            ended = follow(handle, settings) => ended,
+            _ = tokio::signal::ctrl_c() => {
+                let message = format!("the rollout continues; slotkeeper{} rollout watch {}", settings.global_flags(), handle.id());
+                Err(CliError::Exit(Exit::Interrupted, message))
+            }
+        }
+    })
+}
+
+async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    let mut view = View::new(settings);
+    let mut last_response = Instant::now();
+    let mut finishing_since: Option<Instant> = None;
+    loop {
+        match handle.rollout().await {
+            Ok(rollout) => {
+                last_response = Instant::now();
+                finishing_since = is_finishing(&rollout).then(|| finishing_since.unwrap_or(last_response));
+                view.update(&rollout)?;
+                if let Some(outcome) = outcome(rollout.state) {
+                    view.end(&rollout)?;
+                    return outcome;
+                }
+            }
+            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => view.unreachable(&error),
+            Err(error) => return Err(CliError::from(error)),
+        }
+        let ends_soon = finishing_since.is_some_and(|since| since.elapsed() < FAST_POLL_PERIOD);
+        tokio::time::sleep(if ends_soon { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+    }
+}
+
+/// Returns whether all remaining slots are in flight.
+fn is_finishing(rollout: &RolloutView) -> bool {
+    let progress = &rollout.progress;
+    rollout.state == RolloutState::Running && progress.slots_done + progress.slots_in_flight >= progress.slots_total
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { .. } | ClientError::Timeout { .. } => true,
+        ClientError::Problem(problem) => matches!(problem.status, 429 | 502 | 503 | 504),
+        ClientError::Protocol { .. } | ClientError::Config { .. } => false,
+    }
+}
+
+struct View<'a> {
+    settings: &'a Settings,
+    output: Output,
+    bar: Option<ProgressBar>,
+    estimator: EtaEstimator,
+    /// The most recently printed state.
+    last: Option<RolloutView>,
+    /// Failures already printed, as (action id, attempt).
+    reported: BTreeSet<(u32, u32)>,
+    /// Whether the current controller outage has been reported.
+    unreachable: bool,
+}
+
+impl<'a> View<'a> {
+    fn new(settings: &'a Settings) -> Self {
+        let output = settings.output;
+        let on_terminal = output.is_human_readable() && !output.quiet && std::io::stderr().is_terminal();
+        let bar = on_terminal.then(|| {
+            let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix}\n{msg}");
+            let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr());
+            if let Ok(style) = style {
+                bar.set_style(style.progress_chars("=> "));
+            }
+            bar
+        });
+        Self {
+            settings,
+            output,
+            bar,
+            estimator: EtaEstimator::default(),
+            last: None,
+            reported: BTreeSet::new(),
+            unreachable: false,
+        }
+    }
+
+    fn update(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
+        self.unreachable = false;
+        for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
+            if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
+                // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
+                let hint = action.hint().filter(|_| action.hint() != rollout.hint());
+                self.print(&Report::entry(&action_line(action), hint, self.settings))?;
+            }
+        }
+        let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
+        for warning in format_warnings(rollout, self.settings) {
+            if self.output.is_human_readable() && !printed.contains(&warning) {
+                self.print(&warning)?;
+            }
+        }
+        let measured = self.estimator.eta_ms(rollout, Instant::now()).map(|ms| ms.div_ceil(1000));
+        let eta_seconds = rollout.eta_seconds.or(measured.zip(measured));
+        let timed = RolloutView { eta_seconds, ..rollout.clone() };
+        if let Some(bar) = &self.bar {
+            let (unit, [done, _, total]) = progress_counts(rollout);
+            bar.set_prefix(unit);
+            bar.set_length(total.into());
+            bar.set_position(done.into());
+            bar.set_message(message(&timed));
+        }
+        if self.last.as_ref().is_some_and(|last| displays_same(last, rollout)) {
+            return Ok(());
+        }
+        match self.output.format {
+            Format::Jsonl => self.output.json(rollout)?,
+            Format::Json | Format::Html => {}
+            Format::Table | Format::Wide => {
+                if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
+                    self.print(&Report::entry(&line(&timed), rollout.hint(), self.settings))?;
+                }
+            }
+        }
+        self.last = Some(rollout.clone());
+        Ok(())
+    }
+
+    /// Prints above the progress bar, or to stdout if there is none.
+    fn print(&self, report: &Report) -> Result<(), CliError> {
+        if let Some(bar) = &self.bar {
+            bar.println(report.render_with(self.output, wrap_lines).trim_end());
+            return Ok(());
+        }
+        self.output.text(&report.render(self.output))
+    }
+
+    fn unreachable(&mut self, error: &ClientError) {
+        if !std::mem::replace(&mut self.unreachable, true) && !self.output.quiet {
+            let text = escape(&format!("request failed, retrying: {error}"));
+            match &self.bar {
+                Some(bar) => bar.println(wrap_lines(&text)),
+                None => warn_line(&text),
+            }
+        }
+    }
+
+    fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+        match self.output.format {
+            Format::Json => self.output.json(rollout),
+            Format::Table | Format::Wide if self.bar.is_some() => {
+                self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.output))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Estimates a rollout's remaining time. Holds the sample from which throughput is measured:
+/// `(rollout state, time, remaining slots)`. The sample is discarded when the rollout stalls or changes state.
+#[derive(Default)]
+struct EtaEstimator(Option<(RolloutState, Instant, u32)>);
+
+impl EtaEstimator {
+    /// Estimates the remaining time from the observed throughput. The controller gives no ETA of its own for a rollout
+    /// without a rate limit.
+    fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
+        let progress = &rollout.progress;
+        let left = match rollout.state {
+            _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
+            // For a running rollout, `cause` says why it is stalled, so give no ETA. This does not apply to a rollback,
+            // which can have a `cause` while it makes progress.
+            RolloutState::Running if rollout.cause.is_some() => 0,
+            RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
+            RolloutState::RollingBack => progress.slots_done.saturating_add(progress.slots_in_flight),
+            _ => 0,
+        };
+        if left == 0 {
+            self.0 = None;
+            return None;
+        }
+        let baseline = self.0.filter(|(state, _, first)| *state == rollout.state && *first >= left);
+        let (_, since, first) = *self.0.insert(baseline.unwrap_or((rollout.state, now, left)));
+        let elapsed = now.duration_since(since);
+        let moved = first - left;
+        if elapsed < MIN_SAMPLE_PERIOD || moved == 0 {
+            return None;
+        }
+        Some(u64::try_from(elapsed.as_millis()).ok()? * u64::from(left) / u64::from(moved))
+    }
+}
+
+/// Returns whether to print a status line above the progress bar, because the rollout's state or its reason for waiting
+/// has changed. Excludes normal progress and the final state, which [`View::end`] prints.
+fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
+    let differs = |last: &RolloutView| {
+        last.state != rollout.state || last.cause != rollout.cause || last.reason != rollout.reason
+    };
+    let is_notable = rollout.state != RolloutState::Running || rollout.cause.is_some();
+    is_notable && outcome(rollout.state).is_none() && last.is_none_or(differs)
+}
+
+/// Wraps each line and indents its continuation lines.
+fn wrap_lines(text: &str) -> String {
+    text.split('\n').map(|line| wrap(line, COLUMNS - 4).join("\n    ")).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats the status line below the progress bar. Omits the done/total count, which the bar shows, and the reason for
+/// waiting, which is printed above the bar.
+fn message(rollout: &RolloutView) -> String {
+    let status = line(&RolloutView { cause: None, reason: None, ..rollout.clone() });
+    let (state, rest) = status.split_once(", ").unwrap_or((&status, ""));
+    let rest = rest.split_once(", ").map_or("", |(_, rest)| rest);
+    wrap_lines(&format!("{state}, {rest}"))
+}
+
+/// Returns whether `a` and `b` are equal in the fields that `rollout watch` displays.
+fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
+    a.state == b.state
+        && a.next_window_at == b.next_window_at
+        && a.progress == b.progress
+        && a.cause == b.cause
+        && a.reason == b.reason
+        && a.data_loss == b.data_loss
+        && a.warnings == b.warnings
+        && a.slots_per_second == b.slots_per_second
+}
+
+pub(super) fn action_line(action: &RolloutAction) -> String {
+    let ranges = |ranges: &[slotkeeper_core::domain::SlotRange]| {
+        ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    };
+    let description = match &action.action.kind {
+        ActionKindView::MoveSlots { from, to, ranges: slots } => format!("{from} -> {to} {}", ranges(slots)),
+        ActionKindView::AssignSlots { from, to, ranges: slots } => {
+            let from = from.as_ref().map_or("(unassigned)", |from| from.as_str());
+            format!("{from} => {to} {}", ranges(slots))
+        }
+        ActionKindView::Promote { shard, to, .. } => format!("promote {to} in {shard}"),
+        ActionKindView::SetReplicaOf { node, shard } => format!("{node} replica of {shard}"),
+        ActionKindView::RepairNode { node, repair } => format!("{} node {node}", repair.as_str()),
+        ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {owner}"),
+    };
+    let state = serde_json::to_value(action.state).ok();
+    let state = state.as_ref().and_then(serde_json::Value::as_str).unwrap_or("?").to_owned();
+    let attempts = if action.attempts > 1 { format!(", attempt {}", action.attempts) } else { String::new() };
+    let error = action.error.as_ref().map(|error| format!(": {}", escape(&error.message))).unwrap_or_default();
+    format!("{} {description}: {state}{attempts}{error}", action.action.id.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use slotkeeper_core::domain::{Cause, CauseCode};
+
+    use super::*;
+
+    fn waiting() -> Cause {
+        Cause::new(CauseCode::ActionWaiting, "h:1 is unreachable")
+    }
+
+    fn rollout(state: &str, done: u32) -> RolloutView {
+        serde_json::from_value(json!({
+            "plan": "p-1", "state": state, "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z",
+            "progress": {"actions_total": 32, "actions_done": 7, "actions_in_flight": 1, "actions_failed": 0,
+                         "slots_total": 4096, "slots_done": done, "slots_in_flight": 128},
+            "actions": [],
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn eta_uses_observed_throughput_without_a_rate_limit() {
+        let (mut estimator, start) = (EtaEstimator::default(), Instant::now());
+        let mut after =
+            |seconds, rollout: &RolloutView| estimator.eta_ms(rollout, start + Duration::from_secs(seconds));
+        assert_eq!(after(0, &rollout("running", 960)), None);
+        assert_eq!(after(5, &rollout("running", 1088)), None, "too early");
+        // 640 slots in 20 s is 32 slots/s, with 2496 remaining.
+        assert_eq!(after(20, &rollout("running", 1600)), Some(78_000));
+        assert_eq!(after(21, &rollout("paused", 1600)), None);
+        assert_eq!(after(100, &rollout("running", 1600)), None, "a pause resets the estimate");
+        let stalled = RolloutView { cause: Some((&waiting()).into()), ..rollout("running", 1600) };
+        assert_eq!(after(105, &stalled), None);
+        assert_eq!(after(110, &rollout("running", 1600)), None);
+        // 320 slots in the 10 s since the stall, with 2176 remaining.
+        assert_eq!(after(120, &rollout("running", 1920)), Some(68_000));
+        assert_eq!(after(120, &rollout("rolling_back", 1600)), None);
+        // 432 of 1728 slots remain to be rolled back.
+        assert_eq!(after(180, &rollout("rolling_back", 304)), Some(20_000));
+        assert_eq!(after(181, &RolloutView { eta_seconds: Some((7, 7)), ..rollout("rolling_back", 304) }), None);
+    }
+
+    #[test]
+    fn new_stall_cause_is_printed_above_the_bar() {
+        let runs = rollout("running", 960);
+        let stuck = RolloutView { cause: Some((&waiting()).into()), ..runs.clone() };
+        let with_hint = RolloutView { cause: Some((&waiting().with_hint("start it")).into()), ..stuck.clone() };
+        assert!(!should_announce(None, &runs) && should_announce(None, &stuck) && should_announce(Some(&runs), &stuck));
+        assert!(should_announce(Some(&stuck), &with_hint) && !should_announce(Some(&with_hint), &with_hint));
+        assert!(!should_announce(Some(&stuck), &runs) && should_announce(Some(&runs), &rollout("paused", 960)));
+        assert!(!should_announce(Some(&runs), &rollout("blocked", 960)), "the final state is printed separately");
+        assert_eq!(message(&stuck), "running, 128 in flight");
+    }
+
+    #[test]
+    fn lines_wrap_at_words_except_for_hints() {
+        let (words, hint_line) = ("a-word-of-15-ch ".repeat(9), format!("      hint: {}", "typed ".repeat(30)));
+        let settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
+        let report = Report::entry(words.trim_end(), Some(&"typed ".repeat(30)), &settings);
+        let text = report.render_with(settings.output, wrap_lines);
+        let lines: Vec<&str> = text.lines().collect();
+        // Four words take 63 columns and five take 79. Continuation lines are indented.
+        assert_eq!(
+            lines.iter().map(|line| line.chars().count()).collect::<Vec<_>>(),
+            [63, 67, 19, hint_line.len()],
+            "{text}"
+        );
+        assert_eq!(lines[3], hint_line);
+    }
+}

@@ -1,0 +1,186 @@
+//! `slotkeeper shard`: manages the shards of a cluster.
+
+use clap::{Args, Subcommand};
+use slotkeeper_core::domain::{ShardState, SlotRange};
+use slotkeeper_core::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+use slotkeeper_render::short_ids::ShortIds;
+
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::shared::args::{Bound, ReasonArgs, number_or_none};
+use crate::shared::node_spec::parse_weight;
+use crate::shared::prompt::{confirm, require_interactive};
+use crate::shared::proposal;
+use crate::term::output::Format;
+use crate::term::table::{left, render, right};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum ShardCommand {
+    /// List shards
+    #[command(alias = "ls")]
+    List,
+    /// Show a shard
+    Show(ShardArgs),
+    /// Change a shard's weight, slot limits or pins and propose a plan
+    Set(SetArgs),
+    /// Mark a shard as draining and propose a plan to empty it
+    Drain(DrainArgs),
+    /// Mark a draining shard as active again
+    Undrain(ShardArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ShardArgs {
+    /// Shard id or unique id prefix
+    #[arg(value_name = "SHARD")]
+    pub shard: String,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SetArgs {
+    /// Shard id or unique id prefix
+    #[arg(value_name = "SHARD")]
+    pub shard: String,
+    /// New weight, 0..=10000
+    #[arg(long, value_name = "W")]
+    pub weight: Option<String>,
+    /// Minimum slot count; none removes the limit
+    #[arg(long, value_name = "N|none", value_parser = number_or_none)]
+    pub min_slots: Option<Bound>,
+    /// Maximum slot count; none removes the limit
+    #[arg(long, value_name = "N|none", value_parser = number_or_none)]
+    pub max_slots: Option<Bound>,
+    /// Slots that must stay on the shard, such as 0-99,4000; none removes all pins
+    #[arg(long, value_name = "RANGES|none")]
+    pub pin: Option<String>,
+    /// Leave the change pending for the next plan
+    #[arg(long)]
+    pub no_propose: bool,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct DrainArgs {
+    /// Shard id or unique id prefix
+    #[arg(value_name = "SHARD")]
+    pub shard: String,
+    /// Leave the change pending for the next plan
+    #[arg(long)]
+    pub no_propose: bool,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let cluster = &api.cluster;
+    match command {
+        ShardCommand::List => {
+            let shards = api.call(cluster.shards())?;
+            if settings.output.is_human_readable() {
+                settings.output.text(&list(&shards, settings.output.format == Format::Wide))
+            } else {
+                settings.output.json_list(&shards)
+            }
+        }
+        ShardCommand::Show(args) => {
+            let shard = api.call(cluster.shard(&api.shard(&args.shard)?))?;
+            if settings.output.is_human_readable() {
+                settings.output.text(&list(&[shard], true))
+            } else {
+                settings.output.json(&shard)
+            }
+        }
+        ShardCommand::Set(args) => {
+            let body = patch(&args)?;
+            let shard = api.call(cluster.shard(&api.shard(&args.shard)?))?;
+            print_response(&api.call(cluster.set_shard(&shard.id, shard.revision, &body))?, "updated", settings)
+        }
+        ShardCommand::Drain(args) => {
+            require_interactive(settings)?;
+            let shard = api.shard(&args.shard)?;
+            confirm(settings, &format!("Drain shard {shard} of cluster {}?", settings.cluster))?;
+            let propose = if args.no_propose { Some(false) } else { None };
+            let body = ShardDrainRequest { propose, reason: args.reason.text()? };
+            print_response(&api.call(cluster.drain_shard(&shard, &body))?, "is draining", settings)
+        }
+        ShardCommand::Undrain(args) => {
+            let shard = api.shard(&args.shard)?;
+            print_response(&api.call(cluster.undrain_shard(&shard))?, "is active again", settings)
+        }
+    }
+}
+
+fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
+    let bound = |name: &str, bound: Option<Bound>| {
+        bound
+            .map(|Bound(number)| {
+                number
+                    .map(|number| {
+                        u16::try_from(number).map_err(|_| CliError::invalid(format!("{name}: must be at most 16384")))
+                    })
+                    .transpose()
+            })
+            .transpose()
+    };
+    let pinned = match args.pin.as_deref() {
+        None => None,
+        Some("none") => Some(Vec::new()),
+        Some(list) => Some(list.split(',').map(str::parse::<SlotRange>).collect::<Result<_, _>>()?),
+    };
+    let body = ShardPatch {
+        weight: args.weight.as_deref().map(parse_weight).transpose()?,
+        min_slots: bound("--min-slots", args.min_slots)?,
+        max_slots: bound("--max-slots", args.max_slots)?,
+        pinned,
+        propose: if args.no_propose { Some(false) } else { None },
+        reason: args.reason.text()?,
+    };
+    body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
+    if body.weight.is_none() && body.min_slots.is_none() && body.max_slots.is_none() && body.pinned.is_none() {
+        return Err(CliError::invalid("nothing to change: pass --weight, --min-slots, --max-slots or --pin"));
+    }
+    Ok(body)
+}
+
+fn print_response(response: &ShardResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    let head = format!("Shard {} {outcome}; epoch {}.\n", response.shard.id, response.epoch);
+    settings
+        .output
+        .prose(&(head + &proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings)))
+}
+
+fn list(shards: &[ShardView], wide: bool) -> String {
+    let ids = shards.iter().flat_map(|shard| [shard.id.as_str(), shard.primary.as_str()]);
+    let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let row = |shard: &ShardView| {
+        let ranges: Vec<String> = shard.ranges.iter().map(ToString::to_string).collect();
+        let shown = if wide { ranges.len() } else { ranges.len().min(3) };
+        let more = if shown < ranges.len() { format!(",… {} more", ranges.len() - shown) } else { String::new() };
+        let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
+        vec![
+            names.show(shard.id.as_str()).to_owned(),
+            shard.weight.get().to_string(),
+            state.to_owned(),
+            names.show(shard.primary.as_str()).to_owned(),
+            shard.replicas.len().to_string(),
+            shard.slots.to_string(),
+            format!("{}{more}", ranges[..shown].join(",")),
+        ]
+    };
+    let columns = [
+        left("SHARD"),
+        right("WEIGHT"),
+        left("STATE"),
+        left("PRIMARY"),
+        right("REPLICAS"),
+        right("SLOTS"),
+        left("RANGES"),
+    ];
+    render(&columns, &shards.iter().map(row).collect::<Vec<_>>())
+}

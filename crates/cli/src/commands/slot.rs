@@ -1,0 +1,129 @@
+//! `slotkeeper slot`: looks up slots and keys.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use slotkeeper_core::domain::{Slot, hash_tag};
+
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::term::input;
+use crate::term::output::{Output, escape, format_explanation};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum SlotCommand {
+    /// Show a slot's owner
+    Show(SlotArgs),
+    /// Explain a slot's placement and how the open plan affects it
+    Explain(SlotArgs),
+    /// Compute the hash slots of keys (no controller needed)
+    OfKey(KeyArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SlotArgs {
+    /// Slot number, 0..=16383
+    #[arg(value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
+    pub slot: u16,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct KeyArgs {
+    /// Keys to hash; a single - reads them from stdin, one per line
+    #[arg(value_name = "KEY", required = true)]
+    pub keys: Vec<OsString>,
+    /// Keys on stdin are terminated by NUL instead of newline
+    #[arg(short = '0', long)]
+    pub null: bool,
+}
+
+pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
+    let output = settings.output;
+    match command {
+        SlotCommand::Show(args) => {
+            let api = Api::open(settings)?;
+            let slot = api.call(api.cluster.slot(Slot::new(args.slot)?))?;
+            if !output.is_human_readable() {
+                return output.json(&slot);
+            }
+            let owner = match (&slot.shard, &slot.primary) {
+                (Some(shard), Some(node)) => format!("{shard}, primary {} at {}:{}", node.id, node.host, node.port),
+                (Some(shard), None) => shard.to_string(),
+                (None, _) => "unassigned".to_owned(),
+            };
+            let moving = slot.moving.as_ref().map(|moving| format!(", moving {} -> {}", moving.from, moving.to));
+            let moving = escape(&moving.unwrap_or_default());
+            let text = format!("slot {}: {owner}{moving} (epoch {})", slot.slot, slot.epoch);
+            output.prose(&text)
+        }
+        SlotCommand::Explain(args) => {
+            let api = Api::open(settings)?;
+            let explained = api.call(api.cluster.explain(Slot::new(args.slot)?))?;
+            if !output.is_human_readable() {
+                return output.json(&explained);
+            }
+            let owner = explained.owner.as_ref().map_or("unassigned", |owner| owner.as_str());
+            let mut explanation = vec![format!("slot {}: {owner}", explained.slot)];
+            explanation.extend(explained.explanation);
+            output.text(&format_explanation(&explanation, output))
+        }
+        SlotCommand::OfKey(args) => hash_keys(args, output),
+    }
+}
+
+/// Prints one line per key, with the slot and the key. For a single key argument, prints only the slot.
+fn hash_keys(args: &KeyArgs, output: Output) -> Result<(), CliError> {
+    let from_stdin = args.keys.len() == 1 && args.keys[0] == "-";
+    let keys: Vec<Vec<u8>> = if from_stdin {
+        lines(&input::read("-")?, if args.null { 0 } else { b'\n' })
+    } else {
+        args.keys.iter().map(|key| key.as_bytes().to_vec()).collect()
+    };
+    match keys.as_slice() {
+        [key] if !from_stdin => {
+            if output.is_human_readable() {
+                output.text(&Slot::of_key(key).to_string())
+            } else {
+                output.json(&KeySlot::of(key))
+            }
+        }
+        keys if output.is_human_readable() => {
+            let line = |key: &Vec<u8>| format!("{:>5}  {}\n", Slot::of_key(key), escape_key(key));
+            output.text(&keys.iter().map(line).collect::<String>())
+        }
+        keys => output.json_list(&keys.iter().map(|key| KeySlot::of(key)).collect::<Vec<_>>()),
+    }
+}
+
+/// Splits at `terminator`. The final terminator is optional.
+fn lines(bytes: &[u8], terminator: u8) -> Vec<Vec<u8>> {
+    let trimmed = bytes.strip_suffix(&[terminator]).unwrap_or(bytes);
+    if bytes.is_empty() { Vec::new() } else { trimmed.split(|byte| *byte == terminator).map(<[u8]>::to_vec).collect() }
+}
+
+fn escape_key(key: &[u8]) -> String {
+    std::str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), escape)
+}
+
+#[derive(Debug, Serialize)]
+struct KeySlot {
+    key: String,
+    /// The exact bytes, if the key is not valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hex: Option<String>,
+    hash_tag: String,
+    slot: Slot,
+}
+
+impl KeySlot {
+    fn of(key: &[u8]) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let is_text = std::str::from_utf8(key).is_ok();
+        let digit = |nibble: u8| char::from_digit(nibble.into(), 16).expect("a nibble is a hex digit");
+        let key_hex = (!is_text).then(|| key.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect());
+        Self { key: text(key), key_hex, hash_tag: text(hash_tag(key)), slot: Slot::of_key(key) }
+    }
+}

@@ -1,0 +1,214 @@
+//! `slotkeeper topology`: shows the topology that is published to clients.
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use slotkeeper_client::{CacheError, CacheOptions, TopologyCache, read_topology_file, write_topology_file};
+use slotkeeper_core::domain::{ShardState, Topology};
+use slotkeeper_core::wire::TopologyBody;
+use slotkeeper_render::short_ids::ShortIds;
+
+use crate::api::Api;
+use crate::error::CliError;
+use crate::settings::Settings;
+use crate::term::output::{Format, warn_line};
+use crate::term::table::{left, render, right};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum TopologyCommand {
+    /// Print the topology
+    #[command(visible_alias = "show")]
+    Get,
+    /// Print each new epoch until Ctrl-C
+    Watch(WatchArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct WatchArgs {
+    /// Replace this file atomically with each version, as JSON
+    #[arg(long, value_name = "FILE")]
+    output_file: Option<PathBuf>,
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        requires = "output_file",
+        help = "Run this shell command after each write, and retry it if it fails. It receives \
+                SLOTKEEPER_TOPOLOGY_FILE and SLOTKEEPER_TOPOLOGY_VERSION"
+    )]
+    exec: Option<String>,
+}
+
+impl WatchArgs {
+    /// Returns whether the output file already holds a newer version than `topology`. This can happen if the command is
+    /// restarted and connects to a lagging member.
+    fn has_newer_file(&self, topology: &Topology) -> bool {
+        let saved = self.output_file.as_deref().and_then(|path| read_topology_file(path).ok());
+        saved.is_some_and(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version)
+    }
+
+    fn write_file(&self, topology: &Topology) -> Result<(), CliError> {
+        let Some(path) = &self.output_file else { return Ok(()) };
+        write_topology_file(path, topology)
+            .map_err(|error| CliError::error(format!("cannot write {}: {error}", path.display())))
+    }
+
+    /// Runs the `--exec` command, if any, to completion. Returns `false` if it failed.
+    async fn run_command(&self, topology: &Topology) -> bool {
+        let (Some(command), Some(path)) = (&self.exec, &self.output_file) else { return true };
+        let status = tokio::process::Command::new("sh")
+            .arg("-c")
+            .arg(command)
+            .env("SLOTKEEPER_TOPOLOGY_FILE", path)
+            .env("SLOTKEEPER_TOPOLOGY_VERSION", topology.version.to_string())
+            .stdin(Stdio::null())
+            // Send the command's output to stderr, so that it cannot corrupt the JSON on this process's stdout.
+            .stdout(std::io::stderr())
+            .status()
+            .await;
+        let reason = match status {
+            Ok(status) if status.success() => return true,
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        };
+        warn_line(&format!("warning: the --exec command failed for version {} ({reason}); retrying", topology.version));
+        false
+    }
+}
+
+pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    match command {
+        TopologyCommand::Get => {
+            if settings.output.is_human_readable() {
+                let topology = api.call(api.cluster.topology())?;
+                settings.output.text(&table(&topology, settings.output.format == Format::Wide))
+            } else {
+                settings.output.json(&api.call(api.cluster.topology_body())?)
+            }
+        }
+        TopologyCommand::Watch(args) => watch(&api, args, settings),
+    }
+}
+
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs `topology watch`. Reads through the SDK's `TopologyCache`, which never returns an older version after a newer
+/// one, even if the leader changes or a controller restarts.
+fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
+    api.wait(async {
+        let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
+        let mut versions = cache.watch();
+        cache.ready(settings.timeout).await.map_err(cache_error)?;
+        let mut is_healthy = true;
+        loop {
+            // Mark the current version as seen before reading the routes, so that a version that arrives in between
+            // still wakes the loop below.
+            versions.mark_unchanged();
+            let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
+            let topology = routes.topology();
+            let mut needs_retry = false;
+            if args.has_newer_file(topology) {
+                settings.output.note(&format!("skipping version {}: the output file is newer", topology.version));
+            } else {
+                args.write_file(topology)?;
+                print(topology, settings)?;
+                needs_retry = !args.run_command(topology).await;
+            }
+            loop {
+                tokio::select! {
+                    changed = versions.changed() => {
+                        changed.map_err(|_| CliError::error("the topology cache stopped"))?;
+                        break;
+                    }
+                    () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {
+                        let error = cache.status().error;
+                        if let Some(error) = error.as_ref().filter(|_| is_healthy) {
+                            settings.output.note(&format!("topology refresh failed, retrying: {error}"));
+                        }
+                        is_healthy = error.is_none();
+                        needs_retry = needs_retry && !args.run_command(topology).await;
+                    }
+                }
+            }
+        }
+    })
+}
+
+fn cache_error(error: CacheError) -> CliError {
+    match error {
+        CacheError::Client(error) => error.into(),
+        CacheError::OtherCluster { .. } => CliError::conflict(error.to_string()),
+        CacheError::NotNewer { .. } => CliError::error(error.to_string()),
+    }
+}
+
+fn print(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
+    if settings.output.is_human_readable() {
+        settings.output.text(&one_line(topology))
+    } else {
+        settings.output.json(&TopologyBody::from(topology))
+    }
+}
+
+fn one_line(topology: &Topology) -> String {
+    let slots_moving: usize = topology.moving.iter().map(|moving| moving.range.count()).sum();
+    let counts = topology.table.counts();
+    let shards: Vec<String> =
+        topology.table.shards().iter().zip(counts).map(|(shard, count)| format!("{shard}:{count}")).collect();
+    let ids = ShortIds::of(topology.table.shards().iter().map(slotkeeper_core::domain::ShardId::as_str));
+    let shards: Vec<String> = shards
+        .iter()
+        .map(|entry| entry.split_once(':').map_or(entry.clone(), |(id, count)| format!("{}:{count}", ids.show(id))))
+        .collect();
+    format!(
+        "epoch {} generation {}  {} ranges  {slots_moving} slots moving  {}",
+        topology.version.epoch,
+        topology.version.generation,
+        topology.table.range_count(),
+        shards.join(" ")
+    )
+}
+
+fn table(topology: &Topology, wide: bool) -> String {
+    let ids = topology.shards.iter().map(|shard| shard.id.as_str());
+    let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let counts = topology.table.counts();
+    let rows: Vec<Vec<String>> = topology
+        .shards
+        .iter()
+        .zip(counts)
+        .map(|(shard, count)| {
+            let ranges: Vec<String> = topology.table.ranges_of(&shard.id).iter().map(ToString::to_string).collect();
+            let shown = if wide { ranges.len() } else { ranges.len().min(3) };
+            let more = if shown < ranges.len() { format!(",… {} more", ranges.len() - shown) } else { String::new() };
+            let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
+            vec![
+                names.show(shard.id.as_str()).to_owned(),
+                state.to_owned(),
+                shard.primary.to_string(),
+                shard.replicas.len().to_string(),
+                count.to_string(),
+                format!("{}{more}", ranges[..shown].join(",")),
+            ]
+        })
+        .collect();
+    let columns = [left("SHARD"), left("STATE"), left("PRIMARY"), right("REPLICAS"), right("SLOTS"), left("RANGES")];
+    let mut text = format!(
+        "cluster {} generation {} epoch {}\n",
+        topology.cluster_id, topology.version.generation, topology.version.epoch
+    );
+    text += &render(&columns, &rows);
+    let unassigned = topology.table.unassigned();
+    if !unassigned.is_empty() {
+        let _ = writeln!(text, "{} slots unassigned", unassigned.len());
+    }
+    for moving in &topology.moving {
+        let from = names.show(moving.from.as_str());
+        let to = names.show(moving.to.as_str());
+        let _ = writeln!(text, "moving {} {from} -> {to}", moving.range);
+    }
+    text
+}

@@ -1,0 +1,141 @@
+//! The command line interface. It reaches controllers only through `client`.
+
+mod error;
+mod term;
+mod settings;
+mod api;
+mod shared;
+mod commands;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use clap_complete::Shell;
+
+pub use self::commands::snapshot::{
+    SaveArgs, SnapshotError, StatusArgs, create_group, save as save_snapshot, status as snapshot_status,
+};
+use self::commands::{
+    audit, cert, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology, whoami,
+};
+use self::error::CliError;
+pub use self::settings::GlobalArgs;
+use self::settings::Settings;
+use self::term::output::{Format, report_error};
+
+/// Client and offline commands.
+#[derive(Subcommand, Clone, Debug)]
+pub enum Command {
+    /// Show the status of a controller, its Raft group and its clusters
+    Status,
+    /// Manage clusters
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Manage the nodes of a cluster
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Manage the shards of a cluster
+    #[command(subcommand)]
+    Shard(shard::ShardCommand),
+    /// Propose, review and start plans
+    #[command(subcommand)]
+    Plan(plan::PlanCommand),
+    /// Monitor and control rollouts
+    #[command(subcommand)]
+    Rollout(rollout::RolloutCommand),
+    /// Show the topology that is published to clients
+    #[command(subcommand)]
+    Topology(topology::TopologyCommand),
+    /// Look up slots and keys
+    #[command(subcommand)]
+    Slot(slot::SlotCommand),
+    /// Compare the cost of a scaling event across hash families (no controller needed)
+    Compare(Box<compare::CompareArgs>),
+    /// Manage Raft group members
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+    /// Manage bearer tokens
+    #[command(subcommand)]
+    Token(token::TokenCommand),
+    /// Show the name, role and clusters of the configured token
+    Whoami,
+    /// Create TLS certificates (no controller needed)
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
+    /// Read the audit log
+    #[command(subcommand)]
+    Audit(audit::AuditCommand),
+    /// Inspect the client configuration
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Print a shell completion script
+    Completions {
+        /// Target shell
+        #[arg(value_enum)]
+        shell: Shell,
+    },
+    /// Generate man pages for all commands
+    Man {
+        /// Output directory, created if missing
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+    /// Print the version
+    Version,
+}
+
+/// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
+#[must_use]
+pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> ExitCode {
+    // Do not load TLS files for `cert`: the client configuration may name a CA file that this command will create.
+    let resolve = if matches!(command, Command::Cert(_)) { Settings::resolve_offline } else { Settings::resolve };
+    let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program));
+    outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)
+}
+
+fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Result<(), CliError> {
+    if settings.output.format == Format::Html && !matches!(&command, Command::Plan(plan) if plan::supports_html(plan)) {
+        return Err(CliError::invalid(
+            "-o html renders an entire plan; use it with `plan show` or `plan create --offline`",
+        ));
+    }
+    match command {
+        Command::Status => status::run(settings),
+        Command::Cluster(command) => cluster::run(command, settings),
+        Command::Node(command) => node::run(command, settings),
+        Command::Shard(command) => shard::run(command, settings),
+        Command::Plan(command) => plan::run(command, settings),
+        Command::Rollout(command) => rollout::run(command, settings),
+        Command::Topology(command) => topology::run(&command, settings),
+        Command::Slot(command) => slot::run(&command, settings),
+        Command::Compare(args) => compare::run(&args, settings),
+        Command::Member(command) => member::run(command, settings),
+        Command::Token(command) => token::run(command, settings),
+        Command::Whoami => whoami::run(settings),
+        Command::Cert(command) => cert::run(&command, settings),
+        Command::Audit(command) => audit::run(&command, settings),
+        Command::Config(command) => config::run(&command, settings),
+        Command::Completions { shell } => completions(shell, program, settings),
+        Command::Man { dir } => man(&dir, program),
+        Command::Version => {
+            let version = env!("CARGO_PKG_VERSION");
+            if settings.output.is_human_readable() {
+                settings.output.text(&format!("slotkeeper {version}"))
+            } else {
+                settings.output.json(&serde_json::json!({"version": version}))
+            }
+        }
+    }
+}
+
+fn completions(shell: Shell, mut program: clap::Command, settings: &Settings) -> Result<(), CliError> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut program, "slotkeeper", &mut script);
+    settings.output.text(&String::from_utf8_lossy(&script))
+}
+
+fn man(dir: &Path, program: clap::Command) -> Result<(), CliError> {
+    let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
+    written.map_err(|error| CliError::error(error.to_string()).context(dir.display()))
+}

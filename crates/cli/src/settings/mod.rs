@@ -1,0 +1,332 @@
+//! Client settings. Flags override `SLOTKEEPER_*` variables, which override the configuration file.
+
+mod tls;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use secrecy::SecretString;
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::ClusterName;
+
+use self::tls::Tls;
+use crate::error::CliError;
+use crate::term::input;
+use crate::term::output::{Color, Format, Output};
+
+const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:7373";
+const DEFAULT_CLUSTER: &str = "default";
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Options shared by all commands.
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Global options")]
+pub struct GlobalArgs {
+    /// Controller URL; repeat to fail over between controllers
+    #[arg(
+        long,
+        global = true,
+        env = "SLOTKEEPER_ENDPOINT",
+        hide_env_values = true,
+        value_name = "URL",
+        value_delimiter = ','
+    )]
+    pub endpoint: Vec<String>,
+    /// Cluster to operate on [default: default]
+    #[arg(long, global = true, env = "SLOTKEEPER_CLUSTER", hide_env_values = true, value_name = "NAME")]
+    pub cluster: Option<String>,
+    /// File with the bearer token
+    #[arg(
+        long,
+        global = true,
+        help = "File with the bearer token; alternatively, set SLOTKEEPER_TOKEN",
+        env = "SLOTKEEPER_TOKEN_FILE",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
+    pub token_file: Option<PathBuf>,
+    /// CA certificates (PEM) for verifying controllers, instead of the system roots
+    #[arg(long, global = true, env = "SLOTKEEPER_CACERT", hide_env_values = true, value_name = "FILE")]
+    pub cacert: Option<PathBuf>,
+    /// Client certificate (PEM); requires --key
+    #[arg(long, global = true, env = "SLOTKEEPER_CERT", hide_env_values = true, value_name = "FILE")]
+    pub cert: Option<PathBuf>,
+    /// Private key (PEM) for --cert
+    #[arg(long, global = true, env = "SLOTKEEPER_KEY", hide_env_values = true, value_name = "FILE")]
+    pub key: Option<PathBuf>,
+    /// Configuration file (TOML) [default: ~/.config/slotkeeper/client.toml, if it exists]
+    #[arg(long, global = true, env = "SLOTKEEPER_CLIENT_CONFIG", hide_env_values = true, value_name = "FILE")]
+    pub client_config: Option<PathBuf>,
+    /// Output format [default: table]
+    #[arg(
+        short,
+        long,
+        global = true,
+        env = "SLOTKEEPER_OUTPUT",
+        hide_env_values = true,
+        value_enum,
+        value_name = "FORMAT"
+    )]
+    pub output: Option<Format>,
+    /// Request timeout, such as 500ms, 10s or 2m [default: 10s, or 1m for requests that query data nodes]
+    #[arg(long, global = true, env = "SLOTKEEPER_TIMEOUT", hide_env_values = true, value_name = "DURATION", value_parser = duration)]
+    pub timeout: Option<Duration>,
+    /// When to use color [default: auto]
+    #[arg(long, global = true, env = "SLOTKEEPER_COLOR", hide_env_values = true, value_enum, value_name = "WHEN")]
+    pub color: Option<Color>,
+    /// Skip confirmation prompts; safety checks still apply
+    #[arg(short, long, global = true)]
+    pub yes: bool,
+    /// Suppress informational messages on stderr
+    #[arg(short, long, global = true, conflicts_with = "verbose")]
+    pub quiet: bool,
+    /// Log the endpoints and cluster in use to stderr
+    #[arg(short, long, global = true)]
+    pub verbose: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClientConfig {
+    #[serde(default)]
+    endpoints: Vec<String>,
+    cluster: Option<String>,
+    token_file: Option<PathBuf>,
+    cacert: Option<PathBuf>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+    output: Option<String>,
+    timeout: Option<String>,
+    color: Option<String>,
+}
+
+/// The effective settings of one invocation.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Controller URLs; never empty.
+    pub endpoints: Vec<String>,
+    pub cluster: String,
+    pub token: Option<SecretString>,
+    pub tls: Tls,
+    pub timeout: Duration,
+    /// Whether the user set `timeout`. If not, API requests that make the controller query the cluster's nodes get a
+    /// longer timeout than `timeout`.
+    pub timeout_given: bool,
+    pub output: Output,
+    pub yes: bool,
+    pub verbose: bool,
+    /// The configuration file that was loaded.
+    file: Option<PathBuf>,
+    /// The file or variable that supplied the token.
+    token_from: Option<String>,
+    /// The value of `--cluster`, or `None` if the flag is absent or equals `SLOTKEEPER_CLUSTER`.
+    pub cluster_flag: Option<String>,
+    /// The cluster that a command without flags would use.
+    implied_cluster: String,
+    /// The endpoints that a command without flags would use.
+    implied_endpoints: Vec<String>,
+}
+
+/// Settings as `config show` prints them.
+#[derive(Debug, Serialize)]
+pub struct SettingsView {
+    pub file: Option<PathBuf>,
+    pub endpoints: Vec<String>,
+    pub cluster: String,
+    /// The token's source, never its value.
+    pub token: Option<String>,
+    pub cacert: Option<String>,
+    pub cert: Option<String>,
+    pub output: String,
+    pub timeout_ms: u128,
+}
+
+impl Settings {
+    #[must_use]
+    pub fn for_cluster(&self, name: &ClusterName) -> Self {
+        Self { cluster: name.to_string(), ..self.clone() }
+    }
+
+    pub fn resolve(args: &GlobalArgs) -> Result<Self, CliError> {
+        Self::resolve_for(args, true)
+    }
+
+    /// Like [`Self::resolve`], but skips the token and TLS files, which may not exist on this machine.
+    pub fn resolve_offline(args: &GlobalArgs) -> Result<Self, CliError> {
+        Self::resolve_for(args, false)
+    }
+
+    fn resolve_for(args: &GlobalArgs, online: bool) -> Result<Self, CliError> {
+        let (path, file) = read_file(args.client_config.as_deref())?;
+        let invalid = |key: &str, message: String| {
+            let file_name = path.as_ref().map_or(String::new(), |path| path.display().to_string());
+            CliError::invalid(format!("{file_name}: {key}: {message}"))
+        };
+        let format = match (args.output, &file.output) {
+            (Some(format), _) => format,
+            (None, Some(text)) => Format::from_str(text, false).map_err(|message| invalid("output", message))?,
+            (None, None) => Format::Table,
+        };
+        let color = match (args.color, &file.color) {
+            (Some(color), _) => color,
+            (None, Some(text)) => Color::from_str(text, false).map_err(|message| invalid("color", message))?,
+            (None, None) => Color::Auto,
+        };
+        let timeout_given = args.timeout.is_some() || file.timeout.is_some();
+        let timeout = match (args.timeout, &file.timeout) {
+            (Some(timeout), _) => timeout,
+            (None, Some(text)) => duration(text).map_err(|message| invalid("timeout", message))?,
+            (None, None) => DEFAULT_TIMEOUT,
+        };
+        let or_default = |mut endpoints: Vec<String>| {
+            if endpoints.is_empty() {
+                endpoints.push(DEFAULT_ENDPOINT.to_owned());
+            }
+            endpoints
+        };
+        let configured = or_default(file.endpoints);
+        let endpoints = if args.endpoint.is_empty() { configured.clone() } else { args.endpoint.clone() };
+        let or = |flag: &Option<PathBuf>, file: Option<PathBuf>| flag.clone().or(file);
+        let ((token, token_from), tls) = if online {
+            let token = token(args.token_file.as_deref(), file.token_file.as_deref())?;
+            (token, Tls::read(or(&args.cacert, file.cacert), or(&args.cert, file.cert), or(&args.key, file.key))?)
+        } else {
+            ((None, None), Tls::default())
+        };
+        let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
+        let cluster = args.cluster.clone().or(file.cluster.clone()).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
+        // Work out which cluster and endpoints a follow-up command suggested by the CLI would use by default. Suggested
+        // commands omit `--client-config`, so the configuration file counts only if it would also be loaded without
+        // that flag.
+        let explicit = args.client_config.as_ref().map(|path| path.as_os_str().to_owned());
+        let is_read = explicit.is_none() || explicit == std::env::var_os("SLOTKEEPER_CLIENT_CONFIG");
+        let from_env = std::env::var("SLOTKEEPER_CLUSTER").ok();
+        let cluster_flag = args.cluster.clone().filter(|_| args.cluster != from_env);
+        let implied_cluster =
+            from_env.or(file.cluster.filter(|_| is_read)).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
+        let from_env = std::env::var("SLOTKEEPER_ENDPOINT").ok().filter(|text| !text.is_empty());
+        let from_env = from_env.map(|text| text.split(',').map(str::to_owned).collect());
+        let implied_endpoints =
+            from_env.unwrap_or(if is_read { configured } else { vec![DEFAULT_ENDPOINT.to_owned()] });
+        Ok(Self {
+            endpoints,
+            cluster,
+            token,
+            tls,
+            timeout,
+            timeout_given,
+            output,
+            yes: args.yes,
+            verbose: args.verbose,
+            file: path,
+            token_from,
+            cluster_flag,
+            implied_cluster,
+            implied_endpoints,
+        })
+    }
+
+    /// Returns the flags that a suggested command needs to reach the same controllers and cluster.
+    #[must_use]
+    pub fn global_flags(&self) -> String {
+        let endpoint = (self.endpoints != self.implied_endpoints).then(|| ("endpoint", self.endpoints.join(",")));
+        let cluster = (self.cluster != self.implied_cluster).then(|| ("cluster", self.cluster.clone()));
+        endpoint
+            .into_iter()
+            .chain(cluster)
+            .map(|(flag, value)| format!(" --{flag} {value}"))
+            .collect::<Vec<_>>()
+            .concat()
+    }
+
+    #[must_use]
+    pub fn view(&self) -> SettingsView {
+        let output = self.output.format.to_possible_value().map(|value| value.get_name().to_owned());
+        SettingsView {
+            file: self.file.clone(),
+            endpoints: self.endpoints.clone(),
+            cluster: self.cluster.clone(),
+            token: self.token_from.clone(),
+            cacert: self.tls.authorities.as_ref().map(|(path, _)| path.clone()),
+            cert: self.tls.identity.as_ref().map(|(path, _)| path.clone()),
+            output: output.unwrap_or_default(),
+            timeout_ms: self.timeout.as_millis(),
+        }
+    }
+}
+
+/// Loads the given configuration file, or the default one if it exists.
+fn read_file(explicit: Option<&Path>) -> Result<(Option<PathBuf>, ClientConfig), CliError> {
+    let default_path = || {
+        let home = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let base = home("XDG_CONFIG_HOME").or_else(|| home("HOME").map(|home| home.join(".config")))?;
+        Some(base.join("slotkeeper").join("client.toml")).filter(|path| path.is_file())
+    };
+    let Some(path) = explicit.map(Path::to_path_buf).or_else(default_path) else {
+        return Ok((None, ClientConfig::default()));
+    };
+    let file_name = path.display().to_string();
+    let bytes = input::read(&file_name)?;
+    let text = String::from_utf8(bytes).map_err(|_| CliError::invalid(format!("{file_name}: not UTF-8")))?;
+    let file =
+        toml::from_str(&text).map_err(|error| CliError::invalid(error.to_string().trim_end()).context(&file_name))?;
+    Ok((Some(path), file))
+}
+
+/// Returns the token and its source. Precedence: `--token-file`, `SLOTKEEPER_TOKEN`, the configuration file.
+fn token(flag: Option<&Path>, configured: Option<&Path>) -> Result<(Option<SecretString>, Option<String>), CliError> {
+    let token = std::env::var("SLOTKEEPER_TOKEN").ok().filter(|token| !token.is_empty());
+    if let Some(path) = flag.or(configured.filter(|_| token.is_none())) {
+        let file_name = path.display().to_string();
+        input::ensure_private(path)?;
+        let text = String::from_utf8(input::read(&file_name)?)
+            .map_err(|_| CliError::invalid(format!("{file_name}: not UTF-8")))?;
+        let token = text.trim();
+        if token.is_empty() || token.chars().any(|c| c.is_whitespace() || c.is_control()) {
+            return Err(CliError::invalid(format!("{file_name}: expected exactly one token")));
+        }
+        return Ok((Some(token.into()), Some(file_name)));
+    }
+    let from = token.is_some().then(|| "SLOTKEEPER_TOKEN".to_owned());
+    Ok((token.map(SecretString::from), from))
+}
+
+/// Parses the value of a duration flag.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    slotkeeper_core::domain::parse_duration(text).map_err(|invalid| invalid.reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn global_flags_include_only_non_default_values() {
+        let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        for (implied, cluster, global_flags) in [
+            ("default", "default", ""),
+            ("prod", "prod", ""),
+            ("prod", "default", " --cluster default"),
+            ("prod", "staging", " --cluster staging"),
+        ] {
+            (settings.implied_cluster, settings.cluster) = (implied.to_owned(), cluster.to_owned());
+            assert_eq!(settings.global_flags(), global_flags, "{implied} {cluster}");
+        }
+        settings.endpoints = vec!["http://a:1".to_owned(), "http://b:1".to_owned()];
+        assert_eq!(settings.global_flags(), " --endpoint http://a:1,http://b:1 --cluster staging");
+    }
+
+    #[test]
+    fn duration_parses_units_and_rejects_overflow() {
+        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
+        assert_eq!(duration("10"), Ok(Duration::from_secs(10)));
+        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
+        assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5400)));
+        assert_eq!(duration("30d"), Ok(Duration::from_secs(2_592_000)));
+        for bad in ["", "s", "-1s", "5M", "1x", "36501d", "10 s", "99999999999999999999s", "18446744073709551615h"] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
+    }
+}

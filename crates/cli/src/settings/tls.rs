@@ -1,0 +1,75 @@
+//! Loads the files for `--cacert`, `--cert` and `--key`.
+
+use std::path::{Path, PathBuf};
+
+use secrecy::{ExposeSecret as _, SecretString};
+use slotkeeper_client::{ClientBuilder, ClientError};
+
+use crate::error::CliError;
+use crate::term::input;
+
+#[derive(Clone, Debug, Default)]
+pub struct Tls {
+    /// File name and PEM of the trusted CA certificates.
+    pub authorities: Option<(String, String)>,
+    /// File names and PEM of the client certificate and its key.
+    pub identity: Option<(String, SecretString)>,
+}
+
+impl Tls {
+    pub fn read(cacert: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Self, CliError> {
+        let authorities = cacert.map(|path| pem(&path, "CERTIFICATE")).transpose()?;
+        let identity = match (cert, key) {
+            (None, None) => None,
+            (Some(_), None) => {
+                return Err(CliError::invalid("--cert requires --key"));
+            }
+            (None, Some(_)) => return Err(CliError::invalid("--key requires --cert")),
+            (Some(cert), Some(key)) => {
+                input::ensure_private(&key)?;
+                let (name, cert) = pem(&cert, "CERTIFICATE")?;
+                let (key_name, key) = pem(&key, "PRIVATE KEY")?;
+                Some((format!("{name} with {key_name}"), SecretString::from(format!("{}\n{key}", cert.trim_end()))))
+            }
+        };
+        Ok(Self { authorities, identity })
+    }
+
+    #[must_use]
+    pub fn apply(&self, mut builder: ClientBuilder) -> ClientBuilder {
+        if let Some((_, pem)) = &self.authorities {
+            builder = builder.authorities(pem.as_bytes());
+        }
+        if let Some((_, pem)) = &self.identity {
+            builder = builder.identity(pem.expose_secret().as_bytes());
+        }
+        builder
+    }
+
+    /// Adds the relevant file names to a TLS configuration error.
+    #[must_use]
+    pub fn annotate(&self, error: ClientError) -> CliError {
+        let authorities = self.authorities.as_ref().map(|(name, _)| name.as_str());
+        let identity = self.identity.as_ref().map(|(name, _)| name.as_str());
+        let files: Vec<&str> = match &error {
+            ClientError::Config { setting: "certificate authorities", .. } => authorities.into_iter().collect(),
+            ClientError::Config { setting: "client certificate", .. } => identity.into_iter().collect(),
+            ClientError::Config { setting: "TLS", .. } => authorities.into_iter().chain(identity).collect(),
+            _ => Vec::new(),
+        };
+        let error = CliError::from(error);
+        if files.is_empty() { error } else { error.context(files.join(", ")) }
+    }
+}
+
+/// Returns a file's name and contents. Fails unless it contains a PEM block of the given type.
+fn pem(path: &Path, block: &str) -> Result<(String, String), CliError> {
+    let name = path.display().to_string();
+    let text = String::from_utf8(input::read(&name)?).map_err(|_| CliError::invalid(format!("{name}: not UTF-8")))?;
+    let begins = |line: &str| line.starts_with("-----BEGIN ") && line.trim_end().ends_with(&format!("{block}-----"));
+    if text.lines().any(begins) {
+        Ok((name, text))
+    } else {
+        Err(CliError::invalid(format!("{name}: no PEM {} found", block.to_lowercase())))
+    }
+}

@@ -1,0 +1,284 @@
+//! Arguments and value parsers shared by several commands.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use slotkeeper_core::domain::{DriverKind, FailoverMode, Invalid, Limits, ProbeKind, Window};
+use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, Text};
+
+use crate::error::CliError;
+use crate::settings::duration;
+
+const SERVER_LOAD: &str = "Server load (redis driver)";
+
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Review policy")]
+pub struct PolicyArgs {
+    /// Number of approvals that a plan requires
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=2))]
+    pub approvals: Option<u8>,
+    /// Whether the author's own approval counts
+    #[arg(long, value_name = "BOOL")]
+    pub author_may_approve: Option<bool>,
+    /// Time until a proposed plan expires, such as 24h
+    #[arg(long = "plan-ttl", value_name = "DURATION", value_parser = duration)]
+    pub ttl: Option<Duration>,
+    /// Automatically approve plans that move or repair at most this many slots (a promotion counts as 0 with the redis
+    /// driver, and needs a review with the others); none disables this
+    #[arg(long, value_name = "N|none", value_parser = number_or_none)]
+    pub auto_approve_max_slots: Option<Bound>,
+    #[command(flatten)]
+    pub limits: LimitArgs,
+    /// Merge moves into atomic transfers of up to this size; 0 disables merging
+    #[arg(long, value_name = "N", help_heading = SERVER_LOAD)]
+    pub max_transfer_bytes: Option<u64>,
+    /// Wait while a source or target replies more slowly than this, such as 20ms
+    #[arg(long, value_name = "DURATION|none", value_parser = millis_or_none, help_heading = SERVER_LOAD)]
+    pub max_node_latency: Option<Bound<u64>>,
+    /// Wait while a target uses a larger share of its maxmemory, or of its host's memory if that is unset
+    #[arg(long, value_name = "N|none", value_parser = number_or_none, help_heading = SERVER_LOAD)]
+    pub max_target_memory_percent: Option<Bound>,
+    /// Wait while a replica of a source or target is further behind than this
+    #[arg(long, value_name = "N|none", value_parser = parse_bound::<u64>, help_heading = SERVER_LOAD)]
+    pub max_replica_lag_bytes: Option<Bound<u64>>,
+    #[command(flatten)]
+    pub health: HealthArgs,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Health checks (flip driver)")]
+pub struct HealthArgs {
+    /// How the leader checks each node: off, tcp, redis, memcached or http
+    #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
+    pub probe: Option<ProbeKind>,
+    /// Path of the http probe
+    #[arg(long = "probe-path", value_name = "PATH")]
+    pub http_path: Option<String>,
+    /// Time between two probes of a node
+    #[arg(long = "probe-interval", value_name = "DURATION", value_parser = duration_ms)]
+    pub interval_ms: Option<u64>,
+    /// Time after which a probe fails
+    #[arg(long = "probe-timeout", value_name = "DURATION", value_parser = duration_ms)]
+    pub timeout_ms: Option<u64>,
+    /// Consecutive failed probes that make a node unhealthy
+    #[arg(long = "probe-failures", value_name = "N")]
+    pub failures: Option<u8>,
+    /// How long an unhealthy node must pass every probe; doubles with each repeated outage
+    #[arg(long = "probe-recovery", value_name = "DURATION", value_parser = duration_ms)]
+    pub recovery_ms: Option<u64>,
+    /// Response to an unhealthy primary: report, propose or automatic
+    #[arg(long, value_name = "MODE", value_parser = variant::<FailoverMode>)]
+    pub failover: Option<FailoverMode>,
+    /// Suspend failover while more than this share of the nodes is failing or lost
+    #[arg(long, value_name = "N")]
+    pub max_ejected_percent: Option<u8>,
+    /// Delete all values on an ejected node when it recovers
+    #[arg(long, value_name = "BOOL")]
+    pub flush_on_return: Option<bool>,
+}
+
+impl HealthArgs {
+    fn patch(&self) -> Option<HealthPolicyPatch> {
+        let patch = HealthPolicyPatch {
+            probe: self.probe,
+            http_path: self.http_path.clone(),
+            interval_ms: self.interval_ms,
+            timeout_ms: self.timeout_ms,
+            failures: self.failures,
+            recovery_ms: self.recovery_ms,
+            failover: self.failover,
+            max_ejected_percent: self.max_ejected_percent,
+            flush_on_return: self.flush_on_return,
+        };
+        (patch != HealthPolicyPatch::default()).then_some(patch)
+    }
+}
+
+/// Parses a flag value as an enum variant, spelled as in the JSON API.
+fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+    serde_json::from_value(text.into())
+}
+
+/// A limit, or `None` to remove the limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bound<T = u32>(pub Option<T>);
+
+pub fn number_or_none(text: &str) -> Result<Bound, String> {
+    parse_bound(text)
+}
+
+fn millis_or_none(text: &str) -> Result<Bound<u64>, String> {
+    (text != "none").then(|| duration_ms(text)).transpose().map(Bound)
+}
+
+fn parse_bound<T: std::str::FromStr>(text: &str) -> Result<Bound<T>, String> {
+    if text == "none" {
+        return Ok(Bound(None));
+    }
+    text.parse()
+        .map(|number| Bound(Some(number)))
+        .map_err(|_| format!("expected a non-negative integer or none, got {text:?}"))
+}
+
+impl PolicyArgs {
+    /// Converts the policy flags that the user passed to a partial policy update. Returns `None` if no flag was passed.
+    #[must_use]
+    pub fn patch(&self) -> Option<PolicyPatch> {
+        let patch = PolicyPatch {
+            approvals: self.approvals,
+            author_may_approve: self.author_may_approve,
+            ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            auto_approve_max_slots: self.auto_approve_max_slots.map(|bound| bound.0),
+            limits: limits_patch(&self.limits),
+            max_transfer_bytes: self.max_transfer_bytes,
+            max_node_latency_ms: self.max_node_latency.map(|bound| bound.0),
+            max_target_memory_percent: self.max_target_memory_percent.map(|bound| bound.0),
+            max_replica_lag_bytes: self.max_replica_lag_bytes.map(|bound| bound.0),
+            health: self.health.patch(),
+        };
+        if patch == PolicyPatch::default() { None } else { Some(patch) }
+    }
+}
+
+/// Converts the rollout limit flags that the user passed to a partial update of the limits. Returns `None` if no flag
+/// was passed.
+#[must_use]
+pub fn limits_patch(args: &LimitArgs) -> Option<LimitsPatch> {
+    if args.is_empty() {
+        return None;
+    }
+    Some(LimitsPatch {
+        moves_per_source: args.moves_per_source,
+        moves_per_target: args.moves_per_target,
+        slots_per_move: args.slots_per_move,
+        slots_per_second: args.slots_per_second.map(Some),
+        bytes_per_second: args.bytes_per_second.map(Some),
+        overlap_ms: args.overlap_ms,
+        windows: args.windows(),
+    })
+}
+
+/// Overrides for the driver's default rollout limits.
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Rollout limits")]
+pub struct LimitArgs {
+    /// Maximum concurrent actions per source shard
+    #[arg(long, value_name = "N")]
+    pub moves_per_source: Option<u32>,
+    /// Maximum concurrent actions per target shard
+    #[arg(long, value_name = "N")]
+    pub moves_per_target: Option<u32>,
+    /// Maximum slots per action
+    #[arg(long, value_name = "N")]
+    pub slots_per_move: Option<u32>,
+    /// Rate limit for the rollout, in slots
+    #[arg(long, value_name = "N")]
+    pub slots_per_second: Option<u32>,
+    /// Rate limit for the rollout, in bytes
+    #[arg(long, value_name = "N")]
+    pub bytes_per_second: Option<u64>,
+    /// How long the flip driver keeps a range listed as moving, such as 500ms or 30s
+    #[arg(long = "overlap", value_name = "DURATION", value_parser = duration_ms)]
+    pub overlap_ms: Option<u64>,
+    /// Start actions only in this UTC window, such as "mon-fri 22:00-06:00" (repeatable); none allows any time
+    #[arg(long, value_name = "DAYS TIMES|none", value_parser = window_or_none)]
+    pub window: Vec<WindowArg>,
+}
+
+/// A maintenance window, or `None` for `--window none`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WindowArg(pub Option<Window>);
+
+fn duration_ms(text: &str) -> Result<u64, String> {
+    duration(text).map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn window_or_none(text: &str) -> Result<WindowArg, String> {
+    if text == "none" {
+        return Ok(WindowArg(None));
+    }
+    text.parse().map(|window| WindowArg(Some(window))).map_err(|error: Invalid| error.reason)
+}
+
+impl LimitArgs {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.moves_per_source.is_none()
+            && self.moves_per_target.is_none()
+            && self.slots_per_move.is_none()
+            && self.slots_per_second.is_none()
+            && self.bytes_per_second.is_none()
+            && self.overlap_ms.is_none()
+            && self.window.is_empty()
+    }
+
+    pub fn apply(&self, limits: &mut Limits) {
+        if let Some(value) = self.moves_per_source {
+            limits.moves_per_source = value;
+        }
+        if let Some(value) = self.moves_per_target {
+            limits.moves_per_target = value;
+        }
+        if let Some(value) = self.slots_per_move {
+            limits.slots_per_move = value;
+        }
+        if self.slots_per_second.is_some() {
+            limits.slots_per_second = self.slots_per_second;
+        }
+        if self.bytes_per_second.is_some() {
+            limits.bytes_per_second = self.bytes_per_second;
+        }
+        if let Some(value) = self.overlap_ms {
+            limits.overlap_ms = value;
+        }
+        if let Some(windows) = self.windows() {
+            limits.windows = windows;
+        }
+    }
+
+    /// Returns `None` if `--window` is absent, and an empty list for `--window none`.
+    #[must_use]
+    pub fn windows(&self) -> Option<Vec<Window>> {
+        (!self.window.is_empty()).then(|| self.window.iter().filter_map(|window| window.0).collect())
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Driver {
+    /// Change ownership without moving data (for caches)
+    Flip,
+    /// An external mover executes actions through the REST API
+    #[default]
+    Manual,
+    /// Migrate slots between Redis or Valkey servers
+    Redis,
+}
+
+impl Driver {
+    #[must_use]
+    pub const fn kind(self) -> DriverKind {
+        match self {
+            Self::Flip => DriverKind::Flip,
+            Self::Manual => DriverKind::Manual,
+            Self::Redis => DriverKind::Redis,
+        }
+    }
+}
+
+#[derive(Args, Clone, Debug, Default)]
+pub struct ReasonArgs {
+    /// Reason to record in the audit log
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+}
+
+impl ReasonArgs {
+    pub fn text(&self) -> Result<Option<Text>, CliError> {
+        parse_reason(self.reason.as_deref())
+    }
+}
+
+/// Validates `--reason`: rejects control characters and excessive length.
+pub fn parse_reason(reason: Option<&str>) -> Result<Option<Text>, CliError> {
+    reason.map(Text::new).transpose().map_err(|error| CliError::from(error).context("--reason"))
+}

@@ -1,0 +1,134 @@
+//! Formats hints from the controller so that the commands in them can be pasted into a shell.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::LazyLock;
+
+use clap::Subcommand as _;
+use slotkeeper_core::wire::CauseView;
+use slotkeeper_render::short_ids::ShortIds;
+
+use crate::settings::Settings;
+use crate::term::output::{Format, Output, escape};
+
+/// All two-word commands, such as `rollout resume`.
+static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
+    let program = crate::Command::augment_subcommands(clap::Command::new("slotkeeper"));
+    let groups = program.get_subcommands();
+    let pairs = groups.flat_map(|group| group.get_subcommands().map(|verb| (group.get_name(), verb.get_name())));
+    pairs.map(|(group, verb)| (group.to_owned(), verb.to_owned())).collect()
+});
+
+/// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one line, with
+/// control characters escaped. Returns `None` if neither is set.
+#[must_use]
+pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
+    let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
+    (!parts.is_empty()).then(|| escape(&parts.join("; ")))
+}
+
+/// Formats a hint as an indented line. Returns an empty string for `None`.
+#[must_use]
+pub fn line(hint: Option<&str>, settings: &Settings) -> String {
+    hint.map_or_else(String::new, |hint| {
+        format!("      hint: {}\n", escape(&qualify_commands(hint, &settings.global_flags())))
+    })
+}
+
+/// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
+/// that operators paste into a shell, so rendering never wraps a hint or abbreviates the IDs in it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Report(Vec<Part>);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Part {
+    Text(String),
+    Hint(String),
+}
+
+impl Report {
+    /// Creates a report of one line and its hint.
+    #[must_use]
+    pub fn entry(text: &str, hint: Option<&str>, settings: &Settings) -> Self {
+        Self(vec![Part::Text(format!("{text}\n")), Part::Hint(line(hint, settings))])
+    }
+
+    pub fn push_str(&mut self, text: &str) {
+        match self.0.last_mut() {
+            Some(Part::Text(last)) => last.push_str(text),
+            _ => self.0.push(Part::Text(text.to_owned())),
+        }
+    }
+
+    pub fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Returns the report as one string. Abbreviates long IDs outside hints, except with `-o wide`.
+    #[must_use]
+    pub fn render(&self, output: Output) -> String {
+        self.render_with(output, str::to_owned)
+    }
+
+    /// Like [`Self::render`], and applies `layout` to the text between hints.
+    #[must_use]
+    pub fn render_with(&self, output: Output, layout: impl Fn(&str) -> String) -> String {
+        let texts = self.0.iter().map(|(Part::Text(text) | Part::Hint(text))| text.as_str());
+        let ids = if output.format == Format::Wide { ShortIds::full() } else { ShortIds::within(texts) };
+        let parts = self.0.iter().map(|part| match part {
+            Part::Text(text) => layout(&ids.shorten(text)),
+            Part::Hint(hint) => hint.clone(),
+        });
+        parts.collect()
+    }
+}
+
+impl fmt::Write for Report {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.push_str(text);
+        Ok(())
+    }
+}
+
+/// Prefixes each CLI command in `hint` with the program name and the global flags.
+fn qualify_commands(hint: &str, global_flags: &str) -> String {
+    let words: Vec<&str> = hint.split(' ').collect();
+    let is_command = |index: usize| {
+        let group = words[index].trim_start_matches(['(', '`']);
+        let verb = words.get(index + 1).map_or("", |verb| verb.trim_end_matches(|c: char| !c.is_ascii_alphanumeric()));
+        COMMANDS.contains(&(group.to_owned(), verb.to_owned()))
+    };
+    let word = |(index, word): (usize, &&str)| {
+        let rest = word.trim_start_matches(['(', '`']);
+        let before = &word[..word.len() - rest.len()];
+        if is_command(index) { format!("{before}slotkeeper{global_flags} {rest}") } else { (*word).to_owned() }
+    };
+    words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::GlobalArgs;
+
+    #[test]
+    fn ids_are_abbreviated_except_in_hints() {
+        let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
+        let report = Report::entry(&format!("hint: {id}"), Some(&id), &settings);
+        assert_eq!(report.render(settings.output), format!("hint: abababab\n      hint: {id}\n"));
+    }
+
+    #[test]
+    fn only_cli_commands_get_the_global_flags() {
+        let hint = "redis-cli --cluster check h:1 (cluster check), then rollout resume; or keep the cluster as it is: rollout abort";
+        assert_eq!(
+            qualify_commands("CLUSTER RESET it, then run `rollout resume`", ""),
+            "CLUSTER RESET it, then run `slotkeeper rollout resume`"
+        );
+        assert_eq!(
+            qualify_commands(hint, " --cluster b"),
+            "redis-cli --cluster check h:1 (slotkeeper --cluster b cluster check), then slotkeeper --cluster b rollout resume; \
+             or keep the cluster as it is: slotkeeper --cluster b rollout abort"
+        );
+    }
+}

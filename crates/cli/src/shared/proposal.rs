@@ -1,0 +1,84 @@
+//! Summarizes the plan that the controller proposes after a command such as `node add` or `shard drain`.
+
+use std::fmt::Write as _;
+
+use slotkeeper_core::domain::CheckLevel;
+use slotkeeper_core::wire::PlanSummary;
+use slotkeeper_core::wire::plan::CheckView;
+
+use crate::settings::Settings;
+use crate::term::output::{Format, WIDTH, escape, plural, wrap};
+
+/// Describes the proposed plan and its failing checks, or why no plan is needed. Empty if no plan was requested.
+#[must_use]
+pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
+    match (plan, no_plan_reason) {
+        (Some(plan), _) => format!(
+            "Plan {} is proposed: {}.\n{}{}Review: {}\nNext: slotkeeper{} plan show {}\n",
+            plan.id,
+            moves(plan.slots),
+            plan.supersedes.as_ref().map_or_else(String::new, |old| {
+                format!("It supersedes {old} and includes its changes. Approvals do not carry over.\n")
+            }),
+            failing(&plan.checks, settings.output.format),
+            review_url(plan, settings),
+            settings.global_flags(),
+            plan.id
+        ),
+        (None, Some(message)) => format!("No plan is needed: {}.\n", escape(message)),
+        (None, None) => String::new(),
+    }
+}
+
+/// Returns the absolute URL of the plan's review page.
+pub fn review_url(plan: &PlanSummary, settings: &Settings) -> String {
+    let endpoint = settings.endpoints.first().filter(|_| plan.review_url.starts_with('/'));
+    escape(&format!("{}{}", endpoint.map_or("", |url| url.trim_end_matches('/')), plan.review_url))
+}
+
+fn moves(slots: u32) -> String {
+    format!("{} {}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
+}
+
+fn failing(checks: &[CheckView], format: Format) -> String {
+    let failing: Vec<&CheckView> = checks.iter().filter(|check| check.level == CheckLevel::Fail).collect();
+    let mut text = match failing.len() {
+        0 => return String::new(),
+        1 => "1 check FAILS; the plan cannot be approved:\n".to_owned(),
+        more => format!("{more} checks FAIL; the plan cannot be approved:\n"),
+    };
+    let max_width = if format == Format::Wide { usize::MAX } else { WIDTH - 4 };
+    for check in failing {
+        let message = escape(&format!("{}: {}", check.name, check.message));
+        let _ = writeln!(text, "  {}", wrap(&message, max_width).join("\n    "));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_lists_only_failing_checks() {
+        let check = |name: &str, level, text: &str| {
+            let (code, name, text) = ("X1".to_owned(), name.to_owned(), text.to_owned());
+            CheckView { code, name, level, message: text, needs_ack: false }
+        };
+        let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
+        assert_eq!(failing(&passing, Format::Table), "");
+        let [ok, warning] = passing;
+        let one = [ok, check("memory", CheckLevel::Fail, "h:1 is\u{1b} full"), warning];
+        let expected = "1 check FAILS; the plan cannot be approved:\n  memory: h:1 is\\u{1b} full\n";
+        assert_eq!(failing(&one, Format::Table), expected);
+
+        let two = [check("a", CheckLevel::Fail, &"word ".repeat(40)), check("b", CheckLevel::Fail, "c")];
+        let message = failing(&two, Format::Table);
+        assert!(message.starts_with("2 checks FAIL; the plan cannot be approved:\n  a: word "), "{message}");
+        assert!(
+            message.ends_with("\n  b: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
+            "{message}"
+        );
+        assert_eq!(failing(&two, Format::Wide).lines().count(), 3);
+    }
+}

@@ -1,0 +1,149 @@
+//! Writes data to stdout and diagnostics to stderr.
+
+use std::fmt::Write as _;
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+
+use serde::Serialize;
+use slotkeeper_render::short_ids::ShortIds;
+pub use slotkeeper_render::text::{Style, WIDTH, escape, escape_lines, plural, wrap};
+
+use crate::error::CliError;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Format {
+    /// Human-readable, within 94 columns
+    #[default]
+    Table,
+    /// Human-readable, without truncation
+    Wide,
+    /// One JSON document
+    Json,
+    /// One JSON document per line
+    Jsonl,
+    /// The review page, for `plan show` and `plan create --offline`
+    Html,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Color {
+    #[value(help = "On a terminal, unless NO_COLOR is set")]
+    #[default]
+    Auto,
+    /// Always
+    Always,
+    /// Never
+    Never,
+}
+
+impl Color {
+    #[must_use]
+    pub fn on_stdout(self) -> bool {
+        match self {
+            Self::Always => true,
+            Self::Never => false,
+            Self::Auto => io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty()),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Output {
+    pub format: Format,
+    pub color: bool,
+    /// Suppresses [`Self::note`].
+    pub quiet: bool,
+}
+
+impl Output {
+    #[must_use]
+    pub const fn is_human_readable(self) -> bool {
+        matches!(self.format, Format::Table | Format::Wide)
+    }
+
+    /// Writes text to stdout, adding a final newline if it has none.
+    #[expect(clippy::unused_self, reason = "all output formats share one interface")]
+    pub fn text(self, text: &str) -> Result<(), CliError> {
+        let mut stdout = io::stdout().lock();
+        stdout.write_all(text.as_bytes())?;
+        if !text.ends_with('\n') {
+            stdout.write_all(b"\n")?;
+        }
+        Ok(stdout.flush()?)
+    }
+
+    /// Writes text to stdout after applying [`Self::shorten_ids`].
+    pub fn prose(self, text: &str) -> Result<(), CliError> {
+        self.text(&self.shorten_ids(text))
+    }
+
+    /// Abbreviates the long node and shard IDs in `text`, except with `-o wide`.
+    #[must_use]
+    pub fn shorten_ids(self, text: &str) -> String {
+        if self.format == Format::Wide {
+            return text.to_owned();
+        }
+        ShortIds::within([text]).shorten(text)
+    }
+
+    pub fn json(self, value: &impl Serialize) -> Result<(), CliError> {
+        let text = if self.format == Format::Jsonl {
+            serde_json::to_string(value)
+        } else {
+            serde_json::to_string_pretty(value)
+        };
+        self.text(&text.map_err(|error| CliError::error(error.to_string()))?)
+    }
+
+    /// Writes a JSON array, or one value per line for JSONL.
+    pub fn json_list<T: Serialize>(self, values: &[T]) -> Result<(), CliError> {
+        if self.format == Format::Jsonl {
+            values.iter().try_for_each(|value| self.json(value))
+        } else {
+            self.json(&values)
+        }
+    }
+
+    /// Writes a line to stderr unless `--quiet` is set.
+    pub fn note(self, text: &str) {
+        if !self.quiet {
+            warn_line(text);
+        }
+    }
+
+    #[must_use]
+    pub fn paint(self, style: Style, text: &str) -> String {
+        style.paint(self.color, text)
+    }
+}
+
+/// Prints an error to stderr and returns its exit code.
+#[must_use]
+pub fn report_error(error: CliError) -> ExitCode {
+    let CliError::Exit(exit, message) = error else { return ExitCode::SUCCESS };
+    if !message.is_empty() {
+        warn_line(&format!("error: {message}"));
+    }
+    ExitCode::from(exit as u8)
+}
+
+/// Writes a line to stderr, with control characters escaped. Ignores write errors.
+pub fn warn_line(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{}", escape_lines(text));
+}
+
+/// Formats the sentences that explain a planning decision for the terminal. Wraps long lines, abbreviates IDs and
+/// indents every sentence after the first.
+pub fn format_explanation(explanation: &[String], output: Output) -> String {
+    let mut text = String::new();
+    let joined = output.shorten_ids(&explanation.join("\n"));
+    for (number, sentence) in joined.lines().enumerate() {
+        let indent = if number == 0 { "" } else { "  " };
+        let max_width = if output.format == Format::Wide { usize::MAX } else { WIDTH - 4 };
+        for (line, words) in wrap(&escape(sentence), max_width).into_iter().enumerate() {
+            let hanging = if line == 0 { "" } else { "  " };
+            let _ = writeln!(text, "{indent}{hanging}{words}");
+        }
+    }
+    text
+}

@@ -1,0 +1,136 @@
+//! The cached topology. Only a newer version replaces it. That version must have the same cluster ID, or an ID that the
+//! application passed to `TopologyCache::accept`.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::ArcSwapOption;
+use slotkeeper_core::domain::{ClusterId, Topology, Version};
+use tokio::sync::watch;
+
+use crate::{ClientError, Routes};
+
+/// The cached topology. Reads are lock-free; the `accepted` mutex serializes updates.
+#[derive(Debug)]
+pub(super) struct CurrentTopology {
+    routes: ArcSwapOption<Routes>,
+    /// The cluster ID that the application passed to `TopologyCache::accept`. A topology with this ID may replace a
+    /// cached topology that has a different ID.
+    accepted: Mutex<Option<ClusterId>>,
+    /// The topology loaded from disk. It may be outdated, so it is not used for routing until the controllers have had
+    /// a chance to respond.
+    saved: Mutex<Option<Topology>>,
+    versions: watch::Sender<Option<Version>>,
+}
+
+/// The result of [`CurrentTopology::offer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OfferOutcome {
+    /// The topology was stored.
+    Stored(Version),
+    /// The offered topology was not newer than the cached one. Contains the cached version.
+    Ignored(Version),
+}
+
+/// An error from updating the topology cache.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CacheError {
+    /// The request failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The cluster ID changed: the cluster was recreated, or the endpoint belongs to another group. Call
+    /// [`crate::TopologyCache::accept`] to switch to the new cluster.
+    #[error("cluster ID changed from {cached} to {offered}; keeping the cached topology")]
+    OtherCluster {
+        /// ID of the cached cluster.
+        cached: ClusterId,
+        /// Cluster ID in the response.
+        offered: ClusterId,
+    },
+    /// A long poll returned a topology that is not newer than the cached one.
+    #[error("{endpoint} returned version {offered}, which is not newer than {cached}")]
+    NotNewer {
+        /// Endpoint that responded.
+        endpoint: String,
+        /// Cached version.
+        cached: Version,
+        /// Version in the response.
+        offered: Version,
+    },
+}
+
+impl OfferOutcome {
+    /// Returns the version that the cache now holds, whether or not it stored the offered topology.
+    pub(super) const fn cached(self) -> Version {
+        match self {
+            Self::Stored(version) | Self::Ignored(version) => version,
+        }
+    }
+}
+
+impl CurrentTopology {
+    pub(super) fn new(saved: Option<Topology>) -> Self {
+        Self {
+            routes: ArcSwapOption::empty(),
+            accepted: Mutex::new(None),
+            saved: Mutex::new(saved),
+            versions: watch::Sender::new(None),
+        }
+    }
+
+    pub(super) fn routes(&self) -> Option<Arc<Routes>> {
+        self.routes.load_full()
+    }
+
+    #[inline]
+    pub(super) fn with<R>(&self, read: impl FnOnce(&Routes) -> Option<R>) -> Option<R> {
+        self.routes.load().as_deref().and_then(read)
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<Option<Version>> {
+        self.versions.subscribe()
+    }
+
+    pub(super) fn accept(&self, cluster: &ClusterId) {
+        *self.accepted.lock().unwrap_or_else(PoisonError::into_inner) = Some(cluster.clone());
+    }
+
+    /// Stores `topology` if it is newer than the cached one.
+    pub(super) fn offer(&self, topology: Topology) -> Result<OfferOutcome, CacheError> {
+        let accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = self.routes() {
+            if *cached.cluster_id() != topology.cluster_id && accepted.as_ref() != Some(&topology.cluster_id) {
+                return Err(CacheError::OtherCluster {
+                    cached: cached.cluster_id().clone(),
+                    offered: topology.cluster_id,
+                });
+            }
+            if topology.version <= cached.version() {
+                return Ok(OfferOutcome::Ignored(cached.version()));
+            }
+        }
+        let newer_saved = self
+            .take_saved()
+            .filter(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version);
+        Ok(OfferOutcome::Stored(self.store(newer_saved.unwrap_or(topology))))
+    }
+
+    /// Starts routing with the topology that was loaded from disk, unless a controller has already supplied one.
+    pub(super) fn fall_back_to_saved(&self) {
+        let _update = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(saved) = self.take_saved() {
+            tracing::warn!(version = %saved.version, "no controller supplied a topology; using the topology file");
+            self.store(saved);
+        }
+    }
+
+    fn take_saved(&self) -> Option<Topology> {
+        self.saved.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    fn store(&self, topology: Topology) -> Version {
+        let version = topology.version;
+        self.routes.store(Some(Arc::new(Routes::new(topology))));
+        self.versions.send_replace(Some(version));
+        version
+    }
+}

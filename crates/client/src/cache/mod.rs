@@ -1,0 +1,238 @@
+//! The newest topology of a cluster, kept up to date in the background.
+//!
+//! A background task long-polls the controllers. Lookups never block, and they keep using the cached topology while the
+//! controllers are unreachable. The cached version never decreases.
+
+mod poller;
+mod current;
+mod disk;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use current::CacheError;
+use current::{CurrentTopology, OfferOutcome};
+use slotkeeper_core::domain::{ClusterId, ClusterName, Node, Version};
+use tokio::sync::{Mutex, watch};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::{Client, ClientError, Cluster, Routes};
+
+/// Minimum interval between refresh requests.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The newest topology of one cluster. Cheap to clone; the background task ends with the last clone.
+#[derive(Clone, Debug)]
+pub struct TopologyCache {
+    shared: Arc<Shared>,
+    _task: Arc<AbortOnDrop>,
+}
+
+/// Options of a [`TopologyCache`].
+#[derive(Clone, Debug)]
+pub struct CacheOptions {
+    /// How long a controller may hold each long poll open, at most 55 s. The timeout of any proxy between the client
+    /// and the controller must be longer than this.
+    pub wait: Duration,
+    /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
+    /// tried in the configured order.
+    pub spread: bool,
+    /// Where to keep a copy of the topology. Use one file per cluster, in an existing directory.
+    ///
+    /// At startup, the cache uses the topology in this file if every endpoint fails, if [`TopologyCache::ready`] times
+    /// out, or if the first topology from a controller is older. It ignores a damaged file and logs a `tracing`
+    /// warning.
+    pub file: Option<PathBuf>,
+}
+
+/// The health of a [`TopologyCache`].
+#[derive(Clone, Debug, Default)]
+pub struct CacheStatus {
+    /// Cached version.
+    pub version: Option<Version>,
+    /// Most recently polled endpoint.
+    pub endpoint: String,
+    /// Time of the last successful poll.
+    pub confirmed: Option<Instant>,
+    /// Number of consecutive failed polls.
+    pub failures: u64,
+    /// Error of the last poll, or `None` if it succeeded.
+    pub error: Option<CacheError>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    cluster: Cluster,
+    endpoints: Vec<String>,
+    current: CurrentTopology,
+    status: std::sync::Mutex<CacheStatus>,
+    /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
+    /// callers wait for it.
+    refresh: Mutex<Option<LastRefresh>>,
+}
+
+/// A completed refresh.
+#[derive(Debug)]
+struct LastRefresh {
+    started: Instant,
+    outcome: Result<Version, CacheError>,
+}
+
+#[derive(Debug)]
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Default for CacheOptions {
+    fn default() -> Self {
+        Self { wait: Duration::from_secs(30), spread: true, file: None }
+    }
+}
+
+impl TopologyCache {
+    /// Starts polling in the background. Use [`TopologyCache::ready`] to wait for the first topology.
+    ///
+    /// # Panics
+    /// Panics if called outside a tokio runtime.
+    #[must_use]
+    pub fn start(client: &Client, cluster: &ClusterName, options: CacheOptions) -> Self {
+        let shared = Arc::new(Shared {
+            cluster: client.cluster(cluster),
+            endpoints: client.endpoints().to_vec(),
+            current: CurrentTopology::new(options.file.as_deref().and_then(disk::load)),
+            status: std::sync::Mutex::default(),
+            refresh: Mutex::default(),
+        });
+        let save = disk::save_updates(Arc::clone(&shared), options.file.clone());
+        let task = tokio::spawn(futures::future::join(poller::run(Arc::clone(&shared), options), save));
+        Self { shared, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
+    }
+
+    /// Returns the current routes, or `None` before the first topology arrives.
+    #[inline]
+    #[must_use]
+    pub fn routes(&self) -> Option<Arc<Routes>> {
+        self.shared.current.routes()
+    }
+
+    /// Returns the primary for `key`, or `None` if its slot is unassigned or no topology is cached.
+    #[inline]
+    #[must_use]
+    pub fn route(&self, key: &[u8]) -> Option<Arc<Node>> {
+        self.shared.current.with(|routes| routes.route(key).cloned())
+    }
+
+    /// Returns the nodes to try, in order, when reading `key`; see [`Routes::read_path`]. The list is empty if no
+    /// topology is cached.
+    #[must_use]
+    pub fn read_path(&self, key: &[u8]) -> Vec<Arc<Node>> {
+        self.routes().map_or_else(Vec::new, |routes| routes.read_path(key))
+    }
+
+    /// Returns the cached version.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.shared.current.with(|routes| Some(routes.version()))
+    }
+
+    /// Subscribes to version changes. A slow receiver may skip versions.
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<Option<Version>> {
+        self.shared.current.watch()
+    }
+
+    /// Waits up to `limit` for the first topology, then falls back to [`CacheOptions::file`].
+    ///
+    /// # Errors
+    /// Returns the last poll error, or a timeout if there was none.
+    pub async fn ready(&self, limit: Duration) -> Result<Arc<Routes>, CacheError> {
+        let mut versions = self.watch();
+        if tokio::time::timeout(limit, versions.wait_for(Option::is_some)).await.is_err() {
+            self.shared.current.fall_back_to_saved();
+        }
+        match self.routes() {
+            Some(routes) => Ok(routes),
+            None => Err(self.status().error.unwrap_or_else(|| {
+                let endpoint = self.shared.endpoints.join(", ");
+                CacheError::Client(ClientError::Timeout { endpoint, after: limit, last_problem: None })
+            })),
+        }
+    }
+
+    /// Returns the cache's health.
+    #[must_use]
+    pub fn status(&self) -> CacheStatus {
+        let version = self.version();
+        CacheStatus { version, ..self.shared.status.lock().expect("the status lock is not poisoned").clone() }
+    }
+
+    /// Fetches the topology now, for example after a `MOVED` reply.
+    ///
+    /// Concurrent calls share requests, and at most one request is sent every 200 ms. If the cached version increases
+    /// while a call waits for its turn, the call returns that version. Otherwise, it returns the result of a request
+    /// that started after the call did.
+    ///
+    /// # Errors
+    /// Returns [`CacheError`] if the update fails. The cached topology is kept.
+    pub async fn refresh(&self) -> Result<Version, CacheError> {
+        let called = Instant::now();
+        let cached = self.version();
+        let mut last = self.shared.refresh.lock().await;
+        if let Some(newer) = self.version().filter(|version| Some(*version) > cached) {
+            return Ok(newer);
+        }
+        if let Some(done) = last.as_ref() {
+            if done.started >= called {
+                return done.outcome.clone();
+            }
+            tokio::time::sleep_until(done.started + REFRESH_INTERVAL).await;
+        }
+        let started = Instant::now();
+        let cached = self.routes();
+        let outcome = match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await {
+            Ok(Some(topology)) => self.shared.current.offer(topology).map(OfferOutcome::cached),
+            Ok(None) => Ok(self.version().unwrap_or_default()),
+            Err(error) => Err(error.into()),
+        };
+        *last = Some(LastRefresh { started, outcome: outcome.clone() });
+        outcome
+    }
+
+    /// Allows switching to the cluster ID reported by [`CacheError::OtherCluster`], then refreshes.
+    ///
+    /// The cache does not switch automatically, because a recreated cluster may not have assigned its slots yet. If the
+    /// refresh reaches a lagging controller that still has the old cluster, this method returns the old cluster's
+    /// version.
+    ///
+    /// # Errors
+    /// Returns [`CacheError`] if the refresh fails. The ID stays accepted, so a later background poll can still switch
+    /// to the new cluster.
+    pub async fn accept(&self, cluster: &ClusterId) -> Result<Version, CacheError> {
+        self.shared.current.accept(cluster);
+        self.refresh().await
+    }
+}
+
+impl Shared {
+    fn record_poll(&self, endpoint: &str, outcome: Result<(), CacheError>) {
+        let mut status = self.status.lock().expect("the status lock is not poisoned");
+        endpoint.clone_into(&mut status.endpoint);
+        match outcome {
+            Ok(()) => {
+                status.confirmed = Some(Instant::now());
+                status.failures = 0;
+                status.error = None;
+            }
+            Err(error) => {
+                status.failures += 1;
+                status.error = Some(error);
+            }
+        }
+    }
+}

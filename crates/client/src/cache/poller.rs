@@ -1,0 +1,261 @@
+//! The cache's background task: long polling with endpoint rotation and backoff.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+use slotkeeper_core::domain::Version;
+use tokio::time::Instant;
+
+use super::current::{CacheError, OfferOutcome};
+use super::{CacheOptions, Shared};
+use crate::backoff::{Backoff, MAX_DELAY};
+use crate::http::Failure;
+use crate::{PollResponse, Routes};
+
+/// If a member answers "unchanged" in less than this time, it did not hold the long poll open. The poller then backs
+/// off to avoid a busy loop.
+const MIN_POLL_DURATION: Duration = Duration::from_millis(100);
+/// If a poll lasts at least this long before it fails, assume that it connected and was then cut off by a member
+/// shutdown or a proxy timeout. Such a failure does not increase the backoff.
+const CONNECTED_THRESHOLD: Duration = Duration::from_secs(3);
+/// Maximum duration of a long poll once every endpoint has failed and the poller accepts stale topologies. It is short
+/// so that the poller soon looks for an up-to-date controller again.
+const STALE_POLL_WAIT: Duration = Duration::from_secs(2);
+/// The poller shuffles its endpoints after this many "unchanged" responses, on average. With the default 30 s polls, a
+/// restarted controller therefore regains its share of the clients in about ten minutes.
+const RESHUFFLE_POLLS: u32 = 20;
+
+/// Polls until the task is aborted.
+pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
+    let mut rotation = EndpointRotation::new(shared.endpoints.len(), options.spread);
+    let mut versions = shared.current.watch();
+    loop {
+        let endpoint = rotation.endpoints[0];
+        let started = Instant::now();
+        versions.mark_unchanged();
+        // A request that fails slowly normally counts as an interrupted long poll and does not increase the backoff.
+        // Without a cached topology, however, the controller should answer at once, so a slow failure suggests
+        // overload. Use an elapsed time of zero in that case to increase the backoff.
+        let has_topology = versions.borrow().is_some();
+        let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
+        let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
+        let delay = rotation.next(&outcome, elapsed, retry_after);
+        shared.record_poll(&shared.endpoints[endpoint], outcome.map(drop));
+        if !rotation.requires_fresh() {
+            shared.current.fall_back_to_saved();
+        }
+        // Sleep for `delay`, but wake early if `TopologyCache::refresh` stores a new topology meanwhile.
+        let _ = tokio::time::timeout(delay, versions.changed()).await;
+    }
+}
+
+/// Chooses the next endpoint and the delay before polling it.
+struct EndpointRotation {
+    /// Endpoint indexes, current first. With `spread` each client has its own order, so the clients of a failed member
+    /// are distributed over all others.
+    endpoints: Vec<usize>,
+    spread: bool,
+    consecutive_failures: usize,
+    backoff: Backoff,
+}
+
+impl EndpointRotation {
+    fn new(count: usize, spread: bool) -> Self {
+        let mut rotation =
+            Self { endpoints: (0..count).collect(), spread, consecutive_failures: 0, backoff: Backoff::new() };
+        rotation.reshuffle();
+        rotation
+    }
+
+    fn reshuffle(&mut self) {
+        if self.spread {
+            self.endpoints.shuffle(&mut rand::rng());
+        }
+    }
+
+    /// Whether the next poll sends `max_stale`, which makes a controller with stale state reject the poll. Returns
+    /// `false` once every endpoint has failed, because a stale topology is better than none. A client with one endpoint
+    /// also tries `max_stale` first, because that endpoint may be a load balancer for several controllers.
+    fn requires_fresh(&self) -> bool {
+        self.consecutive_failures < self.endpoints.len()
+    }
+
+    /// Records a poll's outcome (`Ok(true)` for a newer topology) and returns the delay before the next poll.
+    fn next(&mut self, outcome: &Result<bool, CacheError>, elapsed: Duration, retry_after: Duration) -> Duration {
+        let min_duration = match outcome {
+            Ok(true) => Duration::ZERO,
+            Ok(false) => MIN_POLL_DURATION,
+            Err(_) => CONNECTED_THRESHOLD,
+        };
+        let is_normal = elapsed >= min_duration;
+        let was_fresh = self.requires_fresh();
+        if is_normal {
+            self.consecutive_failures = 0;
+            // A poll that accepted stale state does not show that the controllers have recovered, so it does not reset
+            // the backoff.
+            if was_fresh {
+                self.backoff = Backoff::new();
+            }
+        }
+        match outcome {
+            Ok(_) if !is_normal => return self.backoff.next(),
+            Ok(changed) => {
+                if !changed && rand::random_ratio(1, RESHUFFLE_POLLS) {
+                    self.reshuffle();
+                }
+                return Duration::ZERO;
+            }
+            Err(_) => self.endpoints.rotate_left(1),
+        }
+        if matches!(outcome, Err(CacheError::OtherCluster { .. })) {
+            // Poll as rarely as possible: the cluster ID mismatch lasts until an operator intervenes, and each poll
+            // downloads a full topology.
+            self.backoff = Backoff::longest();
+            return self.backoff.next();
+        }
+        if !is_normal {
+            self.consecutive_failures += 1;
+            if self.consecutive_failures.is_multiple_of(self.endpoints.len()) {
+                return self.backoff.next().max(retry_after.min(MAX_DELAY));
+            }
+        }
+        // Move on to the next endpoint without increasing the backoff. Wait a short random time, so that the clients of
+        // a failed controller do not all reconnect at once.
+        Backoff::new().next()
+    }
+}
+
+/// Polls once. Returns whether a newer topology arrived, and the server's `Retry-After`.
+async fn poll(
+    shared: &Shared,
+    endpoint: usize,
+    wait: Duration,
+    require_fresh: bool,
+) -> (Result<bool, CacheError>, Duration) {
+    let cached = shared.current.routes();
+    let wait = if require_fresh { wait } else { wait.min(STALE_POLL_WAIT) };
+    let response =
+        shared.cluster.poll_delta(endpoint, cached.as_deref().map(Routes::topology), wait, require_fresh).await;
+    let retry_after = if let Err(Failure::Transient(_, delay)) = &response { *delay } else { Duration::ZERO };
+    (apply_response(shared, endpoint, cached.map(|routes| routes.version()), response), retry_after)
+}
+
+fn apply_response(
+    shared: &Shared,
+    endpoint: usize,
+    after: Option<Version>,
+    response: Result<PollResponse, Failure>,
+) -> Result<bool, CacheError> {
+    match response {
+        Err(failure) => Err(failure.into_error().into()),
+        Ok(PollResponse::Unchanged(_)) => Ok(false),
+        Ok(PollResponse::Newer(topology)) => {
+            let offered = topology.version;
+            match shared.current.offer(*topology)? {
+                OfferOutcome::Stored(_) => Ok(true),
+                // A concurrent refresh already stored this version.
+                OfferOutcome::Ignored(cached) if Some(cached) != after => Ok(true),
+                OfferOutcome::Ignored(cached) => {
+                    let endpoint = shared.endpoints[endpoint].clone();
+                    Err(CacheError::NotNewer { endpoint, cached, offered })
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use slotkeeper_core::domain::ClusterId;
+
+    use super::*;
+    use crate::ClientError;
+
+    const WAIT: Duration = Duration::from_secs(30);
+    const FAST: Duration = Duration::from_millis(5);
+    /// Upper bound of the first backoff delay.
+    const SHORT: Duration = Duration::from_millis(100);
+
+    fn unreachable() -> Result<bool, CacheError> {
+        Err(ClientError::Unreachable { tried: Vec::new() }.into())
+    }
+
+    #[test]
+    fn clients_of_a_failed_member_spread_over_the_others() {
+        let mut transitions = BTreeSet::new();
+        for _ in 0..300 {
+            let mut rotation = EndpointRotation::new(3, true);
+            let left = rotation.endpoints[0];
+            assert!(rotation.next(&unreachable(), WAIT / 2, Duration::ZERO) <= SHORT);
+            transitions.insert((left, rotation.endpoints[0]));
+        }
+        assert_eq!(transitions, BTreeSet::from([(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)]));
+        let mut ordered = EndpointRotation::new(3, false);
+        let mut order = Vec::new();
+        for _ in 0..4 {
+            order.push(ordered.endpoints[0]);
+            ordered.next(&unreachable(), FAST, Duration::ZERO);
+        }
+        assert_eq!(order, [0, 1, 2, 0], "endpoints are tried in list order");
+    }
+
+    #[test]
+    fn idle_polls_eventually_use_every_endpoint() {
+        let (mut rotation, mut ordered) = (EndpointRotation::new(3, true), EndpointRotation::new(3, false));
+        let mut used = BTreeSet::new();
+        for _ in 0..2000 {
+            used.insert(rotation.endpoints[0]);
+            for rotation in [&mut rotation, &mut ordered] {
+                assert_eq!(rotation.next(&Ok(false), WAIT, Duration::ZERO), Duration::ZERO);
+            }
+        }
+        assert_eq!((used.len(), ordered.endpoints[0]), (3, 0));
+    }
+
+    #[test]
+    fn proxy_timeout_does_not_increase_the_backoff() {
+        let mut rotation = EndpointRotation::new(1, true);
+        for _ in 0..10 {
+            assert!(rotation.next(&unreachable(), WAIT / 2, Duration::ZERO) <= SHORT);
+            assert!(rotation.requires_fresh());
+        }
+        // Connection attempts fail within the 2 s connect timeout.
+        let delays = [(); 7].map(|()| rotation.next(&unreachable(), Duration::from_secs(2), Duration::ZERO));
+        assert!(delays.is_sorted() && delays[6] >= Duration::from_secs(3), "{delays:?}");
+        assert!(!rotation.requires_fresh());
+    }
+
+    #[test]
+    fn backoff_grows_while_all_members_are_stale() {
+        let mut rotation = EndpointRotation::new(2, true);
+        let round = |rotation: &mut EndpointRotation| {
+            rotation.next(&unreachable(), FAST, Duration::ZERO);
+            let delay = rotation.next(&unreachable(), FAST, Duration::ZERO);
+            assert!(!rotation.requires_fresh());
+            delay
+        };
+        let delays = [(); 7].map(|()| {
+            let delay = round(&mut rotation);
+            assert_eq!(rotation.next(&Ok(false), STALE_POLL_WAIT, Duration::ZERO), Duration::ZERO);
+            assert!(rotation.requires_fresh());
+            delay
+        });
+        assert!(delays.is_sorted() && delays[6] >= Duration::from_secs(3), "{delays:?}");
+        // A member catches up again.
+        rotation.next(&Ok(false), WAIT, Duration::ZERO);
+        assert!(round(&mut rotation) <= SHORT);
+    }
+
+    #[test]
+    fn recreated_cluster_is_polled_at_maximum_backoff() {
+        let id = |text| ClusterId::new(text).unwrap();
+        let other = Err(CacheError::OtherCluster { cached: id("c"), offered: id("d") });
+        let mut rotation = EndpointRotation::new(3, true);
+        for elapsed in [FAST, WAIT, FAST] {
+            assert!(rotation.next(&other, elapsed, Duration::ZERO) >= Duration::from_secs(5));
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! Requests for one cluster: configuration, nodes, shards, topology and slots.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use slotkeeper_core::domain::{ClusterName, Invalid, NodeId, ShardId, Slot, Topology, Version};
+use slotkeeper_core::wire::{
+    ClusterPatch, ClusterResponse, ClusterView, DrainRequest, DriftView, ExplainView, ImportRequest, ImportResponse,
+    KeySlotView, LiveStatisticsView, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeView, PlanItem, PlanRequest,
+    PlanResponse, Receipt, Revision, ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SlotView, Text,
+    TopologyBody, TopologyDelta,
+};
+use tokio::time::Instant;
+
+use super::send::Failure;
+use super::{Client, RawResponse, Request};
+use crate::ClientError;
+
+/// The `max_stale` value of topology requests: a controller rejects the request if its state may be older than this. A
+/// leader election takes much less than 10 s, so it does not cause rejections.
+const STALE_MAX: &str = "10s";
+
+/// How long to wait for the response to a long poll after its `wait` duration has passed.
+const POLL_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// Makes a partitioned member reject the request instead of returning stale state.
+fn with_max_stale(request: Request) -> Request {
+    request.query("max_stale", STALE_MAX)
+}
+
+/// A handle for requests to one cluster.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    pub(super) client: Client,
+    name: ClusterName,
+    reason: Option<Text>,
+}
+
+/// The result of a long poll.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PollResponse {
+    /// A newer topology, or the current one if no version was given.
+    Newer(Box<Topology>),
+    /// The wait ended without a change. Contains the member's version, if reported.
+    Unchanged(Option<Version>),
+}
+
+impl Cluster {
+    pub(super) const fn new(client: Client, name: ClusterName) -> Self {
+        Self { client, name, reason: None }
+    }
+
+    /// Returns a handle that records `reason` in the audit log when it deletes the cluster, removes a node or cancels a
+    /// drain. Other methods take the reason in their request body.
+    #[must_use]
+    pub fn with_reason(&self, reason: Text) -> Self {
+        Self { reason: Some(reason), ..self.clone() }
+    }
+
+    /// Returns the cluster name.
+    #[must_use]
+    pub const fn name(&self) -> &ClusterName {
+        &self.name
+    }
+
+    pub(super) fn path(&self, rest: &str) -> String {
+        format!("/v1/clusters/{}{rest}", self.name)
+    }
+
+    fn delete_request(&self, rest: &str) -> Request {
+        let request = Request::delete(self.path(rest));
+        match &self.reason {
+            Some(reason) => request.query("reason", reason.as_str()),
+            None => request,
+        }
+    }
+
+    /// Fetches the cluster's configuration and status.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn show(&self) -> Result<ClusterView, ClientError> {
+        self.client.call(Request::get(self.path(""))).await
+    }
+
+    /// Changes the cluster's driver or policy.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn configure(&self, revision: Revision, body: &ClusterPatch) -> Result<ClusterResponse, ClientError> {
+        self.client.call(Request::patch(self.path(""), revision, body)).await
+    }
+
+    /// Deletes the cluster.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn delete(&self, revision: Revision) -> Result<Receipt, ClientError> {
+        self.client.call(self.delete_request("").if_match(revision)).await
+    }
+
+    /// Imports a running cluster from `CLUSTER NODES` output or a seed node.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn import(&self, body: &ImportRequest) -> Result<ImportResponse, ClientError> {
+        self.client.call(Request::post(self.path("/import"), body).with_nodes_timeout()).await
+    }
+
+    /// Queries the nodes and compares them with the slot table.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn drift(&self) -> Result<DriftView, ClientError> {
+        self.client.call(Request::get(self.path("/drift")).with_nodes_timeout()).await
+    }
+
+    /// Collects per-slot statistics from the primaries.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn statistics(&self) -> Result<LiveStatisticsView, ClientError> {
+        self.client.call(Request::get(self.path("/statistics")).with_nodes_timeout()).await
+    }
+
+    /// Lists all nodes, sorted by ID.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn nodes(&self) -> Result<Vec<NodeView>, ClientError> {
+        self.client.list(Request::get(self.path("/nodes"))).await
+    }
+
+    /// Fetches a node.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn node(&self, id: &NodeId) -> Result<NodeView, ClientError> {
+        self.client.call(Request::get(self.path(&format!("/nodes/{id}")))).await
+    }
+
+    /// Adds a node and, by default, proposes a plan.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn add_node(&self, body: &NodeAdd) -> Result<NodeResponse, ClientError> {
+        self.client.call(Request::post(self.path("/nodes"), body).with_nodes_timeout()).await
+    }
+
+    /// Changes a node's address or zone.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn set_node(
+        &self,
+        id: &NodeId,
+        revision: Revision,
+        body: &NodePatch,
+    ) -> Result<NodeResponse, ClientError> {
+        self.client.call(Request::patch(self.path(&format!("/nodes/{id}")), revision, body)).await
+    }
+
+    /// Removes a node that serves no slots.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn remove_node(&self, id: &NodeId, revision: Revision) -> Result<NodeRemoved, ClientError> {
+        self.client.call(self.delete_request(&format!("/nodes/{id}")).if_match(revision).with_nodes_timeout()).await
+    }
+
+    /// Drains a node and, by default, proposes a plan.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn drain_node(&self, id: &NodeId, body: &DrainRequest) -> Result<NodeResponse, ClientError> {
+        self.client.call(Request::post(self.path(&format!("/nodes/{id}/drain")), body).with_nodes_timeout()).await
+    }
+
+    /// Cancels a node's drain.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn undrain_node(&self, id: &NodeId) -> Result<NodeResponse, ClientError> {
+        self.client.call(self.delete_request(&format!("/nodes/{id}/drain")).with_nodes_timeout()).await
+    }
+
+    /// Lists all shards, sorted by ID.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn shards(&self) -> Result<Vec<ShardView>, ClientError> {
+        self.client.list(Request::get(self.path("/shards"))).await
+    }
+
+    /// Fetches a shard.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn shard(&self, id: &ShardId) -> Result<ShardView, ClientError> {
+        self.client.call(Request::get(self.path(&format!("/shards/{id}")))).await
+    }
+
+    /// Changes a shard's weight, its minimum and maximum slot counts, or its pinned slots.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn set_shard(
+        &self,
+        id: &ShardId,
+        revision: Revision,
+        body: &ShardPatch,
+    ) -> Result<ShardResponse, ClientError> {
+        self.client.call(Request::patch(self.path(&format!("/shards/{id}")), revision, body).with_nodes_timeout()).await
+    }
+
+    /// Drains a shard and, by default, proposes a plan.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn drain_shard(&self, id: &ShardId, body: &ShardDrainRequest) -> Result<ShardResponse, ClientError> {
+        self.client.call(Request::post(self.path(&format!("/shards/{id}/drain")), body).with_nodes_timeout()).await
+    }
+
+    /// Cancels a shard's drain.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn undrain_shard(&self, id: &ShardId) -> Result<ShardResponse, ClientError> {
+        self.client.call(self.delete_request(&format!("/shards/{id}/drain")).with_nodes_timeout()).await
+    }
+
+    /// Lists all retained plans, newest first.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn plans(&self) -> Result<Vec<PlanItem>, ClientError> {
+        self.client.list(Request::get(self.path("/plans"))).await
+    }
+
+    /// Proposes a plan for the changes in `body`, such as adding or draining nodes. The controller stores the changes
+    /// and the plan together. With `dry_run`, it computes the plan but stores nothing.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn propose(&self, body: &PlanRequest, dry_run: bool) -> Result<PlanResponse, ClientError> {
+        let request = Request::post(self.path("/plans"), body).with_nodes_timeout();
+        self.client.call(if dry_run { request.query("dry_run", "true") } else { request }).await
+    }
+
+    /// Fetches the topology from an up-to-date member, or from any member if all are stale.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn topology(&self) -> Result<Topology, ClientError> {
+        read_topology(&self.send_prefer_fresh(&Request::get(self.path("/topology")), self.deadline()).await?)
+    }
+
+    /// Fetches the topology if it is newer than `cached`.
+    pub(crate) async fn fetch_newer(&self, cached: Option<&Topology>) -> Result<Option<Topology>, ClientError> {
+        let Some(cached) = cached else { return self.topology().await.map(Some) };
+        let full = Request::get(self.path("/topology"));
+        let deadline = self.deadline();
+        let delta = since(full.clone(), cached.version).query("delta", "true");
+        let received = self.send_prefer_fresh(&delta, deadline).await?;
+        match read_update(&received, cached)? {
+            Some(PollResponse::Newer(topology)) => Ok(Some(*topology)),
+            Some(PollResponse::Unchanged(_)) => Ok(None),
+            None => read_topology(&self.client.send_with_deadline(&full, deadline).await?).map(Some),
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.client.inner.timeout
+    }
+
+    /// Sends `request` to an up-to-date member, or to any member if all are stale.
+    async fn send_prefer_fresh(&self, request: &Request, deadline: Instant) -> Result<RawResponse, ClientError> {
+        match self.client.try_each_endpoint(&with_max_stale(request.clone()), deadline).await {
+            Some(received) => received,
+            None => self.client.send_with_deadline(request, deadline).await,
+        }
+    }
+
+    /// Fetches a topology that includes all writes committed before the call. Requires a leader.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn topology_linearizable(&self) -> Result<Topology, ClientError> {
+        let request = Request::get(self.path("/topology")).query("consistency", "linearizable");
+        read_topology(&self.client.send(request).await?)
+    }
+
+    /// Like [`Self::topology`], but returns the response body without converting it.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn topology_body(&self) -> Result<TopologyBody, ClientError> {
+        self.send_prefer_fresh(&Request::get(self.path("/topology")), self.deadline()).await?.read()
+    }
+
+    /// Waits up to `wait` (capped at 55 s) for a topology newer than `after`, without retrying. Use
+    /// [`crate::TopologyCache`] for continuous updates.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn wait_topology(&self, after: Option<Version>, wait: Duration) -> Result<PollResponse, ClientError> {
+        self.poll(self.client.preferred(), after, wait, false).await.map_err(Failure::into_error)
+    }
+
+    /// Long-polls one endpoint for the changes since `cached` (a delta). Fetches the full topology if nothing is cached
+    /// or the delta cannot be applied. With `require_fresh`, a controller whose state is stale rejects the poll.
+    pub(crate) async fn poll_delta(
+        &self,
+        endpoint: usize,
+        cached: Option<&Topology>,
+        wait: Duration,
+        require_fresh: bool,
+    ) -> Result<PollResponse, Failure> {
+        if let Some(cached) = cached {
+            let received = self.send_poll(endpoint, Some(cached.version), wait, true, require_fresh).await?;
+            if let Some(response) = read_update(&received, cached).map_err(Failure::Permanent)? {
+                return Ok(response);
+            }
+        }
+        self.poll(endpoint, cached.map(|cached| cached.version), wait, require_fresh).await
+    }
+
+    /// Long-polls one endpoint for the full topology. Returns immediately if `after` is `None`.
+    async fn poll(
+        &self,
+        endpoint: usize,
+        after: Option<Version>,
+        wait: Duration,
+        require_fresh: bool,
+    ) -> Result<PollResponse, Failure> {
+        read_poll_response(&self.send_poll(endpoint, after, wait, false, require_fresh).await?)
+            .map_err(Failure::Permanent)
+    }
+
+    async fn send_poll(
+        &self,
+        endpoint: usize,
+        after: Option<Version>,
+        wait: Duration,
+        delta: bool,
+        require_fresh: bool,
+    ) -> Result<RawResponse, Failure> {
+        let mut request = Request::get(self.path("/topology"));
+        let mut limit = self.client.inner.timeout;
+        if let Some(after) = after {
+            request = since(request, after).query("wait", format!("{}ms", wait.as_millis()));
+            limit = limit.max(wait + limit.min(POLL_GRACE_PERIOD));
+        }
+        if delta {
+            request = request.query("delta", "true");
+        }
+        if require_fresh {
+            request = with_max_stale(request);
+        }
+        self.client.attempt(endpoint, &request, limit).await
+    }
+
+    /// Fetches the shard that owns `slot` and the address of that shard's primary.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn slot(&self, slot: Slot) -> Result<SlotView, ClientError> {
+        self.client.call(Request::get(self.path(&format!("/slots/{slot}")))).await
+    }
+
+    /// Explains a slot's owner and how the open plan affects the slot.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn explain(&self, slot: Slot) -> Result<ExplainView, ClientError> {
+        self.client.call(Request::get(self.path(&format!("/slots/{slot}/explain")))).await
+    }
+
+    /// Asks the controller for the hash slot of `key`, which may contain any bytes.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn key_slot(&self, key: &[u8]) -> Result<KeySlotView, ClientError> {
+        self.client.call(Request::get(self.path("/keyslot")).query("key", key)).await
+    }
+}
+
+fn read_topology(received: &RawResponse) -> Result<Topology, ClientError> {
+    let body: TopologyBody = received.read()?;
+    Topology::try_from(body).map_err(|invalid| invalid_topology(received, &invalid))
+}
+
+fn invalid_topology(received: &RawResponse, invalid: &Invalid) -> ClientError {
+    let reason = format!("invalid topology: {invalid}");
+    ClientError::Protocol { endpoint: received.endpoint.clone(), reason }
+}
+
+fn since(request: Request, version: Version) -> Request {
+    request.query("after", version.to_string())
+}
+
+/// Parses a topology response. If it holds only the changes since an earlier version (a delta), applies them to
+/// `cached`. Returns `None` if that fails; the caller must then fetch the full topology.
+fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollResponse>, ClientError> {
+    match read_delta(received)? {
+        Some(delta) => Ok(delta.apply(cached).ok().map(|newer| PollResponse::Newer(Box::new(newer)))),
+        None => read_poll_response(received).map(Some),
+    }
+}
+
+/// Parses a response that either contains the full topology or reports that nothing changed.
+fn read_poll_response(received: &RawResponse) -> Result<PollResponse, ClientError> {
+    if received.status == 200 {
+        return Ok(PollResponse::Newer(Box::new(read_topology(received)?)));
+    }
+    let number = |name: &str| received.headers.get(name)?.to_str().ok();
+    let version = number("slotkeeper-generation").zip(number("slotkeeper-epoch"));
+    Ok(PollResponse::Unchanged(version.and_then(|(g, e)| format!("{g}.{e}").parse().ok())))
+}
+
+/// Returns `None` if the response is not a delta.
+fn read_delta(received: &RawResponse) -> Result<Option<TopologyDelta>, ClientError> {
+    #[derive(Deserialize)]
+    struct Kind {
+        kind: String,
+    }
+    if received.status != 200 || received.read::<Kind>()?.kind != "delta" {
+        return Ok(None);
+    }
+    received.read().map(Some)
+}

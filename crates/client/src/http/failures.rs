@@ -1,0 +1,59 @@
+//! Selects the most informative error after all attempts have failed. For example, a "no leader" response from one
+//! member is more useful than a later connection error from another.
+
+use slotkeeper_core::wire::Problem;
+
+use crate::ClientError;
+
+/// The error code for a write that may have been applied.
+const OUTCOME_UNKNOWN: &str = "outcome-unknown";
+
+/// The failures of one request.
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    problem: Option<Box<Problem>>,
+    timeout: Option<ClientError>,
+    /// The connection errors of the current round, each prefixed with its endpoint. A round tries each endpoint once.
+    tried: Vec<String>,
+    /// Whether an attempt in this round ended in anything other than a connection error.
+    reached: bool,
+}
+
+impl Failures {
+    /// Starts another round over all endpoints.
+    pub(super) fn begin_round(&mut self) {
+        self.tried.clear();
+        self.reached = false;
+    }
+
+    /// Records a failed attempt.
+    pub(super) fn add(&mut self, error: ClientError) {
+        match error {
+            ClientError::Unreachable { tried } => return self.tried.extend(tried),
+            ClientError::Problem(problem) => {
+                // Never replace an `outcome-unknown` error, because the caller must learn that the write may have been
+                // applied.
+                if self.problem.as_ref().is_none_or(|before| before.code != OUTCOME_UNKNOWN) {
+                    self.problem = Some(problem);
+                }
+            }
+            timeout => self.timeout = Some(timeout),
+        }
+        self.reached = true;
+    }
+
+    /// Returns the error to report, normally a controller's error response. If an attempt of a write timed out, the
+    /// write may have been applied, so the result is that timeout or an `outcome-unknown` response.
+    pub(super) fn into_error(self, is_write: bool) -> ClientError {
+        match (self.problem, self.timeout) {
+            (Some(problem), Some(ClientError::Timeout { endpoint, after, .. }))
+                if is_write && problem.code != OUTCOME_UNKNOWN =>
+            {
+                ClientError::Timeout { endpoint, after, last_problem: Some(problem) }
+            }
+            (Some(problem), _) => ClientError::Problem(problem),
+            (None, Some(timeout)) if is_write || self.reached => timeout,
+            (None, _) => ClientError::Unreachable { tried: self.tried },
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The HTTP client and its configuration.
+
+mod cluster;
+mod controller;
+mod failures;
+mod plans;
+mod send;
+mod snapshot;
+mod tls;
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+pub use cluster::{Cluster, PollResponse};
+pub use plans::{PlanHandle, Steer};
+pub(crate) use send::Failure;
+pub use send::{RawResponse, Request};
+use slotkeeper_core::domain::ClusterName;
+pub use snapshot::Download;
+
+use super::ClientError;
+
+/// Default request timeout, including retries.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Default timeout for requests that make the controller query the cluster's nodes, such as Redis servers.
+const NODES_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which the client drops a connection to a controller that no longer acknowledges TCP packets.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client of one group of controllers. Cheap to clone; clones share connections.
+#[derive(Clone)]
+pub struct Client {
+    pub(super) inner: Arc<Inner>,
+}
+
+/// Configures a [`Client`].
+#[derive(Clone)]
+pub struct ClientBuilder {
+    endpoints: Vec<String>,
+    token: Option<String>,
+    timeout: Option<Duration>,
+    authorities: Vec<Vec<u8>>,
+    identity: Option<Vec<u8>>,
+}
+
+pub(super) struct Inner {
+    http: reqwest::Client,
+    /// Base URLs without a trailing slash. Never empty.
+    pub(super) endpoints: Vec<String>,
+    /// Index of the last successful endpoint, which is tried first.
+    preferred: AtomicUsize,
+    authorization: Option<reqwest::header::HeaderValue>,
+    timeout: Duration,
+    /// Timeout for requests that make the controller contact data nodes.
+    nodes_timeout: Duration,
+}
+
+impl Client {
+    /// Creates a client with default settings and no token. Each endpoint is `http://host:port`, `https://host:port` or
+    /// `host:port`, and all must belong to one group.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Config`] if the endpoints are missing or invalid.
+    pub fn new<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, ClientError> {
+        Self::builder(endpoints).build()
+    }
+
+    /// Returns a builder for a client of these endpoints.
+    #[must_use]
+    pub fn builder<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> ClientBuilder {
+        ClientBuilder {
+            endpoints: endpoints.into_iter().map(Into::into).collect(),
+            token: None,
+            timeout: None,
+            authorities: Vec::new(),
+            identity: None,
+        }
+    }
+
+    /// Returns a handle for a cluster.
+    #[must_use]
+    pub fn cluster(&self, name: &ClusterName) -> Cluster {
+        Cluster::new(self.clone(), name.clone())
+    }
+
+    /// The endpoints, in the order given.
+    #[must_use]
+    pub fn endpoints(&self) -> &[String] {
+        &self.inner.endpoints
+    }
+}
+
+impl ClientBuilder {
+    /// Sets the bearer token, `sk_<id>_<secret>`.
+    #[must_use]
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(token.into());
+        self
+    }
+
+    /// Sets the total request timeout, including retries but excluding the wait of a long poll. Defaults to 10 s.
+    /// Requests that make the controller query the cluster's nodes default to 60 s.
+    #[must_use]
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Trusts these PEM certificates instead of the system roots.
+    #[must_use]
+    pub fn authorities(mut self, pem: impl Into<Vec<u8>>) -> Self {
+        self.authorities.push(pem.into());
+        self
+    }
+
+    /// Sets the client certificate and private key, concatenated in PEM format.
+    #[must_use]
+    pub fn identity(mut self, pem: impl Into<Vec<u8>>) -> Self {
+        self.identity = Some(pem.into());
+        self
+    }
+
+    /// Builds the client. It ignores proxy variables and redirects, so the token is sent only to the configured
+    /// endpoints.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Config`] if a setting is invalid.
+    pub fn build(self) -> Result<Client, ClientError> {
+        let endpoints: Vec<String> =
+            self.endpoints.iter().map(|endpoint| check_endpoint(endpoint)).collect::<Result<_, _>>()?;
+        if endpoints.is_empty() {
+            return Err(config_error("endpoint", "at least one is required"));
+        }
+        let timeout = self.timeout.unwrap_or(TIMEOUT);
+        let uses_https = endpoints.iter().any(|endpoint| !endpoint.starts_with("http:"));
+        let tls = tls::build_config(&self.authorities, self.identity.as_deref(), uses_https)?;
+        let mut http = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(Duration::from_secs(2).min(timeout))
+            .tcp_keepalive(DEAD_PEER_TIMEOUT / 2)
+            .tcp_keepalive_interval(DEAD_PEER_TIMEOUT / 4)
+            .tcp_keepalive_retries(2)
+            .user_agent(concat!("slotkeeper/", env!("CARGO_PKG_VERSION")));
+        // On Linux, `TCP_USER_TIMEOUT` overrides the keepalive retry count, so set it to the same total time as the
+        // keepalive settings above.
+        #[cfg(any(target_os = "android", target_os = "linux"))]
+        {
+            http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
+        }
+        let authorization = self.token.as_deref().map(authorization).transpose()?;
+        let inner = Inner {
+            http: http.build().map_err(|error| config_error("TLS", root_cause(&error)))?,
+            endpoints,
+            preferred: AtomicUsize::new(0),
+            authorization,
+            timeout,
+            nodes_timeout: self.timeout.unwrap_or(NODES_TIMEOUT),
+        };
+        Ok(Client { inner: Arc::new(inner) })
+    }
+}
+
+fn config_error(setting: &'static str, reason: impl fmt::Display) -> ClientError {
+    ClientError::Config { setting, reason: reason.to_string() }
+}
+
+/// Returns the message of the innermost source. The outer errors of reqwest and hyper are generic.
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+fn check_endpoint(text: &str) -> Result<String, ClientError> {
+    let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+    let url = reqwest::Url::parse(&full).map_err(|error| config_error("endpoint", format!("{text:?}: {error}")))?;
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err(config_error("endpoint", format!("{text:?} must use http or https")));
+    }
+    if !url.username().is_empty() || url.password().is_some() {
+        return Err(config_error("endpoint", "credentials in the URL are not supported; use a token"));
+    }
+    if url.query().is_some() || url.fragment().is_some() {
+        return Err(config_error("endpoint", format!("{text:?} has a query or fragment")));
+    }
+    Ok(url.as_str().trim_end_matches('/').to_owned())
+}
+
+fn authorization(token: &str) -> Result<reqwest::header::HeaderValue, ClientError> {
+    let mut value = reqwest::header::HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+        .map_err(|_| config_error("token", "contains an invalid character"))?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+/// Omits the token.
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("endpoints", &self.inner.endpoints).finish_non_exhaustive()
+    }
+}
+
+/// Omits the token.
+impl fmt::Debug for ClientBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientBuilder").field("endpoints", &self.endpoints).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,346 @@
+//! Sends requests with retries and endpoint failover.
+//!
+//! All attempts of a write use the same idempotency key, so it is safe to retry after a lost response.
+
+use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, IF_MATCH, RETRY_AFTER};
+use reqwest::{Method, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use slotkeeper_core::wire::{Problem, Revision};
+use tokio::time::Instant;
+
+use super::failures::Failures;
+use super::{Client, TIMEOUT, root_cause};
+use crate::ClientError;
+use crate::backoff::Backoff;
+
+/// Maximum response body size.
+const RESPONSE_MAX_BYTES: usize = 64 << 20;
+/// Maximum number of rounds for one request. A round tries each endpoint once.
+const ROUNDS_MAX: u32 = 4;
+/// Minimum timeout for one attempt on one endpoint. An attempt gets less only if the request's deadline comes first.
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+
+/// A request, independent of the endpoint.
+#[derive(Clone, Debug)]
+pub struct Request {
+    method: Method,
+    path: String,
+    query: String,
+    body: Option<Vec<u8>>,
+    if_match: Option<String>,
+    idempotency_key: Option<String>,
+    contacts_nodes: bool,
+}
+
+/// A buffered HTTP response.
+#[derive(Clone, Debug)]
+pub struct RawResponse {
+    /// The status.
+    pub status: u16,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body.
+    pub body: Vec<u8>,
+    /// Endpoint that responded.
+    pub endpoint: String,
+}
+
+/// The failure of one attempt.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// Another endpoint, or a retry after the given delay, may succeed.
+    Transient(ClientError, Duration),
+    /// Retrying will not help.
+    Permanent(ClientError),
+}
+
+impl Failure {
+    pub(crate) fn into_error(self) -> ClientError {
+        match self {
+            Self::Transient(error, _) | Self::Permanent(error) => error,
+        }
+    }
+}
+
+impl Request {
+    /// Creates a `GET` request. `path` must start with a slash.
+    #[must_use]
+    pub fn get(path: impl Into<String>) -> Self {
+        let method = Method::GET;
+        let query = String::new();
+        Self {
+            method,
+            path: path.into(),
+            query,
+            body: None,
+            if_match: None,
+            idempotency_key: None,
+            contacts_nodes: false,
+        }
+    }
+
+    /// Creates a `POST` request with a JSON body.
+    #[must_use]
+    pub fn post(path: impl Into<String>, body: &impl Serialize) -> Self {
+        Self { method: Method::POST, body: Some(json(body)), ..Self::get(path) }.with_idempotency_key()
+    }
+
+    /// Creates a `POST` request without a body.
+    #[must_use]
+    pub fn post_empty(path: impl Into<String>) -> Self {
+        Self { method: Method::POST, ..Self::get(path) }.with_idempotency_key()
+    }
+
+    /// Creates a `PATCH` request that is conditional on `revision`.
+    #[must_use]
+    pub fn patch(path: impl Into<String>, revision: Revision, body: &impl Serialize) -> Self {
+        Self::patch_unconditional(path, body).if_match(revision)
+    }
+
+    /// Creates a `PATCH` request for a resource without revisions.
+    #[must_use]
+    pub fn patch_unconditional(path: impl Into<String>, body: &impl Serialize) -> Self {
+        Self { method: Method::PATCH, ..Self::post(path, body) }
+    }
+
+    /// Creates a `DELETE` request.
+    #[must_use]
+    pub fn delete(path: impl Into<String>) -> Self {
+        Self { method: Method::DELETE, ..Self::get(path) }.with_idempotency_key()
+    }
+
+    /// Makes the request conditional on `revision`.
+    #[must_use]
+    pub fn if_match(mut self, revision: Revision) -> Self {
+        self.if_match = Some(revision.etag());
+        self
+    }
+
+    /// Marks the request as one that makes the controller query the cluster's nodes. Its default timeout is then 60 s
+    /// instead of 10 s.
+    #[must_use]
+    pub const fn with_nodes_timeout(mut self) -> Self {
+        self.contacts_nodes = true;
+        self
+    }
+
+    /// Appends a query parameter and percent-encodes its value.
+    #[must_use]
+    pub fn query(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+        self.query.push(if self.query.is_empty() { '?' } else { '&' });
+        self.query.push_str(name);
+        self.query.push('=');
+        for &byte in value.as_ref() {
+            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                self.query.push(char::from(byte));
+            } else {
+                write!(self.query, "%{byte:02X}").expect("writing to a String cannot fail");
+            }
+        }
+        self
+    }
+
+    fn with_idempotency_key(mut self) -> Self {
+        self.idempotency_key = Some(format!("{:032x}", rand::random::<u128>()));
+        self
+    }
+}
+
+fn json(body: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(body).expect("a request body serializes to JSON: all of its map keys are strings")
+}
+
+impl Client {
+    /// Sends a request and parses the JSON response.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, ClientError> {
+        let received = self.send(request).await?;
+        received.read()
+    }
+
+    /// Sends a request, starting with the last successful endpoint. Transient failures are retried on all endpoints
+    /// with backoff, for up to four rounds or until the timeout.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn send(&self, request: Request) -> Result<RawResponse, ClientError> {
+        let started = Instant::now();
+        let inner = &self.inner;
+        if !request.contacts_nodes {
+            return self.send_with_deadline(&request, started + inner.timeout).await;
+        }
+        if inner.endpoints.len() > 1 {
+            // A hung controller would use up much of this request's long timeout. Probe `/livez` first with a short
+            // timeout, so that the request is sent first to a controller that responds.
+            drop(self.try_each_endpoint(&Request::get("/livez"), started + inner.timeout.min(TIMEOUT)).await);
+        }
+        self.send_with_deadline(&request, started + inner.nodes_timeout).await
+    }
+
+    pub(super) async fn send_with_deadline(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<RawResponse, ClientError> {
+        let first = self.preferred();
+        let count = self.inner.endpoints.len();
+        let mut backoff = Backoff::new();
+        let mut failures = Failures::default();
+        for round in 1.. {
+            let mut retry_after = Duration::ZERO;
+            failures.begin_round();
+            for index in (0..count).map(|offset| (first + offset) % count) {
+                match self.attempt(index, request, self.attempt_timeout(deadline)).await {
+                    Ok(received) => return Ok(received),
+                    Err(Failure::Permanent(error)) => return Err(error),
+                    Err(Failure::Transient(error, wait)) => {
+                        retry_after = retry_after.max(wait);
+                        failures.add(error);
+                    }
+                }
+            }
+            let delay = backoff.next().max(retry_after);
+            if round == ROUNDS_MAX || Instant::now() + delay >= deadline {
+                return Err(failures.into_error(request.method != Method::GET));
+            }
+            tokio::time::sleep(delay).await;
+        }
+        unreachable!("the retry loop returns after at most `ROUNDS_MAX` rounds")
+    }
+
+    /// Tries each endpoint once and returns the first success. Returns an error if all failures are permanent, and
+    /// `None` if a retry may succeed.
+    pub(super) async fn try_each_endpoint(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Option<Result<RawResponse, ClientError>> {
+        let first = self.preferred();
+        let count = self.inner.endpoints.len();
+        let mut permanent_error = None;
+        let mut can_retry = false;
+        for index in (0..count).map(|offset| (first + offset) % count) {
+            match self.attempt(index, request, self.attempt_timeout(deadline).min(self.inner.timeout / 2)).await {
+                Ok(received) => return Some(Ok(received)),
+                Err(Failure::Permanent(error)) => permanent_error = Some(Err(error)),
+                Err(Failure::Transient(..)) => can_retry = true,
+            }
+        }
+        permanent_error.filter(|_| !can_retry)
+    }
+
+    /// Returns the index of the last successful endpoint.
+    pub(super) fn preferred(&self) -> usize {
+        self.inner.preferred.load(Ordering::Relaxed)
+    }
+
+    /// With several endpoints, an attempt gets half of the remaining time so that a hung endpoint cannot use all of it.
+    fn attempt_timeout(&self, deadline: Instant) -> Duration {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if self.inner.endpoints.len() > 1 { (left / 2).max(ATTEMPT_TIMEOUT_MIN).min(left) } else { left }
+    }
+
+    /// Sends the request to one endpoint, without retrying.
+    pub(crate) async fn attempt(
+        &self,
+        index: usize,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<RawResponse, Failure> {
+        let endpoint = &self.inner.endpoints[index];
+        let timeout_error = || ClientError::Timeout { endpoint: endpoint.clone(), after: limit, last_problem: None };
+        let outcome = tokio::time::timeout(limit, self.exchange(endpoint, request)).await;
+        if let Ok(Ok(_)) = &outcome {
+            self.inner.preferred.store(index, Ordering::Relaxed);
+        }
+        outcome.unwrap_or_else(|_| Err(Failure::Transient(timeout_error(), Duration::ZERO)))
+    }
+
+    async fn exchange(&self, endpoint: &str, request: &Request) -> Result<RawResponse, Failure> {
+        let unreachable = |error| connection_failure(endpoint, &error);
+        let mut response = self.begin(endpoint, request).await?;
+        let status = response.status();
+        let headers = response.headers().clone();
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+            if body.len() + chunk.len() > RESPONSE_MAX_BYTES {
+                let reason = format!("response too large (limit {RESPONSE_MAX_BYTES} bytes)");
+                return Err(Failure::Permanent(ClientError::Protocol { endpoint: endpoint.to_owned(), reason }));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        let received = RawResponse { status: status.as_u16(), headers, body, endpoint: endpoint.to_owned() };
+        if status.is_success() || status == StatusCode::NOT_MODIFIED {
+            Ok(received)
+        } else {
+            Err(classify_error_response(&received))
+        }
+    }
+
+    /// Sends the request and waits for the response headers.
+    pub(super) async fn begin(&self, endpoint: &str, request: &Request) -> Result<reqwest::Response, Failure> {
+        let url = format!("{endpoint}{}{}", request.path, request.query);
+        let mut outgoing = self.inner.http.request(request.method.clone(), url).header(ACCEPT, "application/json");
+        if let Some(authorization) = &self.inner.authorization {
+            outgoing = outgoing.header(AUTHORIZATION, authorization.clone());
+        }
+        if let Some(revision) = &request.if_match {
+            outgoing = outgoing.header(IF_MATCH, revision);
+        }
+        if let Some(key) = &request.idempotency_key {
+            outgoing = outgoing.header("idempotency-key", key);
+        }
+        if let Some(body) = &request.body {
+            outgoing = outgoing.header(CONTENT_TYPE, "application/json").body(body.clone());
+        }
+        outgoing.send().await.map_err(|error| connection_failure(endpoint, &error))
+    }
+}
+
+/// Converts a connection error to a transient failure.
+pub(super) fn connection_failure(endpoint: &str, error: &reqwest::Error) -> Failure {
+    let tried = vec![format!("{endpoint}: {}", root_cause(error))];
+    Failure::Transient(ClientError::Unreachable { tried }, Duration::ZERO)
+}
+
+impl RawResponse {
+    /// Parses the body as JSON.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Protocol`] if the body is not a valid `T`.
+    pub fn read<T: DeserializeOwned>(&self) -> Result<T, ClientError> {
+        serde_json::from_slice(&self.body).map_err(|error| ClientError::Protocol {
+            endpoint: self.endpoint.clone(),
+            reason: format!("status {} with an invalid body: {error}", self.status),
+        })
+    }
+}
+
+/// Converts an HTTP error response to a `Failure`. Statuses 429, 502, 503 and 504 are transient; all others are
+/// permanent.
+pub(super) fn classify_error_response(received: &RawResponse) -> Failure {
+    let endpoint = received.endpoint.clone();
+    let is_transient = matches!(received.status, 429 | 502 | 503 | 504);
+    let error = match serde_json::from_slice::<Problem>(&received.body) {
+        Ok(problem) => ClientError::Problem(Box::new(problem)),
+        Err(_) if is_transient => {
+            ClientError::Unreachable { tried: vec![format!("{endpoint}: status {}", received.status)] }
+        }
+        Err(_) => {
+            let reason = format!("status {} without a problem details body", received.status);
+            return Failure::Permanent(ClientError::Protocol { endpoint, reason });
+        }
+    };
+    if !is_transient {
+        return Failure::Permanent(error);
+    }
+    let wait = received.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    Failure::Transient(error, wait.map_or(Duration::ZERO, Duration::from_secs))
+}

@@ -1,0 +1,51 @@
+//! Routes keys to nodes with the topology from slotkeeper, a Raft-replicated slot coordinator for Redis Cluster, Valkey
+//! and cache fleets.
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use slotkeeper_client::{CacheOptions, Client, TopologyCache};
+//! use slotkeeper_client::domain::ClusterName;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::builder(["https://sk1.example.com", "https://sk2.example.com"])
+//!     .token(std::env::var("SLOTKEEPER_TOKEN")?)
+//!     .build()?;
+//! let options = CacheOptions { file: Some("topology.json".into()), ..CacheOptions::default() };
+//! let cache = TopologyCache::start(&client, &ClusterName::new("default")?, options);
+//! cache.ready(Duration::from_secs(10)).await?;
+//!
+//! // A lookup takes no lock and sends no request.
+//! if let Some(node) = cache.route(b"user:42") {
+//!     println!("user:42 is on {node}");
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The cache follows changes in a tokio task and never returns to an older version. It keeps routing while all
+//! controllers are down. Your Redis or memcached library sends the commands to the nodes.
+//!
+//! | Task | API | Program in `examples/` |
+//! |---|---|---|
+//! | Route keys | [`Routes`] | `route_keys` |
+//! | Follow changes | [`TopologyCache::watch`] | `follow_changes` |
+//! | Start during a controller outage | [`CacheOptions::file`] | `follow_changes` |
+//! | Avoid cache misses while slots move | [`Routes::previous_node`] | `read_through` |
+//! | Add nodes, approve plans, control rollouts | [`Cluster`], [`PlanHandle`] | |
+
+mod backoff;
+mod cache;
+mod error;
+mod http;
+mod keyslot;
+mod routes;
+mod topology_file;
+
+pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
+pub use error::ClientError;
+pub use http::{Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer};
+pub use keyslot::slot_of_key;
+pub use routes::Routes;
+pub use slotkeeper_core::{domain, wire};
+pub use topology_file::{read_topology_file, write_topology_file};

@@ -1,0 +1,382 @@
+//! Validates parsed lines against each other and builds the nodes, shards and slot table.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{
+    Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight, inflect, plural,
+};
+
+use super::line::{self, Health, Line, Role, quote};
+use super::{ImportedCluster, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
+
+/// The parsed `CLUSTER NODES` output: maps each node ID to `(line number, parsed line)`.
+pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
+
+/// Builds a cluster from the `CLUSTER NODES` output in `text`. When importing a live cluster, `running` holds the
+/// parsed output of the other reachable nodes. It is `None` when importing a file.
+pub(super) fn adopt(
+    text: &[u8],
+    default_host: Option<&Host>,
+    running: Option<&[&View]>,
+) -> Result<ImportedCluster, ParseError> {
+    let mut lines = parse_lines(text, default_host)?;
+    let mut corrections = Vec::new();
+    if let Some(others) = running {
+        corrections.extend(relocate(&mut lines, others));
+        corrections.extend(super::merge::merge(&mut lines, &[&[&view(text, default_host)?], others].concat())?);
+    }
+    if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
+        return Err(malformed(*number, "the replica has no primary ID"));
+    }
+    check_roles(&lines)?;
+    check_primaries(&lines)?;
+    check_ranges(&lines)?;
+    let (members, mut notes) = members(&lines, running.is_some())?;
+    notes.extend(corrections);
+    check_addresses(&members)?;
+    // Reject a migrating or importing slot, but only on a primary. A replica can still show the marker of a finished
+    // migration.
+    let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);
+    let open = primaries.filter_map(|(number, line)| Some((*number, line.open.first()?)));
+    if let Some((line, open)) = open.min_by_key(|(number, _)| *number) {
+        return Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() });
+    }
+    let mut shards = shards(&members);
+    // An unreachable primary without slots is usually a former primary whose replica took over. Set its `max_slots` to
+    // 0, so that the planner does not mistake it for a new shard and move slots to it.
+    for shard in &mut shards {
+        let id = &shard.primary;
+        let line = members[&shard.primary].line;
+        let is_reporter = |view: &&View| view.myself().is_some_and(|me| me.id == *id);
+        if line.ranges.is_empty() && !line.myself && running.is_some_and(|others| !others.iter().any(is_reporter)) {
+            notes.push(format!(
+                "primary {id} is unreachable and owns no slots: imported with max_slots 0; if it is a new shard, run \
+                 `shard set {id} --max-slots none` when it recovers"
+            ));
+            shard.max_slots = Some(0);
+        }
+    }
+    if shards.is_empty() {
+        return Err(malformed(0, "there is no primary to import"));
+    }
+    let table = table(&shards, &members).map_err(|reason| malformed(0, reason))?;
+    let uncovered = table.unassigned_count();
+    if uncovered > 0 {
+        notes.push(format!("{} unassigned: {}", inflect(uncovered, "slot is", "slots are"), table.unassigned()));
+    }
+    let name = |member: &Member<'_>| Some((member.node.id.clone(), member.line.name.clone()?));
+    let names = members.values().filter_map(name).collect();
+    Ok(ImportedCluster {
+        nodes: members.into_values().map(|member| member.node).collect(),
+        names,
+        shards,
+        table,
+        notes,
+    })
+}
+
+/// Parses one node's `CLUSTER NODES` output into a `View`. Unlike an import, accepts replicas of replicas and replicas
+/// of unknown nodes, because both occur briefly after a failover.
+pub(super) fn view(text: &[u8], default_host: Option<&Host>) -> Result<View, ParseError> {
+    let lines = parse_lines(text, default_host)?;
+    check_roles(&lines)?;
+    check_ranges(&lines)?;
+    let nodes: Vec<NodeEntry> = lines.into_values().map(|(_, line)| line.into()).collect();
+    let myself = nodes.iter().position(|node| node.myself);
+    Ok(View { nodes, myself })
+}
+
+impl From<Line> for NodeEntry {
+    fn from(line: Line) -> Self {
+        let Line {
+            id,
+            host,
+            port,
+            myself,
+            role,
+            health,
+            ping_sent_ms,
+            pong_received_ms,
+            config_epoch,
+            connected,
+            ranges,
+            open,
+            ..
+        } = line;
+        Self {
+            id,
+            host,
+            port,
+            myself,
+            role,
+            health,
+            ping_sent_ms,
+            pong_received_ms,
+            config_epoch,
+            connected,
+            ranges,
+            open,
+        }
+    }
+}
+
+/// A node to import.
+struct Member<'a> {
+    node: Node,
+    number: usize,
+    line: &'a Line,
+}
+
+fn malformed(line: usize, reason: impl Into<String>) -> ParseError {
+    ParseError::Malformed { line, reason: reason.into() }
+}
+
+/// Parses all lines and checks that IDs are unique and at most one line is `myself`.
+fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseError> {
+    if text.len() > TEXT_MAX_BYTES {
+        return Err(malformed(0, format!("the CLUSTER NODES output is longer than {TEXT_MAX_BYTES} bytes")));
+    }
+    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
+    let mut lines = Lines::new();
+    let mut myself = None;
+    for (number, bytes) in (1..).zip(text.split(|&b| b == b'\n')) {
+        let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
+        if bytes.contains(&0) {
+            return Err(malformed(number, format!("unexpected NUL byte in {}", quote(bytes))));
+        }
+        if bytes.is_empty() {
+            continue;
+        }
+        let line = line::parse(bytes, default_host).map_err(|reason| malformed(number, reason))?;
+        if line.myself
+            && let Some(first) = myself.replace(number)
+        {
+            return Err(malformed(number, format!("duplicate myself flag; line {first} is the first")));
+        }
+        let id = line.id.clone();
+        if let Some((first, _)) = lines.insert(id.clone(), (number, line)) {
+            return Err(malformed(number, format!("node {id} is listed twice; line {first} is the first")));
+        }
+    }
+    if lines.is_empty() {
+        return Err(malformed(0, "the CLUSTER NODES output is empty"));
+    }
+    Ok(lines)
+}
+
+/// Replaces the host in the `myself` line if all peers connected to that node agree on a different host. A node that
+/// restarted on a new host can still report its old one. Returns a note for the operator if the host was replaced.
+fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
+    let (id, (_, me)) = lines.iter_mut().find(|(_, (_, line))| line.myself)?;
+    let known = others.iter().filter_map(|view| view.node(id));
+    let hosts: BTreeSet<&Host> = known
+        .filter(|entry| !entry.myself && entry.connected && entry.health == Health::Good)
+        .filter_map(|entry| entry.host.as_ref())
+        .collect();
+    let host = hosts.first().copied().filter(|_| hosts.len() == 1)?;
+    let old = me.host.as_ref()?;
+    if host == old {
+        return None;
+    }
+    let note = format!("node {id} reports host {old}, but its peers report {host}: using the latter");
+    me.host = Some(host.clone());
+    Some(note)
+}
+
+/// Checks that only primaries own slots.
+fn check_roles(lines: &Lines) -> Result<(), ParseError> {
+    for (id, (number, line)) in lines {
+        if !matches!(line.role, Role::Master)
+            && let Some(range) = line.ranges.first()
+        {
+            return Err(malformed(*number, format!("node {id} is not a primary but lists the slots {range}")));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each replica refers to a listed primary.
+fn check_primaries(lines: &Lines) -> Result<(), ParseError> {
+    for (id, (number, line)) in lines {
+        if let Role::ReplicaOf(primary) = &line.role {
+            match lines.get(primary) {
+                Some((_, Line { role: Role::Master, .. })) => {}
+                Some((other, _)) => {
+                    let reason = format!("replica {id} replicates {primary}, which is not a primary (line {other})");
+                    return Err(malformed(*number, reason));
+                }
+                None => {
+                    return Err(malformed(*number, format!("replica {id} refers to unknown primary {primary}")));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no slot is listed twice. Compares whole ranges instead of single slots for speed, because a migration
+/// parses `CLUSTER NODES` output frequently.
+fn check_ranges(lines: &Lines) -> Result<(), ParseError> {
+    let mut ranges: Vec<(SlotRange, &NodeId)> = Vec::new();
+    for (id, (_, line)) in lines {
+        ranges.extend(line.ranges.iter().map(|range| (*range, id)));
+    }
+    ranges.sort_unstable_by(|(range, id), (other, other_id)| (range.first(), id).cmp(&(other.first(), other_id)));
+    for pair in ranges.windows(2) {
+        let (before, one) = pair[0];
+        let (range, other) = pair[1];
+        let slot = range.first();
+        if slot <= before.last() {
+            return Err(if one == other {
+                malformed(lines[one].0, format!("slot {slot} is listed twice by {one}"))
+            } else {
+                two_owners(lines, slot, one, other)
+            });
+        }
+    }
+    Ok(())
+}
+
+fn two_owners(lines: &Lines, slot: Slot, a: &NodeId, b: &NodeId) -> ParseError {
+    let (line_a, _) = &lines[a];
+    let (line_b, _) = &lines[b];
+    let (first, later) = if line_a < line_b { ((line_a, a), (line_b, b)) } else { ((line_b, b), (line_a, a)) };
+    let reason = format!("slot {slot} is owned by two primaries: {} (line {}) and {}", first.1, first.0, later.1);
+    malformed(*later.0, reason)
+}
+
+/// Returns the addresses of healthy nodes, which are used to recognize stale entries: a server that restarts with a new
+/// ID leaves its old entry behind at the same address.
+fn healthy_addresses(lines: &Lines) -> BTreeSet<(&Host, u16)> {
+    let is_member = |line: &&Line| matches!(line.role, Role::Master | Role::ReplicaOf(_));
+    let healthy = lines.values().map(|(_, line)| line).filter(is_member).filter(|line| line.health == Health::Good);
+    healthy.filter_map(|line| Some((line.host.as_ref()?, line.port))).collect()
+}
+
+/// Selects the nodes to import, with a note for each skipped or unhealthy node.
+fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>>, Vec<String>), ParseError> {
+    let mut members = BTreeMap::new();
+    let mut notes = Vec::new();
+    let healthy = healthy_addresses(lines);
+    for (id, (number, line)) in lines {
+        let owned: usize = line.ranges.iter().map(|range| range.count()).sum();
+        let flag = line.health.flag();
+        let state = match (&line.role, line.health) {
+            (Role::Handshake, _) => {
+                notes.push(format!("node {id} is in handshake: skipped"));
+                continue;
+            }
+            (Role::Unknown, Health::Suspected | Health::Failed) => {
+                notes.push(format!("node {id} is marked {flag} and its primary is unknown: skipped"));
+                continue;
+            }
+            (Role::Unknown, _) => {
+                notes.push(format!("node {id} has no role yet: skipped"));
+                continue;
+            }
+            (Role::Master, Health::Good) => NodeState::Active,
+            (Role::Master, Health::Addressless) if owned > 0 => {
+                let reason = format!("primary {id} has no address (noaddr) but owns {}", plural(owned, "slot"));
+                return Err(malformed(*number, reason));
+            }
+            (Role::Master, _) if owned == 0 => {
+                notes.push(format!("primary {id} is marked {flag} and owns no slots: skipped"));
+                continue;
+            }
+            (Role::Master, _) => {
+                notes.push(format!(
+                    "primary {id} is marked {flag} and owns {}: imported with max_slots {owned}; its \
+                     slots cannot move until it recovers or fails over; remove the limit afterwards",
+                    plural(owned, "slot")
+                ));
+                NodeState::Active
+            }
+            (Role::ReplicaOf(primary), _) if is_skipped(&lines[primary].1) => {
+                notes.push(format!("replica {id} replicates the skipped primary {primary}: skipped"));
+                continue;
+            }
+            (Role::ReplicaOf(_), Health::Good) => NodeState::Active,
+            (Role::ReplicaOf(_), Health::Addressless) => {
+                notes.push(format!("replica {id} has no address (noaddr): skipped"));
+                continue;
+            }
+            (Role::ReplicaOf(_), _) if line.host.as_ref().is_some_and(|host| healthy.contains(&(host, line.port))) => {
+                notes.push(format!("replica {id} is marked {flag} and its address belongs to another node: skipped"));
+                continue;
+            }
+            (Role::ReplicaOf(primary), Health::Suspected) if is_live => {
+                notes.push(format!(
+                    "replica {id} of {primary} is marked {flag}: imported as active; run `cluster check`"
+                ));
+                NodeState::Active
+            }
+            (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) => {
+                notes.push(format!(
+                    "replica {id} of {primary} is marked {flag}: imported as lost; undrain it when it recovers"
+                ));
+                NodeState::Lost
+            }
+        };
+        let host = line.host.clone().expect("only noaddr nodes lack a host");
+        let node = Node { id: id.clone(), host, port: line.port, zone: None, state, announced: None };
+        members.insert(id, Member { node, number: *number, line });
+    }
+    Ok((members, notes))
+}
+
+fn is_skipped(primary: &Line) -> bool {
+    primary.health != Health::Good && primary.ranges.is_empty()
+}
+
+/// Checks that addresses are unique.
+fn check_addresses(members: &BTreeMap<&NodeId, Member<'_>>) -> Result<(), ParseError> {
+    let mut by_address: BTreeMap<(&Host, u16), &Member<'_>> = BTreeMap::new();
+    let mut in_order: Vec<_> = members.values().collect();
+    in_order.sort_by_key(|member| member.number);
+    for member in in_order {
+        let Node { id, host, port, .. } = &member.node;
+        if let Some(other) = by_address.insert((host, *port), member) {
+            let reason = format!(
+                "nodes {} (line {}) and {id} have the same address, {}",
+                other.node.id, other.number, member.node
+            );
+            return Err(malformed(member.number, reason));
+        }
+    }
+    Ok(())
+}
+
+fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
+    let mut shards: BTreeMap<&NodeId, Shard> = BTreeMap::new();
+    for (&id, member) in members {
+        if matches!(member.line.role, Role::Master) {
+            let mut shard = Shard::new(shard_id(id), id.clone(), Weight::ONE);
+            if member.line.health != Health::Good {
+                let owned: usize = member.line.ranges.iter().map(|range| range.count()).sum();
+                shard.max_slots = Some(u16::try_from(owned).expect("a node owns at most 16384 slots"));
+            }
+            shards.insert(id, shard);
+        }
+    }
+    for (&id, member) in members {
+        if let Role::ReplicaOf(primary) = &member.line.role {
+            shards.get_mut(primary).expect("an imported replica's primary is imported").replicas.push(id.clone());
+        }
+    }
+    shards.into_values().collect()
+}
+
+fn shard_id(primary: &NodeId) -> ShardId {
+    ShardId::new(primary.as_str()).expect("node IDs and shard IDs have the same syntax")
+}
+
+fn table(shards: &[Shard], members: &BTreeMap<&NodeId, Member<'_>>) -> Result<SlotTable, String> {
+    let mut table =
+        SlotTable::with_shards(shards.iter().map(|shard| shard.id.clone()).collect()).map_err(|e| e.to_string())?;
+    for shard in shards {
+        for &range in &members[&shard.primary].line.ranges {
+            table.assign(range, Some(&shard.id)).expect("the slot table contains every imported shard");
+        }
+    }
+    Ok(table)
+}

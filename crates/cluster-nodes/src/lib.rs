@@ -1,0 +1,180 @@
+//! A strict parser and a printer for `CLUSTER NODES` output. Performs no I/O.
+//!
+//! [`view`] parses one node's view of the cluster. [`adopt`] also converts it into nodes, shards and a slot table.
+
+mod build;
+mod line;
+mod merge;
+mod print;
+
+use std::collections::BTreeMap;
+
+pub use line::{Flag, Health, Open, Role};
+pub use print::print;
+use slotkeeper_core::domain::{Host, Node, NodeId, Shard, Slot, SlotRange, SlotTable};
+
+/// The maximum input size: 8 MiB.
+pub const TEXT_MAX_BYTES: usize = 8 << 20;
+
+/// A cluster built from `CLUSTER NODES` output. Each shard is named after its primary's node ID.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImportedCluster {
+    /// The imported nodes, sorted by ID.
+    pub nodes: Vec<Node>,
+    /// The host names that the nodes announce.
+    pub names: BTreeMap<NodeId, Host>,
+    /// One shard of weight 1 per primary, sorted by ID.
+    pub shards: Vec<Shard>,
+    /// The slot owners.
+    pub table: SlotTable,
+    /// Warnings about skipped nodes, failing nodes and unassigned slots.
+    pub notes: Vec<String>,
+}
+
+/// An error in `CLUSTER NODES` output.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The input is invalid or inconsistent.
+    #[error("{}{reason}", if *line == 0 { String::new() } else { format!("line {line}: ") })]
+    Malformed {
+        /// The 1-based line number, or 0 if the error concerns the entire input.
+        line: usize,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The input is valid, but a slot is migrating or importing. Finish or cancel that migration before importing the
+    /// cluster.
+    #[error("slot {slot} is open at line {line}: {reason}")]
+    OpenSlot {
+        /// The 1-based line number.
+        line: usize,
+        /// The slot.
+        slot: u16,
+        /// The slot's state: `migrating to NODE` or `importing from NODE`.
+        reason: String,
+    },
+    /// The nodes of a running cluster disagree about a slot's owner. The message tells the operator how to resolve
+    /// this.
+    #[error("slot ownership is ambiguous: {0}")]
+    Ambiguous(String),
+}
+
+/// Parses and validates a cluster for import. `default_host` is used if the `myself` line has no host.
+///
+/// Unhealthy nodes produce a note and never become migration targets:
+/// - A node in handshake is skipped.
+/// - A `fail`, `fail?` or `noaddr` primary without slots is skipped, along with its replicas.
+/// - A failing primary with slots is imported with `max_slots` set to its slot count.
+/// - A failing replica is imported as lost, so that no plan promotes it.
+/// - A `noaddr` replica is skipped.
+///
+/// # Errors
+/// Returns [`ParseError::Malformed`] for invalid input, including a `noaddr` primary with slots. Otherwise returns
+/// [`ParseError::OpenSlot`] if a primary has an open slot.
+pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster, ParseError> {
+    build::adopt(text, default_host, None)
+}
+
+/// Like [`adopt`], for a live cluster. `others` holds the other nodes' `CLUSTER NODES` output, which is used to correct
+/// the roles, the slot owners and the `myself` host in `text`. Migrating and importing slots are accepted. Replicas
+/// marked `fail?` are imported as active, and so are failing primaries that may hold keys; drift detection reports
+/// these nodes later.
+///
+/// # Errors
+/// Returns [`ParseError::Malformed`] for invalid input and [`ParseError::Ambiguous`] for a disputed slot.
+pub fn adopt_running(
+    text: &[u8],
+    default_host: Option<&Host>,
+    others: &[&View],
+) -> Result<ImportedCluster, ParseError> {
+    build::adopt(text, default_host, Some(others))
+}
+
+/// One node's view of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct View {
+    /// All entries, sorted by ID.
+    pub nodes: Vec<NodeEntry>,
+    /// The index in `nodes` of the reporting node: the one that produced the output and has the `myself` flag.
+    myself: Option<usize>,
+}
+
+/// One node in a [`View`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeEntry {
+    /// The node ID.
+    pub id: NodeId,
+    /// The host that clients connect to, if known.
+    pub host: Option<Host>,
+    /// The client port. Only a `noaddr` node can have port 0.
+    pub port: u16,
+    /// Whether this is the reporting node.
+    pub myself: bool,
+    /// The node's role.
+    pub role: Role,
+    /// The node's health, taken from the most severe of its `fail?`, `fail` and `noaddr` flags.
+    pub health: Health,
+    /// When the pending ping was sent, in Unix milliseconds on the reporting node's clock, or 0 if none is pending.
+    pub ping_sent_ms: u64,
+    /// When the last pong arrived, in Unix milliseconds on the reporting node's clock.
+    pub pong_received_ms: u64,
+    /// The config epoch. A replica shows that of its primary.
+    pub config_epoch: u64,
+    /// Whether the reporting node has a cluster bus link to this node.
+    pub connected: bool,
+    /// The owned slots.
+    pub ranges: Vec<SlotRange>,
+    /// The slots that this node is migrating or importing, in ascending order. Redis lists them only on the `myself`
+    /// line.
+    pub open: Vec<Open>,
+}
+
+impl View {
+    /// Returns the reporting node.
+    #[must_use]
+    pub fn myself(&self) -> Option<&NodeEntry> {
+        self.nodes.get(self.myself?)
+    }
+
+    /// Returns the node with this ID.
+    #[must_use]
+    pub fn node(&self, id: &NodeId) -> Option<&NodeEntry> {
+        self.nodes.binary_search_by(|node| node.id.cmp(id)).ok().map(|index| &self.nodes[index])
+    }
+
+    /// Whether the node that produced this view is a replica of `node`, is migrating a slot to `node`, or is importing
+    /// a slot from `node`.
+    #[must_use]
+    pub fn depends_on(&self, node: &NodeId) -> bool {
+        let names_node = |open: &Open| matches!(&open.flag, Flag::Migrating(id) | Flag::Importing(id) if id == node);
+        self.myself().is_some_and(|me| match &me.role {
+            Role::ReplicaOf(primary) => primary == node,
+            _ => me.open.iter().any(names_node),
+        })
+    }
+
+    /// Returns the owner of `slot`.
+    #[must_use]
+    pub fn owner(&self, slot: Slot) -> Option<&NodeEntry> {
+        self.nodes.iter().find(|node| node.ranges.iter().any(|range| range.contains(slot)))
+    }
+
+    /// Returns the migration state of `slot` on the reporting node.
+    #[must_use]
+    pub fn flag(&self, slot: Slot) -> Option<&Flag> {
+        let open = &self.myself()?.open;
+        let index = open.partition_point(|open| open.slot < slot);
+        open.get(index).filter(|open| open.slot == slot).map(|open| &open.flag)
+    }
+}
+
+/// Parses one node's view, including open slots, failing nodes and handshakes. See [`adopt`] for `default_host`.
+///
+/// # Errors
+/// Returns [`ParseError::Malformed`] for invalid input.
+pub fn view(text: &[u8], default_host: Option<&Host>) -> Result<View, ParseError> {
+    build::view(text, default_host)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,286 @@
+//! One line of `CLUSTER NODES`: `id host:port@bus[,hostname[,aux=value…]] flags master ping pong epoch link slots…`.
+
+use slotkeeper_core::domain::{Host, Invalid, NodeId, Slot, SlotRange};
+
+/// The number of fields that precede the slot list.
+const FIELDS: usize = 8;
+/// The length of a Redis node ID.
+const ID_DIGITS: usize = 40;
+
+/// One parsed line. See [`super::NodeEntry`] for the shared fields.
+#[derive(Debug)]
+pub(super) struct Line {
+    pub(super) id: NodeId,
+    pub(super) host: Option<Host>,
+    /// The announced host name.
+    pub(super) name: Option<Host>,
+    pub(super) port: u16,
+    pub(super) myself: bool,
+    pub(super) role: Role,
+    pub(super) health: Health,
+    /// Whether this is a healthy replica without a primary ID.
+    pub(super) orphaned: bool,
+    pub(super) ping_sent_ms: u64,
+    pub(super) pong_received_ms: u64,
+    pub(super) config_epoch: u64,
+    pub(super) connected: bool,
+    pub(super) ranges: Vec<SlotRange>,
+    pub(super) open: Vec<Open>,
+}
+
+/// A slot that a node is migrating or importing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Open {
+    /// The slot.
+    pub slot: Slot,
+    /// Whether the slot is migrating or importing, and the node at the other end of the migration.
+    pub flag: Flag,
+}
+
+/// The migration state of an open slot.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Flag<N = NodeId> {
+    /// `[slot->-node]`: keys are moving to the given node, and requests for missing keys are redirected there.
+    Migrating(N),
+    /// `[slot-<-node]`: keys are arriving from the given node.
+    Importing(N),
+}
+
+impl std::fmt::Display for Flag {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Migrating(node) => write!(f, "migrating to {node}"),
+            Self::Importing(node) => write!(f, "importing from {node}"),
+        }
+    }
+}
+
+/// A node's role in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A primary, which may own slots.
+    Master,
+    /// A replica of the given node.
+    ReplicaOf(NodeId),
+    /// A node that has not finished joining.
+    Handshake,
+    /// `noflags`, or a replica whose primary is unknown or was forgotten.
+    Unknown,
+}
+
+/// A node's health according to its `CLUSTER NODES` flags. The variants are ordered from best to worst. If a node has
+/// several failure flags, the worst one applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// No failure flag is set.
+    Good,
+    /// `fail?`: the reporting node cannot reach this node.
+    Suspected,
+    /// `fail`: a majority of the primaries cannot reach this node.
+    Failed,
+    /// `noaddr`: the node's address is unknown.
+    Addressless,
+}
+
+impl Health {
+    /// Returns the corresponding `CLUSTER NODES` flag.
+    #[must_use]
+    pub const fn flag(self) -> &'static str {
+        match self {
+            Self::Good => "noflags",
+            Self::Suspected => "fail?",
+            Self::Failed => "fail",
+            Self::Addressless => "noaddr",
+        }
+    }
+}
+
+/// Parses one line without its line terminator.
+pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, String> {
+    let text = std::str::from_utf8(line).map_err(|_| format!("{} is not UTF-8", quote(line)))?;
+    let mut fields: Vec<&str> = text.trim_end_matches(' ').split(' ').collect();
+    if fields[0] == "vars" {
+        return Err("this is a nodes.conf file, not CLUSTER NODES output".to_owned());
+    }
+    if fields.len() < FIELDS {
+        return Err(format!("{} fields, expected at least {FIELDS}: {}", fields.len(), quote(line)));
+    }
+    let slots = fields.split_off(FIELDS);
+    let id = node_id(fields[0])?;
+    let (myself, role_flag, health) = flags(fields[2])?;
+    let role = role(role_flag, fields[3])?;
+    let orphaned = role_flag == RoleFlag::Replica && role == Role::Unknown && health == Health::Good;
+    let (host, name, port) = address(fields[1], health, if myself { default_host } else { None })?;
+    for (name, digits) in [("ping", fields[4]), ("pong", fields[5]), ("epoch", fields[6])] {
+        if !is_number(digits) {
+            return Err(format!("the {name} field {} is not a number", quote(digits.as_bytes())));
+        }
+    }
+    if !matches!(fields[7], "connected" | "disconnected") {
+        return Err(format!("unknown link state {}", quote(fields[7].as_bytes())));
+    }
+    let (ranges, open) = slot_fields(&slots)?;
+    let config_epoch = fields[6].parse().expect("`is_number` accepted this field");
+    let connected = fields[7] == "connected";
+    let ping_sent_ms = fields[4].parse().expect("`is_number` accepted this field");
+    let pong_received_ms = fields[5].parse().expect("`is_number` accepted this field");
+    Ok(Line {
+        id,
+        host,
+        name,
+        port,
+        myself,
+        role,
+        health,
+        orphaned,
+        ping_sent_ms,
+        pong_received_ms,
+        config_epoch,
+        connected,
+        ranges,
+        open,
+    })
+}
+
+/// Quotes, escapes and truncates input for an error message.
+pub(super) fn quote(bytes: &[u8]) -> String {
+    let prefix = &bytes[..bytes.len().min(64)];
+    format!("\"{}{}\"", prefix.escape_ascii(), if prefix.len() < bytes.len() { "…" } else { "" })
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) && text.parse::<u64>().is_ok()
+}
+
+/// Parses a Redis node ID or a node name. Long hexadecimal IDs of the wrong length are rejected as corrupted.
+fn node_id(text: &str) -> Result<NodeId, String> {
+    let hexadecimal = text.bytes().all(|b| b.is_ascii_hexdigit());
+    if hexadecimal && text.len() >= 32 && text.len() != ID_DIGITS {
+        return Err(format!("the node id {text:.64} has {} digits, not {ID_DIGITS}", text.len()));
+    }
+    NodeId::new(text).map_err(error_text)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn error_text(invalid: Invalid) -> String {
+    invalid.to_string()
+}
+
+/// Parses `host:port[@bus][,hostname[,aux=value…]]` into `(host, hostname, port)`. Redis prints IPv6 hosts without
+/// brackets. If `host` is empty, uses `default_host`, or else `hostname`.
+fn address(
+    text: &str,
+    health: Health,
+    default_host: Option<&Host>,
+) -> Result<(Option<Host>, Option<Host>, u16), String> {
+    let (endpoint, extras) = text.split_once(',').unwrap_or((text, ""));
+    let (client, bus) = endpoint.split_once('@').unwrap_or((endpoint, "0"));
+    let (host, port) = client.rsplit_once(':').ok_or_else(|| format!("{} is not host:port", quote(text.as_bytes())))?;
+    let number =
+        |digits: &str| {
+            digits.parse::<u16>().ok().filter(|_| is_number(digits)).ok_or_else(|| {
+                format!("{} is not a port in address {}", quote(digits.as_bytes()), quote(text.as_bytes()))
+            })
+        };
+    number(bus)?;
+    let port = number(port)?;
+    let hostname = extras.split(',').next().filter(|name| !name.is_empty() && !name.contains('='));
+    // Ignore an invalid host name instead of failing. Redis checks only the characters of an announced name, so it
+    // accepts names such as `a..b`.
+    let hostname = hostname.and_then(|name| Host::new(name).ok());
+    let host = if host.is_empty() { None } else { Some(Host::new(host).map_err(error_text)?) };
+    let host = host.or_else(|| default_host.cloned()).or_else(|| hostname.clone());
+    if health == Health::Addressless {
+        return Ok((host, hostname, port));
+    }
+    if host.is_none() {
+        return Err(format!("the node's host is empty ({}): specify a default host", quote(text.as_bytes())));
+    }
+    if port == 0 {
+        return Err(format!("port 0 in address {}: the node has no client port", quote(text.as_bytes())));
+    }
+    Ok((host, hostname, port))
+}
+
+/// The role according to the flags field alone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoleFlag {
+    Master,
+    Replica,
+    Handshake,
+    Unknown,
+}
+
+fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
+    let mut myself = false;
+    let mut role = RoleFlag::Unknown;
+    let mut health = Health::Good;
+    for flag in text.split(',') {
+        let mut set_role = |new: RoleFlag| {
+            // The `handshake` flag overrides any role flag, because the role is not confirmed until the handshake ends.
+            if role == RoleFlag::Handshake || new == RoleFlag::Handshake {
+                role = RoleFlag::Handshake;
+            } else if role == RoleFlag::Unknown || role == new {
+                role = new;
+            } else {
+                return Err(format!("the flags {} include both master and slave", quote(text.as_bytes())));
+            }
+            Ok(())
+        };
+        match flag {
+            "myself" => myself = true,
+            "master" => set_role(RoleFlag::Master)?,
+            "slave" => set_role(RoleFlag::Replica)?,
+            "handshake" => set_role(RoleFlag::Handshake)?,
+            "fail?" => health = health.max(Health::Suspected),
+            "fail" => health = health.max(Health::Failed),
+            "noaddr" => health = health.max(Health::Addressless),
+            "nofailover" | "noflags" => {}
+            _ => return Err(format!("unknown flag {}", quote(flag.as_bytes()))),
+        }
+    }
+    Ok((myself, role, health))
+}
+
+fn role(role_flag: RoleFlag, primary: &str) -> Result<Role, String> {
+    match (role_flag, primary) {
+        (RoleFlag::Handshake, _) => Ok(Role::Handshake),
+        // A replica's primary field is `-` after `CLUSTER FORGET` of its primary, or if the reporting node joined after
+        // the replica failed. Gossip from other nodes does not say which primary a replica follows.
+        (RoleFlag::Unknown, _) | (RoleFlag::Replica, "-") => Ok(Role::Unknown),
+        (RoleFlag::Master, "-") => Ok(Role::Master),
+        (RoleFlag::Master, _) => {
+            Err(format!("the node is flagged master but replicates {}", quote(primary.as_bytes())))
+        }
+        (RoleFlag::Replica, _) => Ok(Role::ReplicaOf(node_id(primary)?)),
+    }
+}
+
+/// Parses owned ranges (`n`, `a-b`) and open slots (`[n->-id]`, `[n-<-id]`).
+fn slot_fields(fields: &[&str]) -> Result<(Vec<SlotRange>, Vec<Open>), String> {
+    let mut ranges = Vec::new();
+    let mut open = Vec::new();
+    for field in fields {
+        if let Some(inner) = field.strip_prefix('[') {
+            let invalid = || format!("{} is not an open slot [n->-id] or [n-<-id]", quote(field.as_bytes()));
+            let inner = inner.strip_suffix(']').ok_or_else(invalid)?;
+            let (slot, flag) = if let Some((slot, id)) = inner.split_once("->-") {
+                (slot, Flag::Migrating(node_id(id)?))
+            } else if let Some((slot, id)) = inner.split_once("-<-") {
+                (slot, Flag::Importing(node_id(id)?))
+            } else {
+                return Err(invalid());
+            };
+            let slot = slot.parse::<SlotRange>().map_err(error_text)?;
+            if slot.count() != 1 {
+                return Err(invalid());
+            }
+            open.push(Open { slot: slot.first(), flag });
+        } else {
+            ranges.push(field.parse::<SlotRange>().map_err(error_text)?);
+        }
+    }
+    // Sort by slot, because `View::flag` looks up a slot by binary search.
+    open.sort_by_key(|open| open.slot);
+    Ok((ranges, open))
+}

@@ -1,0 +1,212 @@
+//! Merges the `CLUSTER NODES` outputs ("views") of a running cluster's nodes, which may disagree. Starts with the view
+//! of the seed, the node from which the import started, and corrects it with the other views.
+//!
+//! A node that supplied a view is trusted about its own role and slots. For a node that supplied none, the reports of
+//! its peers are used.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{Address, Host, NodeId, SLOT_COUNT, Slot, SlotRange, ranges_of};
+
+use super::build::Lines;
+use super::{Health, NodeEntry, ParseError, Role, View};
+
+/// The evidence that a node owns a slot, weakest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// Peers list the node as the owner, but the node's own view does not claim the slot.
+    Disowned,
+    /// Peers list the node as the owner, and the node supplied no view of its own.
+    Reported,
+    /// The node claims the slot.
+    Claimed,
+}
+
+/// Maps the ID of each node that answered `CLUSTER NODES` to the `myself` entry in its reply.
+type Reporters<'a> = BTreeMap<&'a NodeId, &'a NodeEntry>;
+
+/// Corrects the roles and slot owners in `lines`, the seed node's `CLUSTER NODES` output, using the output of all nodes
+/// in `views`. Clears migrating and importing markers. Returns notes for the operator.
+pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> Result<Vec<String>, ParseError> {
+    let reporters: Reporters<'_> = views.iter().filter_map(|view| view.myself()).map(|me| (&me.id, me)).collect();
+    let mut owned = resolve_owners(lines, views, &reporters)?;
+    for (id, (_, line)) in lines.iter_mut() {
+        line.ranges = ranges_of(owned.remove(id).unwrap_or_default());
+        line.open = Vec::new();
+        line.orphaned = false;
+        if let Some(me) = reporters.get(id).filter(|_| line.host.is_some()) {
+            line.role = me.role.clone();
+            line.health = Health::Good;
+        } else if !line.ranges.is_empty() {
+            line.role = Role::Master;
+        } else if line.role == Role::Unknown {
+            // If the seed joined after this replica failed, the seed does not know the replica's primary. Take the role
+            // from another node's view.
+            let mut roles = views.iter().filter_map(|view| Some(view.node(id)?.role.clone()));
+            line.role = roles.find(|role| *role != Role::Unknown).unwrap_or(Role::Unknown);
+        }
+    }
+    if let Some((id, slots)) = owned.first_key_value() {
+        let reason = format!("the seed does not know node {id}, which owns slot {}; use another seed", slots[0]);
+        return Err(ParseError::Ambiguous(reason));
+    }
+    flatten_replication(lines);
+    Ok(keep_dead_primaries(lines, views, &reporters))
+}
+
+/// Decides which node owns each slot, and returns the slots of each node. If the views disagree, the node with the
+/// strongest `Evidence` wins. Fails if a slot has no clear owner.
+fn resolve_owners<'a>(
+    lines: &Lines,
+    views: &[&'a View],
+    reporters: &Reporters<'a>,
+) -> Result<BTreeMap<&'a NodeId, Vec<Slot>>, ParseError> {
+    let mut claims: BTreeSet<(Evidence, u64, &NodeId, SlotRange)> = BTreeSet::new();
+    for entry in views.iter().flat_map(|view| &view.nodes).filter(|entry| !entry.ranges.is_empty()) {
+        let evidence = match reporters.get(&entry.id) {
+            _ if entry.myself => Evidence::Claimed,
+            Some(me) if me.role == Role::Master => Evidence::Disowned,
+            Some(_) => continue,
+            None => Evidence::Reported,
+        };
+        claims.extend(entry.ranges.iter().map(|range| (evidence, entry.config_epoch, &entry.id, *range)));
+    }
+    let mut owners = vec![None; SLOT_COUNT];
+    let mut disputed: BTreeMap<[&NodeId; 2], BTreeSet<Slot>> = BTreeMap::new();
+    for (evidence, epoch, node, range) in claims.into_iter().rev() {
+        for slot in range.slots() {
+            let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
+            // Ownership is ambiguous if `node` has the same evidence as the chosen owner. It is also ambiguous if
+            // `node` is unreachable and has a higher config epoch, because Redis gives the slot back to that node when
+            // it returns.
+            if node != owner && (evidence == best || evidence == Evidence::Reported && epoch > best_epoch) {
+                disputed.entry([owner, node]).or_default().insert(slot);
+            }
+        }
+    }
+    if let Some((nodes, slots)) = disputed.pop_first() {
+        return Err(describe_dispute(lines, nodes, slots));
+    }
+    let mut slots: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
+    for (slot, owner) in Slot::all().zip(owners) {
+        if let Some((.., node)) = owner {
+            slots.entry(node).or_default().push(slot);
+        }
+    }
+    Ok(slots)
+}
+
+fn describe_dispute(lines: &Lines, nodes: [&NodeId; 2], slots: BTreeSet<Slot>) -> ParseError {
+    const RANGES_MAX: usize = 8;
+    let [first, second] = nodes.map(|id| {
+        let address = lines.get(id).and_then(|(_, line)| Some(Address { host: line.host.clone()?, port: line.port }));
+        address.map_or_else(|| format!("node {id}"), |address| format!("{address} (node {id})"))
+    });
+    let ranges = ranges_of(slots);
+    let shown: Vec<String> = ranges.iter().take(RANGES_MAX).map(ToString::to_string).collect();
+    let more = if ranges.len() > RANGES_MAX { " and more" } else { "" };
+    ParseError::Ambiguous(format!(
+        "both {first} and {second} may own slots {}{more}; if either is down, start it; if a retry fails too, \
+         choose the owner by comparing `CLUSTER COUNTKEYSINSLOT SLOT`, and on every primary that names the other \
+         node run `CLUSTER DELSLOTS SLOT` and `CLUSTER SETSLOT SLOT NODE OWNER-ID`; on the other node, then run \
+         `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` so that a repair collects its keys",
+        shown.join(",")
+    ))
+}
+
+/// Points each replica at the primary at the end of its replication chain. If the chain does not end at a primary, the
+/// replica's role becomes unknown.
+fn flatten_replication(lines: &mut Lines) {
+    let roles: BTreeMap<NodeId, Role> = lines.iter().map(|(id, (_, line))| (id.clone(), line.role.clone())).collect();
+    for (id, (_, line)) in lines.iter_mut().filter(|(_, (_, line))| matches!(line.role, Role::ReplicaOf(_))) {
+        let chain = std::iter::successors(Some(id), |id| match roles.get(*id) {
+            Some(Role::ReplicaOf(primary)) => Some(primary),
+            _ => None,
+        });
+        let primary = chain.take(roles.len()).find(|id| roles.get(*id) == Some(&Role::Master));
+        line.role = primary.cloned().map_or(Role::Unknown, Role::ReplicaOf);
+    }
+}
+
+/// Marks dead primaries that may hold keys as healthy, so that the import keeps them. Only an operator may decide to
+/// give up their keys. Returns notes for the operator.
+fn keep_dead_primaries(lines: &mut Lines, views: &[&View], reporters: &Reporters<'_>) -> Vec<String> {
+    let running = lines.iter().filter(|(id, _)| reporters.contains_key(id));
+    let mut addresses: BTreeSet<_> = running.map(|(_, (_, line))| (line.host.clone(), line.port)).collect();
+    let mut notes = Vec::new();
+    for (id, (_, line)) in lines.iter_mut().filter(|(id, _)| !reporters.contains_key(id)) {
+        if line.role != Role::Master || line.ranges.is_empty() && !views.iter().any(|view| view.depends_on(id)) {
+            continue;
+        }
+        if line.health == Health::Addressless || !addresses.insert((line.host.clone(), line.port)) {
+            // The node has no address of its own, so give it a placeholder host. A name under `.invalid` never resolves
+            // (RFC 6761).
+            let Ok(host) = Host::new(&format!("{id}.invalid")) else { continue };
+            notes.push(format!("primary {id} has no address: recorded with a placeholder that ends in .invalid"));
+            line.host = Some(host);
+            line.port = 1;
+        }
+        line.health = Health::Good;
+    }
+    notes
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{ImportedCluster, ParseError, adopt, adopt_running, view};
+
+    const HEALTHY: &str = include_str!("../../../tests/fixtures/redis/01-3m3r.nodes.txt");
+    const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
+
+    /// Imports the view of the first primary together with that of the second. The third is unreachable.
+    fn import(seed: &str, second: &str) -> Result<ImportedCluster, ParseError> {
+        let second = second.replace("myself,", "").replace("31001 master", "31001 myself,master");
+        adopt_running(seed.as_bytes(), None, &[&view(second.as_bytes(), None).unwrap()])
+    }
+
+    #[test]
+    fn differences_that_leave_one_owner_are_accepted() {
+        let expected = adopt(HEALTHY.as_bytes(), None).unwrap();
+        let extra = |line: &str| format!("{HEALTHY}{} {line}\n", "a".repeat(40));
+        let without = HEALTHY.lines().filter(|line| !line.starts_with("58f6a")).collect::<Vec<_>>().join("\n");
+        let replica = format!("slave {FIRST}");
+        for (seed, second) in [
+            (HEALTHY, HEALTHY),
+            (&extra(":0@0 master,noaddr - 0 0 0 disconnected"), HEALTHY),
+            (&extra("127.0.0.1:1@2 handshake - 0 0 0 connected"), HEALTHY),
+            (HEALTHY, &without),
+            (HEALTHY, &HEALTHY.replace(&replica, "master -")),
+            (&HEALTHY.replace(&replica, "slave,fail -"), HEALTHY),
+            (HEALTHY, &HEALTHY.replace("0-5460", "1-5460")),
+            (&HEALTHY.replace("5461-10922", "5470-10922"), HEALTHY),
+            (&HEALTHY.replace("0-5460", "1-5460"), HEALTHY),
+            (&HEALTHY.replace("31002 master", "31002 master,fail"), HEALTHY),
+            (include_str!("../../../tests/fixtures/redis/02-midmigration-source.nodes.txt"), HEALTHY),
+        ] {
+            let imported = import(seed, second).unwrap();
+            assert_eq!((&imported.table, &imported.shards), (&expected.table, &expected.shards), "{seed}\n{second}");
+        }
+        let holes = HEALTHY.replace("10923-16383", "10923-16000");
+        assert_eq!(import(&holes, &holes).unwrap().notes, ["383 slots are unassigned: 16001-16383"]);
+    }
+
+    #[test]
+    fn competing_claims_are_refused() {
+        for (range, port) in [("5461-10922", 21001), ("10923-16383", 21002)] {
+            let second = HEALTHY.replace("0-5460", "2-5460").replace(range, &format!("0-1 {range}"));
+            let Err(ParseError::Ambiguous(reason)) = import(HEALTHY, &second) else { panic!("{second}") };
+            for expected in ["slots 0-1;", "127.0.0.1:21000", &format!("127.0.0.1:{port}")] {
+                assert!(reason.contains(expected), "{reason}");
+            }
+        }
+    }
+
+    #[test]
+    fn dead_migration_target_stays_a_member() {
+        let target = "a".repeat(40);
+        let dead = format!("{HEALTHY}{target} 127.0.0.1:1@2 master,fail - 0 0 0 disconnected\n");
+        assert_eq!(import(&dead, &dead).unwrap().shards.len(), 3);
+        let open = dead.replace("0-5460", &format!("0-5460 [5->-{target}]"));
+        assert_eq!(import(&open, &dead).unwrap().shards.len(), 4);
+    }
+}

@@ -1,0 +1,128 @@
+//! Principals, roles and permissions.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Invalid, PrincipalName, TokenId};
+
+/// An authorization role. [`Role::may`] defines its permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// A client library: reads topology only.
+    Client,
+    /// An external program that moves data for the `manual` driver: reads state and reports action progress.
+    Mover,
+    /// Reads everything but tokens.
+    Viewer,
+    /// Proposes and withdraws plans, and controls rollouts.
+    Operator,
+    /// Approves and rejects plans.
+    Approver,
+    /// Has every permission. Required for policy, tokens, members and forced operations.
+    Admin,
+    /// The controller's own tasks, such as the executor. No token has this role.
+    System,
+    /// A process joining the Raft group. Only `member add` issues tokens with this role.
+    Joiner,
+}
+
+/// A permission. Each API route requires exactly one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Permission {
+    /// Read the topology and look up slots and keys.
+    ReadTopology,
+    /// Read clusters, nodes, shards, plans, rollouts and the audit log.
+    Read,
+    /// Report that an action has begun, finished or failed, in a cluster that uses the `manual` driver.
+    Move,
+    /// Change the desired state, propose and withdraw plans, and control rollouts.
+    Operate,
+    /// Approve and reject plans.
+    Review,
+    /// Manage clusters, policies, tokens and members.
+    Administer,
+    /// Join the Raft group as the member that the token was made for.
+    Join,
+}
+
+impl Permission {
+    /// Every permission.
+    pub const ALL: [Self; 7] =
+        [Self::ReadTopology, Self::Read, Self::Move, Self::Operate, Self::Review, Self::Administer, Self::Join];
+}
+
+impl Role {
+    /// The roles a token can have.
+    pub const OF_TOKENS: [Self; 6] =
+        [Self::Client, Self::Mover, Self::Viewer, Self::Operator, Self::Approver, Self::Admin];
+
+    /// Whether the role grants `permission`.
+    #[must_use]
+    pub const fn may(self, permission: Permission) -> bool {
+        use Permission as P;
+        match self {
+            Self::Client => matches!(permission, P::ReadTopology),
+            Self::Viewer => matches!(permission, P::ReadTopology | P::Read),
+            Self::Mover => matches!(permission, P::ReadTopology | P::Read | P::Move),
+            Self::Operator => matches!(permission, P::ReadTopology | P::Read | P::Operate),
+            Self::Approver => matches!(permission, P::ReadTopology | P::Read | P::Review),
+            Self::Admin | Self::System => true,
+            Self::Joiner => matches!(permission, P::Join),
+        }
+    }
+
+    /// Returns the name used in tokens and the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Client => "client",
+            Self::Mover => "mover",
+            Self::Viewer => "viewer",
+            Self::Operator => "operator",
+            Self::Approver => "approver",
+            Self::Admin => "admin",
+            Self::System => "system",
+            Self::Joiner => "joiner",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl FromStr for Role {
+    type Err = Invalid;
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        Self::OF_TOKENS.into_iter().find(|role| role.as_str() == text).ok_or_else(|| {
+            Invalid::new("role", format!("{text:?} is not client, mover, viewer, operator, approver or admin"))
+        })
+    }
+}
+
+/// The identity that submitted a command.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Principal {
+    /// The name of the token's owner or of a controller component.
+    pub name: PrincipalName,
+    /// The role used for authorization.
+    pub role: Role,
+    /// The token used, if any.
+    pub token: Option<TokenId>,
+}
+
+impl Principal {
+    /// Returns the principal of a controller component, such as `executor`.
+    ///
+    /// # Panics
+    /// Panics if `name` is not a valid name.
+    #[must_use]
+    pub fn system(name: &str) -> Self {
+        Self { name: PrincipalName::new(name).expect("component names are valid"), role: Role::System, token: None }
+    }
+}

@@ -1,0 +1,109 @@
+//! Driver kinds and their capabilities.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{ActionKind, Limits};
+
+/// The mechanism that executes a cluster's actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DriverKind {
+    /// Changes slot ownership without moving data. Intended for caches.
+    Flip,
+    /// An external program, called a mover, claims actions through the REST API, moves the data and reports the
+    /// results.
+    Manual,
+    /// Migrates slots between Redis or Valkey servers.
+    Redis,
+}
+
+/// The properties of a driver that other modules depend on. Branch on these instead of on [`DriverKind`].
+///
+/// The state machine reads them, so changing a value for an existing driver changes the result of log replay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the capabilities are independent flags")]
+pub struct Capabilities {
+    /// If true, actions copy data, and slots change owner when the action finishes. If false, slots change owner when
+    /// the action starts, and the source may keep stale cached values.
+    pub moves_data: bool,
+    /// External programs start and finish the actions, so the controller cannot enforce [`Limits::slots_per_second`].
+    pub external_movers: bool,
+    /// The controller can query the nodes. It tracks failovers and drift, and verifies a rollout before ending it.
+    pub observes_nodes: bool,
+    /// The driver measures migrated bytes and enforces [`Limits::bytes_per_second`].
+    pub counts_bytes: bool,
+    /// The driver supports [`ActionKind::RepairSlot`] and [`ActionKind::RepairNode`].
+    pub repairs_slots: bool,
+}
+
+impl DriverKind {
+    /// Returns the capabilities of this driver.
+    #[must_use]
+    pub const fn capabilities(self) -> Capabilities {
+        match self {
+            Self::Flip => Capabilities {
+                moves_data: false,
+                external_movers: false,
+                observes_nodes: false,
+                counts_bytes: false,
+                repairs_slots: false,
+            },
+            Self::Manual => Capabilities {
+                moves_data: true,
+                external_movers: true,
+                observes_nodes: false,
+                counts_bytes: false,
+                repairs_slots: true,
+            },
+            Self::Redis => Capabilities {
+                moves_data: true,
+                external_movers: false,
+                observes_nodes: true,
+                counts_bytes: true,
+                repairs_slots: true,
+            },
+        }
+    }
+
+    /// Whether the driver can execute `action`.
+    #[must_use]
+    pub const fn can(self, action: &ActionKind) -> bool {
+        self.capabilities().repairs_slots || !action.is_repair()
+    }
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Flip => "flip",
+            Self::Manual => "manual",
+            Self::Redis => "redis",
+        }
+    }
+
+    /// Returns the limits that apply unless the operator overrides them.
+    #[must_use]
+    pub const fn default_limits(self) -> Limits {
+        match self {
+            Self::Flip => Limits {
+                moves_per_source: 16,
+                moves_per_target: 16,
+                slots_per_move: 16,
+                slots_per_second: Some(64),
+                bytes_per_second: None,
+                overlap_ms: 0,
+                windows: Vec::new(),
+            },
+            Self::Manual | Self::Redis => Limits {
+                moves_per_source: 1,
+                // Redis gets fewer concurrent moves per target, to limit client latency. See docs/benchmarks.md.
+                moves_per_target: if matches!(self, Self::Redis) { 2 } else { 4 },
+                slots_per_move: 64,
+                slots_per_second: None,
+                bytes_per_second: None,
+                overlap_ms: 0,
+                windows: Vec::new(),
+            },
+        }
+    }
+}

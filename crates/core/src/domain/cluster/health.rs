@@ -1,0 +1,180 @@
+//! Health checks and failover for cache nodes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Instant, Invalid, format_millis};
+
+/// The request with which the leader checks a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProbeKind {
+    /// Nodes are not checked.
+    Off,
+    /// A TCP connection.
+    Tcp,
+    /// The Redis `PING` command.
+    Redis,
+    /// The memcached `version` command.
+    Memcached,
+    /// A `GET` request that must return a 2xx status.
+    Http,
+}
+
+/// What the leader does when a primary fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailoverMode {
+    /// Only report the failure.
+    Report,
+    /// Propose a plan for review.
+    Propose,
+    /// Propose, approve and execute a plan.
+    Automatic,
+}
+
+/// The health check and failover settings of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HealthPolicy {
+    /// The kind of probe.
+    pub probe: ProbeKind,
+    /// The path of an HTTP probe.
+    pub http_path: String,
+    /// Time between the starts of two probes of a node.
+    pub interval_ms: u64,
+    /// Time after which a probe fails.
+    pub timeout_ms: u64,
+    /// Consecutive failed probes that make a node unhealthy.
+    pub failures: u8,
+    /// How long a node must pass every probe after its first outage to become healthy.
+    pub recovery_ms: u64,
+    /// The response to an unhealthy primary.
+    pub failover: FailoverMode,
+    /// Failover is suspended while more than this percentage of the nodes are failing or lost. If only one node is
+    /// affected, failover proceeds regardless of the percentage.
+    pub max_ejected_percent: u8,
+    /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
+    /// failover.
+    pub flush_on_return: bool,
+}
+
+/// The conclusion from a node's recent probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HealthStatus {
+    /// The node passes its probes.
+    Healthy,
+    /// The node has failed and has not yet passed its probes for long enough to count as recovered.
+    Unhealthy,
+    /// The node was not probed yet, the controller's configuration prevents a probe, or the node is a Redis replica
+    /// whose replication link is down.
+    Unknown,
+}
+
+/// The replicated health of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeHealth {
+    /// The current status.
+    pub status: HealthStatus,
+    /// Time of the last status change.
+    pub since: Instant,
+    /// The error that caused the status.
+    pub error: Option<String>,
+    /// The number of recent outages. Each one after the first doubles how long the node must pass its probes to become
+    /// healthy again.
+    pub outages: u8,
+    /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
+    pub ejected: bool,
+}
+
+impl ProbeKind {
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Tcp => "tcp",
+            Self::Redis => "redis",
+            Self::Memcached => "memcached",
+            Self::Http => "http",
+        }
+    }
+}
+
+impl FailoverMode {
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Report => "report",
+            Self::Propose => "propose",
+            Self::Automatic => "automatic",
+        }
+    }
+}
+
+impl HealthStatus {
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Unhealthy => "unhealthy",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+impl Default for HealthPolicy {
+    fn default() -> Self {
+        Self {
+            probe: ProbeKind::Off,
+            http_path: "/".to_owned(),
+            interval_ms: 1000,
+            timeout_ms: 1000,
+            failures: 3,
+            recovery_ms: 10_000,
+            failover: FailoverMode::Report,
+            max_ejected_percent: 34,
+            flush_on_return: false,
+        }
+    }
+}
+
+impl HealthPolicy {
+    /// Whether the leader probes the nodes.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.probe != ProbeKind::Off
+    }
+
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(super) fn validate(&self) -> Result<(), Invalid> {
+        for (what, ms) in [
+            ("health.interval", self.interval_ms),
+            ("health.timeout", self.timeout_ms),
+            ("health.recovery", self.recovery_ms),
+        ] {
+            if !(100..=600_000).contains(&ms) {
+                return Err(Invalid::new(what, format!("{} is not between 100ms and 10m", format_millis(ms))));
+            }
+        }
+        for (what, value) in
+            [("health.failures", self.failures), ("health.max_ejected_percent", self.max_ejected_percent)]
+        {
+            if !(1..=99).contains(&value) {
+                return Err(Invalid::new(what, format!("{value} is not in 1..=99")));
+            }
+        }
+        let path = &self.http_path;
+        if !path.starts_with('/') || path.len() > 256 || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Invalid::new("health.http_path", "expected / followed by up to 255 visible ASCII characters"));
+        }
+        if self.flush_on_return && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http) {
+            return Err(Invalid::new("health.flush_on_return", "requires the redis or memcached probe"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,25 @@
+//! Nodes, shards, topologies and the settings of a cluster.
+
+mod address;
+mod driver_kind;
+mod epoch;
+mod health;
+mod node;
+mod policy;
+mod server_version;
+mod shard;
+mod topology;
+mod zone_pattern;
+mod zones;
+
+pub use address::{Address, normalize_address};
+pub use driver_kind::{Capabilities, DriverKind};
+pub use epoch::{Epoch, Generation, Version};
+pub use health::{FailoverMode, HealthPolicy, HealthStatus, NodeHealth, ProbeKind};
+pub use node::{Host, Node, NodeState};
+pub use policy::Policy;
+pub use server_version::{RdbVersion, ServerVersion};
+pub use shard::{Shard, ShardState, Weight};
+pub use topology::{Moving, Serving, Topology, TopologyShard};
+pub use zone_pattern::ZonePattern;
+pub use zones::Zones;

@@ -1,0 +1,86 @@
+//! The approval policy and rollout limits of a cluster.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, PlanBody};
+
+/// The approval rules and rollout limits of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Policy {
+    /// Approvals a plan needs, `0..=2`.
+    pub approvals: u8,
+    /// Whether the author's own approval counts.
+    pub author_may_approve: bool,
+    /// How long a proposal waits before it expires, 1 s ..= 30 days.
+    pub ttl_ms: u64,
+    /// Plans that move or repair at most this many slots need no approval. See [`Policy::is_small`].
+    pub auto_approve_max_slots: Option<u32>,
+    /// Upper limits for rollouts.
+    pub limits: Limits,
+    /// The executor may combine several slot moves into one atomic slot migration, up to this estimated size in bytes.
+    /// Zero disables combining.
+    pub max_transfer_bytes: u64,
+    /// The node conditions that make a rollout wait.
+    pub backoff: BackoffLimits,
+    /// Health checks and failover.
+    #[serde(default, skip_serializing_if = "HealthPolicy::is_default")]
+    pub health: HealthPolicy,
+}
+
+impl Policy {
+    /// Whether a plan is small enough to need no approval.
+    ///
+    /// If the driver can query the nodes to verify a replica, promoting that replica does not count toward the size.
+    /// With other drivers, a promotion could redirect a whole shard to any host, so a plan with one is never small.
+    #[must_use]
+    pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
+        let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
+        (!promotes || driver.capabilities().observes_nodes)
+            && self.auto_approve_max_slots.is_some_and(|limit| body.touched() <= limit as usize)
+    }
+
+    /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
+    /// limits.
+    #[must_use]
+    pub fn default_for(driver: DriverKind) -> Self {
+        Self {
+            approvals: 1,
+            author_may_approve: false,
+            ttl_ms: 24 * 3600 * 1000,
+            auto_approve_max_slots: None,
+            limits: driver.default_limits(),
+            max_transfer_bytes: 1 << 30,
+            backoff: BackoffLimits::NONE,
+            health: HealthPolicy::default(),
+        }
+    }
+
+    /// Adapts the policy when the cluster's driver changes from `before` to `driver`. If the rollout limits are the old
+    /// driver's defaults, they become the new driver's defaults. Customized limits are kept.
+    #[must_use]
+    pub fn with_driver(mut self, before: DriverKind, driver: DriverKind) -> Self {
+        if self.limits == before.default_limits() {
+            self.limits = driver.default_limits();
+        }
+        self
+    }
+
+    /// Checks the bounds of every field.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] for the first field that is out of range.
+    pub fn validate(&self) -> Result<(), Invalid> {
+        if self.approvals > 2 {
+            return Err(Invalid::new("approvals", format!("{} is not in 0..=2", self.approvals)));
+        }
+        if !(1000..=30 * 24 * 3600 * 1000).contains(&self.ttl_ms) {
+            return Err(Invalid::new(
+                "ttl",
+                format!("{} is not between 1s and 30d", crate::domain::format_millis(self.ttl_ms)),
+            ));
+        }
+        self.backoff.validate()?;
+        self.health.validate()?;
+        self.limits.validate()
+    }
+}

@@ -1,0 +1,54 @@
+//! Operator-supplied zone assignments.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::domain::{Address, Host, Node, NodeId, Zone, ZonePattern, normalize_address};
+
+/// Rules that assign zones to imported nodes, since `CLUSTER NODES` does not report zones.
+#[derive(Clone, Debug, Default)]
+pub struct Zones {
+    /// Zones keyed by node id, `host:port` or host, in order of precedence. Announced host names also match.
+    pub named: BTreeMap<String, Zone>,
+    /// Fallback for nodes that have no entry in `named`.
+    pub pattern: Option<ZonePattern>,
+}
+
+impl Zones {
+    /// Sets the zone of each matching node. `announced` contains the host names that the nodes announce.
+    ///
+    /// Returns warnings about nodes without a zone and entries that match no node.
+    pub fn assign(&self, nodes: &mut [Node], announced: &BTreeMap<NodeId, Host>) -> Vec<String> {
+        if self.named.is_empty() && self.pattern.is_none() {
+            return Vec::new();
+        }
+        let normalized: BTreeMap<_, _> = self.named.iter().map(|entry| (normalize_address(entry.0), entry)).collect();
+        let find = |key: &String| self.named.get_key_value(key).or_else(|| normalized.get(key).copied());
+        let mut used = BTreeSet::new();
+        let mut unzoned = Vec::new();
+        for node in nodes {
+            let name = announced.get(&node.id);
+            let hosts = [Some(&node.host), name].into_iter().flatten();
+            let addresses = hosts.clone().map(|host| Address { host: host.clone(), port: node.port }.to_string());
+            let lookup_keys: Vec<String> =
+                [node.id.to_string()].into_iter().chain(addresses).chain(hosts.map(ToString::to_string)).collect();
+            let named = lookup_keys.iter().find_map(find);
+            used.extend(named.map(|(name, _)| name.as_str()));
+            let by_host = self.pattern.as_ref().and_then(|pattern| {
+                name.and_then(|name| pattern.zone_of(name)).or_else(|| pattern.zone_of(&node.host))
+            });
+            node.zone = named.map(|(_, zone)| zone.clone()).or(by_host).or(node.zone.take());
+            if node.zone.is_none() {
+                unzoned.push(node.to_string());
+            }
+        }
+        let mut warnings = Vec::new();
+        if !unzoned.is_empty() {
+            warnings.push(format!("no zone specified for {}", unzoned.join(", ")));
+        }
+        let unused: Vec<&str> = self.named.keys().map(String::as_str).filter(|name| !used.contains(name)).collect();
+        if !unused.is_empty() {
+            warnings.push(format!("zones specified for unknown nodes: {}", unused.join(", ")));
+        }
+        warnings
+    }
+}

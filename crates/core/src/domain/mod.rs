@@ -1,0 +1,45 @@
+//! Core value types: slots, shards, topologies and plans.
+//!
+//! This module performs no I/O, uses no clock or randomness, and imports no other module of the crate.
+
+mod slots;
+mod cluster;
+mod plan;
+mod rollout;
+mod access;
+
+mod comparison;
+mod digest;
+pub mod double_option;
+mod duration;
+mod ids;
+mod instant;
+mod invalid;
+mod rejection;
+mod shared_map;
+mod text;
+pub mod tree;
+
+#[cfg(test)]
+mod tests;
+
+pub use access::*;
+pub use cluster::*;
+pub use comparison::{
+    Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,
+    ReplicaMetrics, Takeover, ViewMetrics,
+};
+pub use digest::{Digest, Fingerprint, hex};
+pub use duration::{format_millis, parse_duration};
+pub use ids::{
+    ActionId, ClusterId, ClusterName, MemberId, NAME_MAX_BYTES, NodeId, PlanId, PrincipalName, ShardId, TokenId, Zone,
+    is_peer_address, is_plain_number,
+};
+pub use instant::Instant;
+pub use invalid::Invalid;
+pub use plan::*;
+pub use rejection::Rejection;
+pub use rollout::*;
+pub use shared_map::SharedMap;
+pub use slots::*;
+pub use text::{inflect, plural};

@@ -1,0 +1,485 @@
+//! Plans: immutable lists of actions that an operator reviews, approves and can revert.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{
+    ActionId, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, PlanMetrics,
+    Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
+};
+
+/// The cluster state from which a plan was computed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    /// The cluster id.
+    pub cluster_id: ClusterId,
+    /// The topology version at planning time.
+    pub version: Version,
+    /// Hash of the state that must not change before the rollout starts.
+    pub fingerprint: Fingerprint,
+}
+
+/// One step of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Action {
+    /// The 1-based index within the plan.
+    pub id: ActionId,
+    /// The operation to perform.
+    #[serde(flatten)]
+    pub kind: ActionKind,
+}
+
+/// The operation that an action performs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "kind")]
+pub enum ActionKind {
+    /// Move slots with their data.
+    MoveSlots {
+        /// The source shard.
+        from: ShardId,
+        /// The target shard.
+        to: ShardId,
+        /// The slots: ascending and disjoint.
+        ranges: Vec<SlotRange>,
+    },
+    /// Assign slots without migrating data. Used for unassigned slots and the slots of a lost shard.
+    AssignSlots {
+        /// The lost shard, or `None` if the slots were unassigned.
+        from: Option<ShardId>,
+        /// The target shard.
+        to: ShardId,
+        /// The slots: ascending and disjoint.
+        ranges: Vec<SlotRange>,
+    },
+    /// Make a replica the primary of its shard.
+    Promote {
+        /// The shard.
+        shard: ShardId,
+        /// The old primary.
+        from: NodeId,
+        /// The new primary.
+        to: NodeId,
+    },
+    /// Make a node a replica of a shard.
+    SetReplicaOf {
+        /// The node.
+        node: NodeId,
+        /// The shard to replicate.
+        shard: ShardId,
+    },
+    /// Clear a slot's migration state and make all nodes agree on its owner.
+    RepairSlot {
+        /// The slot.
+        slot: Slot,
+        /// The shard that owns the slot after the repair. If the slot table assigns the slot, this is the owner in the
+        /// table.
+        owner: ShardId,
+    },
+    /// Reconfigure the servers so that a node's membership or role matches the topology. The topology does not change.
+    RepairNode {
+        /// The node.
+        node: NodeId,
+        /// What to restore.
+        repair: NodeRepair,
+    },
+}
+
+/// The kinds of [`ActionKind::RepairNode`], in the order in which a plan starts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeRepair {
+    /// Send `CLUSTER MEET` so that the other nodes know this node at its address in the topology. All other repairs
+    /// wait for this one.
+    Meet,
+    /// Make a node that the topology lists as a replica replicate from its shard's primary again.
+    Reattach,
+    /// Make all nodes forget (`CLUSTER FORGET`) a dead node that is not in the topology.
+    Forget,
+}
+
+impl NodeRepair {
+    /// Returns the stable name used in the API and in the plan digest.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Meet => "meet",
+            Self::Reattach => "reattach",
+            Self::Forget => "forget",
+        }
+    }
+}
+
+impl ActionKind {
+    /// Whether the action repairs drift.
+    #[must_use]
+    pub const fn is_repair(&self) -> bool {
+        matches!(self, Self::RepairSlot { .. } | Self::RepairNode { .. })
+    }
+
+    /// The slots whose owner changes; ascending and disjoint.
+    #[must_use]
+    pub fn ranges(&self) -> &[SlotRange] {
+        match self {
+            Self::MoveSlots { ranges, .. } | Self::AssignSlots { ranges, .. } => ranges,
+            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => &[],
+        }
+    }
+
+    /// Returns the nodes whose role the action changes.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<&NodeId> {
+        match self {
+            Self::Promote { from, to, .. } => vec![from, to],
+            Self::SetReplicaOf { node, .. } => vec![node],
+            Self::MoveSlots { .. } | Self::AssignSlots { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
+                Vec::new()
+            }
+        }
+    }
+
+    /// Number of slots whose owner changes.
+    #[must_use]
+    pub fn slots(&self) -> usize {
+        self.ranges().iter().map(|range| range.count()).sum()
+    }
+
+    /// Returns the number of slots that the action moves, assigns or repairs.
+    #[must_use]
+    pub fn touched(&self) -> usize {
+        self.slots() + usize::from(matches!(self, Self::RepairSlot { .. }))
+    }
+
+    /// Whether the action moves, assigns or repairs `slot`.
+    #[must_use]
+    pub fn affects_slot(&self, slot: Slot) -> bool {
+        matches!(self, Self::RepairSlot { slot: repaired, .. } if *repaired == slot)
+            || self.ranges().iter().any(|range| range.contains(slot))
+    }
+
+    /// The shard the slots leave, if any.
+    #[must_use]
+    pub const fn source(&self) -> Option<&ShardId> {
+        match self {
+            Self::MoveSlots { from, .. } => Some(from),
+            Self::AssignSlots { from, .. } => from.as_ref(),
+            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
+                None
+            }
+        }
+    }
+
+    /// The shard the slots enter, if any.
+    #[must_use]
+    pub const fn target(&self) -> Option<&ShardId> {
+        match self {
+            Self::MoveSlots { to, .. } | Self::AssignSlots { to, .. } => Some(to),
+            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
+                None
+            }
+        }
+    }
+}
+
+/// The range `lo..=hi` in which a shard's slot count must lie to meet the plan's goal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Band {
+    /// The shard.
+    pub shard: ShardId,
+    /// Minimum slot count.
+    pub lo: u32,
+    /// Maximum slot count.
+    pub hi: u32,
+}
+
+/// The numbers that prove a lower bound on slot moves. Any plan that brings every shard into its allowed range of slot
+/// counts must move at least `max(surplus, deficit − unassigned, 0)` slots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The total number of slots that shards must give up to get down to their maximum slot counts (`Band::hi`).
+    pub surplus: u32,
+    /// The total number of slots that shards must receive to reach their minimum slot counts (`Band::lo`).
+    pub deficit: u32,
+    /// Slots without an owner.
+    pub unassigned: u32,
+    /// The allowed slot counts of each shard, sorted by shard id.
+    pub bands: Vec<Band>,
+}
+
+/// A shard's ideal number of slots according to its weight, as an exact fraction in lowest terms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quota {
+    /// Numerator.
+    pub numerator: u64,
+    /// Denominator, at least 1.
+    pub denominator: u64,
+}
+
+impl Quota {
+    /// Returns the quota rounded down.
+    #[must_use]
+    pub const fn floor(self) -> u64 {
+        self.numerator / self.denominator
+    }
+
+    /// Returns the quota rounded up.
+    #[must_use]
+    pub const fn ceil(self) -> u64 {
+        self.numerator.div_ceil(self.denominator)
+    }
+}
+
+/// Formats the quota as `16384/5`, or as `4096` if it is an integer.
+impl std::fmt::Display for Quota {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.denominator == 1 {
+            write!(f, "{}", self.numerator)
+        } else {
+            write!(f, "{}/{}", self.numerator, self.denominator)
+        }
+    }
+}
+
+/// One shard's settings and its slot counts before and after the rollout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardChange {
+    /// The shard.
+    pub id: ShardId,
+    /// The weight.
+    pub weight: Weight,
+    /// Desired state.
+    pub state: ShardState,
+    /// The shard's ideal slot count, before rounding.
+    pub quota: Quota,
+    /// Current slot count.
+    pub before: u32,
+    /// Slot count after the rollout.
+    pub after: u32,
+    /// Additional constraints on the shard's slots.
+    pub bounds: ShardBounds,
+}
+
+/// The shard constraints at planning time, recorded so that the plan can be verified on its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardBounds {
+    /// The shard's minimum slot count, copied from [`Shard::min_slots`].
+    pub min_slots: Option<u16>,
+    /// The shard's maximum slot count, copied from [`Shard::max_slots`].
+    pub max_slots: Option<u16>,
+    /// The slots that must stay on the shard, copied from [`Shard::pinned`]. Adjacent slots are merged into ranges.
+    pub pinned: Vec<SlotRange>,
+}
+
+impl From<&Shard> for ShardBounds {
+    fn from(shard: &Shard) -> Self {
+        Self { min_slots: shard.min_slots, max_slots: shard.max_slots, pinned: shard.pinned.ranges() }
+    }
+}
+
+/// The main figures of a plan. The estimates among them are not part of the plan digest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// Slots that change their owner.
+    pub slots: u32,
+    /// Unassigned slots that get an owner.
+    pub assigned: u32,
+    /// Number of contiguous ranges in the slot table before the rollout.
+    pub ranges_before: u32,
+    /// Number of contiguous ranges in the slot table after the rollout.
+    pub ranges_after: u32,
+    /// Any plan that reaches the same goal must move at least this many slots.
+    pub lower_bound: u32,
+    /// Number of waves, which are groups of actions that may run concurrently.
+    pub waves: u32,
+    /// Any schedule of these actions within the concurrency limits needs at least this many waves.
+    pub waves_lower_bound: u32,
+    /// Keys in the moved slots, if statistics are available.
+    pub keys_est: Option<u64>,
+    /// Bytes in the moved slots, if statistics are available.
+    pub bytes_est: Option<u64>,
+    /// Minimum and maximum expected duration in seconds, if it can be estimated.
+    pub eta_seconds: Option<(u64, u64)>,
+    /// Before the rollout, the largest difference between a shard's slot count and its ideal count, rounded toward
+    /// zero. Negative if that shard has too few slots.
+    pub worst_before: i64,
+    /// Like `worst_before`, but after the rollout.
+    pub worst_after: i64,
+}
+
+/// The planner's output: a plan without its author, timestamps and policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanBody {
+    /// The main figures, such as the number of moved slots.
+    pub summary: Summary,
+    /// Proof of the lower bound on the number of moved slots.
+    pub certificate: Certificate,
+    /// Every shard, sorted by id.
+    pub shards: Vec<ShardChange>,
+    /// The actions in id order, starting at `a-1`.
+    pub actions: Vec<Action>,
+    /// Ordered groups of actions that may run concurrently. Each action appears exactly once.
+    pub waves: Vec<Vec<ActionId>>,
+    /// Informational metrics.
+    #[serde(default, skip_serializing_if = "PlanMetrics::is_empty")]
+    pub figures: PlanMetrics,
+    /// Explains why `actions` is empty.
+    pub no_plan_reason: Option<String>,
+    /// The resulting replica placement, if one was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Placement>,
+}
+
+/// The severity of a check result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckLevel {
+    /// The check passed.
+    Ok,
+    /// The plan can start but needs the reviewer's attention.
+    Warn,
+    /// The plan cannot start.
+    Fail,
+}
+
+/// The result of a review or preflight check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// A code such as `C1`, `W1` or `F1`, unique within the plan. Warnings are acknowledged by code or by name.
+    pub code: String,
+    /// Stable name, such as `data-loss`.
+    pub name: String,
+    /// The severity.
+    pub level: CheckLevel,
+    /// A one-sentence message.
+    pub text: String,
+    /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
+    pub needs_ack: bool,
+}
+
+/// An immutable plan. Its state, approvals and rollout are stored separately.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// The id.
+    pub id: PlanId,
+    /// The plan this one replaces.
+    pub supersedes: Option<PlanId>,
+    /// The plan this one undoes.
+    pub reverts: Option<PlanId>,
+    /// The goal and the desired-state changes.
+    pub intent: Intent,
+    /// The cluster state at planning time.
+    pub base: Base,
+    /// The actions, and the proof of how many slots must move.
+    pub body: PlanBody,
+    /// Results of the review and preflight checks.
+    pub checks: Vec<Check>,
+    /// Concurrency and rate limits for the rollout.
+    pub limits: Limits,
+    /// Approvals needed, `0..=2`.
+    pub approvals_required: u8,
+    /// Whether the author's approval counts.
+    pub author_may_approve: bool,
+    /// The principal that proposed the plan.
+    pub author: Principal,
+    /// Creation time.
+    pub created_at: Instant,
+    /// Deadline for approving and starting the plan.
+    pub expires_at: Instant,
+}
+
+/// All slots that a plan moves from one shard to another, combined across its actions for display to reviewers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PairMove {
+    /// The source shard, or `None` for unassigned slots.
+    pub from: Option<ShardId>,
+    /// The target shard.
+    pub to: ShardId,
+    /// The slots that move from `from` to `to`.
+    pub slots: SlotSet,
+}
+
+impl PlanBody {
+    /// Whether the plan reaches its goal with a move count that is proven to be the minimum.
+    #[must_use]
+    pub fn is_minimal(&self) -> bool {
+        self.summary.slots == self.summary.lower_bound
+            && self.figures.load.as_ref().is_none_or(|load| load.unreached.is_none())
+    }
+
+    /// Whether the plan repairs drift instead of implementing the desired state.
+    #[must_use]
+    pub fn is_repair(&self) -> bool {
+        self.actions.iter().any(|action| action.kind.is_repair())
+    }
+
+    /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such
+    /// slots have no cached values, so assigning them slowly would prevent no misses.
+    #[must_use]
+    pub fn is_unpaced(&self, driver: DriverKind) -> bool {
+        let kinds = || self.actions.iter().map(|action| &action.kind);
+        !driver.capabilities().moves_data
+            && kinds().any(|kind| matches!(kind, ActionKind::AssignSlots { .. }))
+            && !kinds().any(|kind| matches!(kind, ActionKind::MoveSlots { .. }))
+    }
+
+    /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One
+    /// is a plan that is exempt from rollout limits (see `is_unpaced`). The other is the initial slot assignment of a
+    /// Redis cluster, where every action waits for a round of gossip, so small actions would only add delay.
+    #[must_use]
+    pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
+        let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());
+        self.is_unpaced(driver)
+            || driver.capabilities().observes_nodes
+                && unowned.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT
+    }
+
+    /// The action with this id.
+    #[must_use]
+    pub fn action(&self, id: ActionId) -> Option<&Action> {
+        self.actions.get(usize::try_from(id.0).ok()?.checked_sub(1)?).filter(|action| action.id == id)
+    }
+
+    /// Returns the number of slots that the plan moves, assigns or repairs. Promotions count as zero.
+    #[must_use]
+    pub fn touched(&self) -> usize {
+        self.actions.iter().map(|action| action.kind.touched()).sum()
+    }
+
+    /// Returns the slots of all `RepairSlot` actions.
+    #[must_use]
+    pub fn repaired_slots(&self) -> SlotSet {
+        let repaired = |action: &Action| match action.kind {
+            ActionKind::RepairSlot { slot, .. } => Some(slot),
+            _ => None,
+        };
+        self.actions.iter().filter_map(repaired).collect()
+    }
+
+    /// The slots whose owner changes.
+    #[must_use]
+    pub fn moved_slots(&self) -> SlotSet {
+        let mut moved = SlotSet::new();
+        for range in self.actions.iter().flat_map(|action| action.kind.ranges()) {
+            moved.insert_range(*range);
+        }
+        moved
+    }
+
+    /// Groups the moves by source and target. Sorted by descending slot count, then by source and target.
+    #[must_use]
+    pub fn moves(&self) -> Vec<PairMove> {
+        let mut pairs: BTreeMap<(Option<&ShardId>, &ShardId), SlotSet> = BTreeMap::new();
+        for action in &self.actions {
+            if let Some(to) = action.kind.target() {
+                let slots = pairs.entry((action.kind.source(), to)).or_default();
+                action.kind.ranges().iter().for_each(|range| slots.insert_range(*range));
+            }
+        }
+        let mut moves: Vec<PairMove> = pairs
+            .into_iter()
+            .map(|((from, to), slots)| PairMove { from: from.cloned(), to: to.clone(), slots })
+            .collect();
+        moves.sort_by_cached_key(|pair| std::cmp::Reverse(pair.slots.len()));
+        moves
+    }
+}

@@ -1,0 +1,122 @@
+//! The encoding of a plan from which its digest is computed.
+
+use crate::domain::digest::Encoder;
+use crate::domain::{ActionKind, Digest, Goal, LoadMetric, Plan};
+
+impl Digest {
+    /// Hashes the plan's intent, base, actions, waves, required acknowledgements, limits and approval policy.
+    /// Estimates, author and timestamps are excluded.
+    #[must_use]
+    pub fn of_plan(plan: &Plan) -> Self {
+        let mut bytes = Encoder::new("slotkeeper.plan");
+        bytes.text(plan.id.as_str());
+        bytes.text(plan.supersedes.as_ref().map_or("", |id| id.as_str()));
+        bytes.text(plan.reverts.as_ref().map_or("", |id| id.as_str()));
+        bytes.goal(plan.intent.goal);
+        for list in [&plan.intent.add, &plan.intent.reweight] {
+            bytes.number(list.len());
+            for (shard, weight) in list {
+                bytes.text(shard.as_str());
+                bytes.number(weight.get());
+            }
+        }
+        bytes.number(plan.intent.drain.len());
+        plan.intent.drain.iter().for_each(|shard| bytes.text(shard.as_str()));
+        bytes.text(&plan.intent.reason);
+        bytes.text(plan.base.cluster_id.as_str());
+        bytes.number(plan.base.version.generation.0);
+        bytes.number(plan.base.version.epoch.0);
+        bytes.raw(&plan.base.fingerprint.0);
+        bytes.number(plan.body.actions.len());
+        for action in &plan.body.actions {
+            bytes.number(action.id.0);
+            bytes.action(&action.kind);
+        }
+        bytes.number(plan.body.waves.len());
+        for wave in &plan.body.waves {
+            bytes.number(wave.len());
+            for id in wave {
+                bytes.number(id.0);
+            }
+        }
+        let acks: Vec<_> = plan.checks.iter().filter(|check| check.needs_ack).collect();
+        bytes.number(acks.len());
+        for check in acks {
+            bytes.text(&check.code);
+            bytes.text(&check.name);
+        }
+        let limits = &plan.limits;
+        bytes.number(limits.moves_per_source);
+        bytes.number(limits.moves_per_target);
+        bytes.number(limits.slots_per_move);
+        bytes.optional(limits.slots_per_second.map(u64::from));
+        bytes.optional(limits.bytes_per_second);
+        bytes.number(limits.overlap_ms);
+        bytes.number(plan.approvals_required);
+        bytes.number(u8::from(plan.author_may_approve));
+        // Optional fields come last and are omitted when empty, so they do not affect the digest of a plan that does
+        // not use them.
+        if !limits.windows.is_empty() {
+            bytes.text("windows");
+            bytes.number(limits.windows.len());
+            limits.windows.iter().for_each(|window| bytes.text(&window.to_string()));
+        }
+        if let Some(goal) = plan.intent.placement {
+            bytes.text("placement");
+            bytes.number(goal.replicas);
+            bytes.text(goal.spread.as_str());
+        }
+        Self(bytes.finish())
+    }
+}
+
+impl Encoder {
+    fn optional(&mut self, number: Option<u64>) {
+        self.number(u8::from(number.is_some()));
+        self.number(number.unwrap_or(0));
+    }
+
+    fn goal(&mut self, goal: Goal) {
+        let (kind, value, tolerance) = match goal {
+            Goal::Balance { tolerance } => (1_u8, 0, tolerance.0),
+            Goal::DrainOnly => (2, 0, 0),
+            Goal::BalanceAbove { trigger } => (5, 0, trigger.0),
+            Goal::Budget { max_moves } => (3, max_moves, 0),
+            Goal::BalanceLoad { metric, tolerance } => {
+                let metric = match metric {
+                    LoadMetric::Keys => 1,
+                    LoadMetric::Bytes => 2,
+                    LoadMetric::Ops => 3,
+                };
+                (4, metric, tolerance.0)
+            }
+        };
+        self.number(kind);
+        self.number(value);
+        self.number(tolerance);
+    }
+
+    fn action(&mut self, kind: &ActionKind) {
+        let (tag, from, to) = match kind {
+            ActionKind::MoveSlots { from, to, .. } => (1_u8, from.as_str(), to.as_str()),
+            ActionKind::AssignSlots { from, to, .. } => (2, from.as_ref().map_or("", |f| f.as_str()), to.as_str()),
+            ActionKind::Promote { from, to, .. } => (3, from.as_str(), to.as_str()),
+            ActionKind::SetReplicaOf { node, shard } => (4, node.as_str(), shard.as_str()),
+            ActionKind::RepairSlot { owner, .. } => (5, "", owner.as_str()),
+            ActionKind::RepairNode { node, repair } => (6, node.as_str(), repair.as_str()),
+        };
+        self.number(tag);
+        self.text(from);
+        self.text(to);
+        self.number(kind.ranges().len());
+        for range in kind.ranges() {
+            self.number(range.first().get());
+            self.number(range.last().get());
+        }
+        match kind {
+            ActionKind::Promote { shard, .. } => self.text(shard.as_str()),
+            ActionKind::RepairSlot { slot, .. } => self.number(slot.get()),
+            _ => {}
+        }
+    }
+}

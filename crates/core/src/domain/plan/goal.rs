@@ -1,0 +1,111 @@
+//! Planning goals and the desired-state changes that a plan implements.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Invalid, PlacementGoal, ShardId, Weight};
+
+/// An allowed deviation from a shard's exact share, in parts per million of that share: 1 % is 10 000.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Tolerance(pub u32);
+
+impl Tolerance {
+    /// Formats the tolerance as a percentage without trailing zeros, such as `2` or `0.5`.
+    #[must_use]
+    pub fn percent(self) -> String {
+        let text = format!("{}.{:04}", self.0 / 10_000, self.0 % 10_000);
+        text.trim_end_matches('0').trim_end_matches('.').to_owned()
+    }
+
+    /// Parses a percentage with at most four decimals, `0..=100`, such as `2` or `0.5`.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] if the text is malformed or out of range.
+    pub fn from_percent(text: &str) -> Result<Self, Invalid> {
+        let invalid =
+            || Invalid::new("tolerance", format!("{text:?} is not a percentage in 0..=100 with at most 4 decimals"));
+        let (integer, decimals) = text.split_once('.').unwrap_or((text, "0"));
+        let digits = |s: &str, max_len| !s.is_empty() && s.len() <= max_len && s.bytes().all(|b| b.is_ascii_digit());
+        if !digits(integer, 3) || !digits(decimals, 4) {
+            return Err(invalid());
+        }
+        let ppm = format!("{integer}{decimals:0<4}").parse::<u32>().map_err(|_| invalid())?;
+        if ppm > 1_000_000 { Err(invalid()) } else { Ok(Self(ppm)) }
+    }
+}
+
+/// A per-slot measure of load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoadMetric {
+    /// Number of keys.
+    Keys,
+    /// Bytes of memory.
+    Bytes,
+    /// Load, such as operations per second or CPU time.
+    Ops,
+}
+
+impl LoadMetric {
+    /// Every metric.
+    pub const ALL: [Self; 3] = [Self::Keys, Self::Bytes, Self::Ops];
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Keys => "keys",
+            Self::Bytes => "bytes",
+            Self::Ops => "ops",
+        }
+    }
+}
+
+/// The goal of a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "kind")]
+pub enum Goal {
+    /// Bring every shard within `tolerance` of its weighted share of the slots, with the fewest moves.
+    Balance {
+        /// Allowed deviation from a shard's share.
+        tolerance: Tolerance,
+    },
+    /// Rebalance with zero tolerance, but only if a shard violates its `min_slots` or `max_slots`, or deviates from its
+    /// weighted share of the slots by more than `trigger`. Equivalent to `redis-cli --cluster-threshold`.
+    BalanceAbove {
+        /// The deviation that triggers a rebalance, relative to the shard's current slot count.
+        trigger: Tolerance,
+    },
+    /// Empty the draining shards without rebalancing the others.
+    DrainOnly,
+    /// Reach the best balance possible within a move budget.
+    Budget {
+        /// Maximum number of slots to move.
+        max_moves: u32,
+    },
+    /// Balance keys, bytes or operations instead of slot counts.
+    BalanceLoad {
+        /// What to balance.
+        metric: LoadMetric,
+        /// Allowed deviation from a shard's share.
+        tolerance: Tolerance,
+    },
+}
+
+/// A plan's goal and the difference between the desired and the current cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Intent {
+    /// The goal.
+    pub goal: Goal,
+    /// Empty shards that will receive slots, with their weights, sorted by id.
+    pub add: Vec<(ShardId, Weight)>,
+    /// Draining shards, sorted by id.
+    pub drain: Vec<ShardId>,
+    /// Shards whose weight changed, sorted by id.
+    pub reweight: Vec<(ShardId, Weight)>,
+    /// The reason given by the operator. May be empty.
+    pub reason: String,
+    /// The requested replica placement, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlacementGoal>,
+}

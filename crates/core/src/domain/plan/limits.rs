@@ -1,0 +1,80 @@
+//! Rollout limits.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Invalid, WINDOWS_MAX, Window, are_within};
+
+/// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator who throttles the
+/// rollout later cannot exceed them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Limits {
+    /// Maximum concurrent actions per source shard, at least 1.
+    pub moves_per_source: u32,
+    /// Maximum concurrent actions per target shard, at least 1.
+    pub moves_per_target: u32,
+    /// Maximum slots per action, `1..=1024`.
+    pub slots_per_move: u32,
+    /// Slot rate limit across the rollout, at least 1. `None` means unlimited.
+    pub slots_per_second: Option<u32>,
+    /// Byte rate limit across the rollout. `None` means unlimited. The plan warns if the driver cannot enforce it.
+    pub bytes_per_second: Option<u64>,
+    /// With the `flip` driver, how long a slot range stays listed as moving after its owner has changed. During this
+    /// overlap, clients can fetch missing values from the previous owner.
+    pub overlap_ms: u64,
+    /// Weekly UTC windows in which actions may start. Empty means any time. Rollbacks ignore the windows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub windows: Vec<Window>,
+}
+
+impl Limits {
+    /// The largest value of [`Self::slots_per_move`].
+    pub const SLOTS_PER_MOVE_MAX: u32 = 1024;
+
+    /// Returns these limits, lowered where they exceed those in `policy`. Keeps the maintenance windows if they lie
+    /// within the policy's windows, and otherwise uses the policy's.
+    #[must_use]
+    pub fn within(&self, policy: &Self) -> Self {
+        fn lower<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
+            one.into_iter().chain(other).min()
+        }
+        let windows = if are_within(&self.windows, &policy.windows) { &self.windows } else { &policy.windows };
+        Self {
+            moves_per_source: self.moves_per_source.min(policy.moves_per_source),
+            moves_per_target: self.moves_per_target.min(policy.moves_per_target),
+            slots_per_move: self.slots_per_move.min(policy.slots_per_move),
+            slots_per_second: lower(self.slots_per_second, policy.slots_per_second),
+            bytes_per_second: lower(self.bytes_per_second, policy.bytes_per_second),
+            overlap_ms: self.overlap_ms,
+            windows: windows.clone(),
+        }
+    }
+
+    /// Checks the bounds of every field.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] for the first field that is out of range.
+    pub fn validate(&self) -> Result<(), Invalid> {
+        let bounded = |what, value: u64, low: u64, high: u64| {
+            if (low..=high).contains(&value) {
+                Ok(())
+            } else {
+                Err(Invalid::new(what, format!("{value} is not in {low}..={high}")))
+            }
+        };
+        bounded("moves_per_source", self.moves_per_source.into(), 1, 1024)?;
+        bounded("moves_per_target", self.moves_per_target.into(), 1, 1024)?;
+        bounded("slots_per_move", self.slots_per_move.into(), 1, Self::SLOTS_PER_MOVE_MAX.into())?;
+        bounded("slots_per_second", self.slots_per_second.unwrap_or(1).into(), 1, 1_000_000)?;
+        bounded("bytes_per_second", self.bytes_per_second.unwrap_or(1), 1, 1 << 50)?;
+        if self.overlap_ms > 86_400_000 {
+            return Err(Invalid::new(
+                "overlap",
+                format!("{} is longer than 1d", crate::domain::format_millis(self.overlap_ms)),
+            ));
+        }
+        match self.windows.len() {
+            0..=WINDOWS_MAX => Ok(()),
+            count => Err(Invalid::new("windows", format!("{count} windows given; at most {WINDOWS_MAX} are allowed"))),
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Plans, their goals, their figures and their states.
+
+mod body;
+mod digest;
+mod goal;
+mod limits;
+mod metrics;
+mod placement;
+mod state;
+
+pub use body::{
+    Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, NodeRepair, PairMove, Plan, PlanBody, Quota,
+    ShardBounds, ShardChange, Summary,
+};
+pub use goal::{Goal, Intent, LoadMetric, Tolerance};
+pub use limits::Limits;
+pub use metrics::{
+    Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
+};
+pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
+pub use state::{PlanState, PlanVerb};

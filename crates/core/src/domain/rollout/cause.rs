@@ -1,0 +1,116 @@
+//! Typed explanations of why a rollout or an action is waiting, has failed, or needs attention.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::ActionId;
+
+/// The stable, machine-readable class of a [`Cause`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CauseCode {
+    /// An action in flight is waiting, for example for an unreachable node.
+    ActionWaiting,
+    /// The rollout is waiting because a node exceeds the cluster's limit on latency, memory use or replica lag. It
+    /// continues when the node recovers.
+    BackingOff,
+    /// An action failed and left its slots with their previous owner.
+    ActionFailed,
+    /// An action is partly applied on the nodes. The executor keeps retrying it.
+    ActionIncomplete,
+    /// The state machine refused to begin an action, because the cluster changed after planning.
+    ActionRejected,
+    /// An action had a permanent side effect that does not stop the rollout.
+    ActionWarning,
+    /// The driver aborted the rollout because continuing could do harm.
+    UnsafeToContinue,
+    /// An external mover (the program that moves data for the `manual` driver) is taking long to finish an action.
+    MoverSlow,
+    /// The external program that moves data for the `manual` driver reported that its action failed.
+    MoverFailed,
+    /// The driver could not block former Raft leaders from sending commands to the data nodes.
+    FencingFailed,
+    /// All actions are done, but the nodes disagree with the slot table.
+    VerificationFailed,
+    /// An abort or a rollback cannot finish until the driver confirms that no slot is still migrating or importing.
+    SlotsOpen,
+    /// The state machine repeatedly rejected the executor's commands.
+    CommitRejected,
+    /// The driver that the cluster uses is not available in the leader's process.
+    DriverUnavailable,
+    /// The controller state was restored from a backup, so the rollout's recorded progress may be out of date.
+    Restored,
+    /// The driver found evidence of lost keys.
+    DataLoss,
+}
+
+/// A condition to show to the operator. Code may branch on `code` and `action`, never on the text.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cause {
+    /// The class of the condition.
+    pub code: CauseCode,
+    /// The affected action, unless the condition applies to the entire rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<ActionId>,
+    /// What happened.
+    pub message: String,
+    /// What the operator can do about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+}
+
+impl Cause {
+    /// Creates a cause with no action and no hint.
+    pub fn new(code: CauseCode, message: impl Into<String>) -> Self {
+        Self { code, action: None, message: message.into(), hint: None }
+    }
+
+    /// Sets the affected action.
+    #[must_use]
+    pub fn for_action(self, action: ActionId) -> Self {
+        Self { action: Some(action), ..self }
+    }
+
+    /// Sets or replaces the hint.
+    #[must_use]
+    pub fn with_hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// Sets the hint unless the cause already has one.
+    #[must_use]
+    pub fn or_hint(self, hint: impl Into<String>) -> Self {
+        if self.hint.is_some() { self } else { self.with_hint(hint) }
+    }
+
+    /// Prefixes the message with `context` and a colon.
+    #[must_use]
+    pub fn context(self, context: impl fmt::Display) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    /// Returns a copy whose message and hint each have at most `max_bytes`, cut at a character boundary.
+    #[must_use]
+    pub fn truncated(&self, max_bytes: usize) -> Self {
+        let truncate = |text: &str| {
+            let end = (0..=max_bytes.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
+            text[..end.unwrap_or(0)].to_owned()
+        };
+        Self { message: truncate(&self.message), hint: self.hint.as_deref().map(truncate), ..*self }
+    }
+}
+
+/// Formats the action and the message, such as `action a-1: node is unreachable`. The hint is left out.
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(action) = self.action {
+            write!(f, "action {action}: ")?;
+        }
+        f.write_str(&self.message)
+    }
+}
+
+/// An operator passes the acknowledgement `lost-node:NODE_ID` to let a rollout take slots from that node while it is
+/// unreachable, which loses the node's keys in those slots. This constant is the part before the node id.
+pub const LOST_NODE_ACK: &str = "lost-node:";

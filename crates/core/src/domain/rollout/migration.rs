@@ -1,0 +1,58 @@
+//! Migration methods, and the result of checking which one works between two shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::domain::{ActionKind, PlanBody, ShardId};
+
+/// The `cluster-node-timeout` assumed when it cannot be read: the shortest value that preflight accepts.
+pub const ASSUMED_NODE_TIMEOUT_MS: u64 = 2_000;
+
+/// How the keys of a slot are transferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MigrationMethod {
+    /// The servers transfer complete slots (Valkey 9, Redis 8.4).
+    Atomic,
+    /// The driver transfers batches of keys with `MIGRATE`.
+    Classic,
+}
+
+/// A selected migration method.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MethodChoice {
+    /// The method to use.
+    pub method: MigrationMethod,
+    /// Why it was selected.
+    pub reason: String,
+    /// Whether all prerequisites of the method could be checked. If not, the method is still safe to try, but the
+    /// rollout may become blocked.
+    pub verified: bool,
+}
+
+/// Why no migration method was selected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RouteError {
+    /// No permitted method works between the two servers.
+    #[error("{0}")]
+    Unsupported(String),
+    /// A server could not be probed.
+    #[error("{0}")]
+    ProbeFailed(String),
+}
+
+/// A source shard and a target shard, in that order.
+pub type Route = (ShardId, ShardId);
+
+/// For each `(source, target)` pair of shards, the selected migration method or the reason why there is none.
+pub type RouteMethods = BTreeMap<Route, Result<MethodChoice, RouteError>>;
+
+impl PlanBody {
+    /// Returns the `(source, target)` pairs of shards between which this plan moves slots.
+    #[must_use]
+    pub fn routes(&self) -> BTreeSet<Route> {
+        let routes = self.actions.iter().filter_map(|action| match &action.kind {
+            ActionKind::MoveSlots { from, to, .. } => Some((from.clone(), to.clone())),
+            _ => None,
+        });
+        routes.collect()
+    }
+}

@@ -1,0 +1,17 @@
+//! The progress of a running plan, and what can hold it back.
+
+mod backoff;
+mod cause;
+mod data_loss;
+mod key_size;
+mod migration;
+mod progress;
+mod window;
+
+pub use backoff::BackoffLimits;
+pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
+pub use data_loss::{DataLoss, DataLossReport};
+pub use key_size::{MIGRATE_BYTES_PER_MS, max_safe_key_bytes};
+pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Route, RouteError, RouteMethods};
+pub use progress::{ActionProgress, ActionState, Rollout, RolloutActions, RolloutState, RolloutVerb};
+pub use window::{WINDOWS_MAX, Window, are_within, is_open, opens_at};

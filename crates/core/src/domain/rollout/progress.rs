@@ -1,0 +1,367 @@
+//! Rollouts: the execution state of approved plans.
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{
+    ActionId, Cause, CauseCode, DataLoss, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap,
+};
+
+/// The lifecycle state of a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RolloutState {
+    /// Actions are being started.
+    Running,
+    /// No new actions start. In-flight actions continue.
+    Paused,
+    /// The rollout cannot continue until an operator intervenes.
+    Blocked,
+    /// Waiting for in-flight actions before stopping.
+    Aborting,
+    /// Completed actions are being reverted.
+    RollingBack,
+    /// All actions completed and were verified.
+    Succeeded,
+    /// Every action is done and verified, but keys were lost.
+    CompletedWithDataLoss,
+    /// Stopped early. Completed moves were kept.
+    Aborted,
+    /// All completed actions were reverted.
+    RolledBack,
+}
+
+/// An event that changes the state of a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RolloutVerb {
+    /// An operator paused the rollout.
+    Pause,
+    /// An operator resumed the rollout. Failed actions are retried.
+    Resume,
+    /// The executor cannot make progress.
+    Block,
+    /// An operator requested an abort.
+    Abort,
+    /// An operator requested a rollback.
+    RollBack,
+    /// All actions completed and were verified.
+    Succeed,
+    /// The driver found evidence of lost keys.
+    ReportDataLoss,
+    /// Every action is done and verified, but keys were lost.
+    CompleteWithDataLoss,
+    /// The last action in flight ended after an abort.
+    EndAbort,
+    /// The last action was undone.
+    EndRollBack,
+}
+
+impl RolloutState {
+    /// All states.
+    pub const ALL: [Self; 9] = [
+        Self::Running,
+        Self::Paused,
+        Self::Blocked,
+        Self::Aborting,
+        Self::RollingBack,
+        Self::Succeeded,
+        Self::CompletedWithDataLoss,
+        Self::Aborted,
+        Self::RolledBack,
+    ];
+
+    /// All valid transitions as `(from, verb, to)`.
+    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 19] = [
+        (Self::Running, RolloutVerb::Pause, Self::Paused),
+        (Self::Running, RolloutVerb::Block, Self::Blocked),
+        (Self::Running, RolloutVerb::Abort, Self::Aborting),
+        (Self::Running, RolloutVerb::RollBack, Self::RollingBack),
+        (Self::Running, RolloutVerb::Succeed, Self::Succeeded),
+        (Self::Paused, RolloutVerb::Resume, Self::Running),
+        (Self::Paused, RolloutVerb::Abort, Self::Aborting),
+        (Self::Paused, RolloutVerb::RollBack, Self::RollingBack),
+        (Self::Blocked, RolloutVerb::Resume, Self::Running),
+        (Self::Blocked, RolloutVerb::Abort, Self::Aborting),
+        (Self::Blocked, RolloutVerb::RollBack, Self::RollingBack),
+        (Self::Aborting, RolloutVerb::EndAbort, Self::Aborted),
+        (Self::Aborting, RolloutVerb::RollBack, Self::RollingBack),
+        (Self::RollingBack, RolloutVerb::EndRollBack, Self::RolledBack),
+        (Self::RollingBack, RolloutVerb::Abort, Self::Aborting),
+        (Self::Running, RolloutVerb::ReportDataLoss, Self::Blocked),
+        (Self::Paused, RolloutVerb::ReportDataLoss, Self::Blocked),
+        (Self::RollingBack, RolloutVerb::ReportDataLoss, Self::Blocked),
+        (Self::Running, RolloutVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
+    ];
+
+    /// Returns the next state, or `None` if the transition is invalid.
+    #[must_use]
+    pub fn after(self, verb: RolloutVerb) -> Option<Self> {
+        Self::TRANSITIONS.iter().find(|(from, by, _)| (*from, *by) == (self, verb)).map(|(_, _, to)| *to)
+    }
+
+    /// Whether the rollout has ended.
+    #[must_use]
+    pub const fn is_final(self) -> bool {
+        matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::Aborted | Self::RolledBack)
+    }
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Blocked => "blocked",
+            Self::Aborting => "aborting",
+            Self::RollingBack => "rolling_back",
+            Self::Succeeded => "succeeded",
+            Self::CompletedWithDataLoss => "completed_with_data_loss",
+            Self::Aborted => "aborted",
+            Self::RolledBack => "rolled_back",
+        }
+    }
+}
+
+/// The state of a started action. Pending actions have no state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ActionState {
+    /// The start is committed and the driver is executing the action.
+    Begun,
+    /// Done.
+    Done,
+    /// The action failed. The source still owns the slots.
+    Failed,
+    /// Being undone.
+    Reverting,
+    /// Undone.
+    Reverted,
+}
+
+/// Progress of one action.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActionProgress {
+    /// The current state.
+    pub state: ActionState,
+    /// Time of the last state change.
+    pub since: Instant,
+    /// Number of times the action was started.
+    pub attempts: u32,
+    /// Why the last attempt failed.
+    pub error: Option<Cause>,
+    /// For a completed `SetReplicaOf`, the node's previous shard. Needed for rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub came_from: Option<ShardId>,
+    /// The principal that started the action. With the `manual` driver, no other external program can claim the action
+    /// while it is in flight.
+    #[serde(default)]
+    pub by: Option<PrincipalName>,
+    /// If the driver executes several actions as one combined migration, the id of the action that this one was added
+    /// to. Set only while in flight. Combined actions finish or fail together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub merged_into: Option<ActionId>,
+}
+
+/// The execution state of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    /// The plan being executed.
+    pub plan: PlanId,
+    /// The current state.
+    pub state: RolloutState,
+    /// What the executor last reported as blocking or delaying the rollout. See also [`Self::effective_cause`].
+    pub cause: Option<Cause>,
+    /// The reason given with the pause, abort or rollback that is in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Reports of lost keys. The rollout cannot continue or roll back until an operator has acknowledged all of them.
+    #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
+    pub data_loss: DataLoss,
+    /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rollback_interrupted: bool,
+    /// The principal that started the rollout.
+    pub started_by: Principal,
+    /// Start time.
+    pub started_at: Instant,
+    /// End time.
+    pub ended_at: Option<Instant>,
+    /// The rate limit that an operator set while the rollout was in progress. It cannot exceed the plan's rate limit.
+    pub slots_per_second: Option<u32>,
+    /// Set after the controller state is restored from a backup, because the recorded progress may be outdated. No
+    /// action runs, including those in flight, until an operator resumes, aborts or rolls back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
+    /// The most recent warnings about permanent side effects of actions, oldest first. They are kept after the rollout
+    /// ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Cause>,
+    /// Progress of every action that was begun.
+    pub actions: RolloutActions,
+}
+
+/// The progress of all started actions. In-flight actions have a separate index, so that listing them does not require
+/// a scan of all completed actions.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "SharedMap<ActionId, ActionProgress>", into = "SharedMap<ActionId, ActionProgress>")]
+pub struct RolloutActions {
+    all: SharedMap<ActionId, ActionProgress>,
+    /// An index of the entries in `all` that are in flight. Rebuilt on deserialization.
+    in_flight: SharedMap<ActionId, ActionState>,
+}
+
+impl ActionState {
+    /// Whether the action is being executed or reverted.
+    #[must_use]
+    pub const fn is_in_flight(self) -> bool {
+        matches!(self, Self::Begun | Self::Reverting)
+    }
+}
+
+impl RolloutActions {
+    /// Sets the progress of an action.
+    pub fn insert(&mut self, id: ActionId, progress: ActionProgress) {
+        if progress.state.is_in_flight() {
+            self.in_flight.insert(id, progress.state);
+        } else {
+            self.in_flight.remove(&id);
+        }
+        self.all.insert(id, progress);
+    }
+
+    /// Resets failed actions to pending.
+    pub fn forget_failed(&mut self) {
+        self.all.retain(|_, progress| progress.state != ActionState::Failed);
+    }
+}
+
+impl Deref for RolloutActions {
+    type Target = SharedMap<ActionId, ActionProgress>;
+    fn deref(&self) -> &Self::Target {
+        &self.all
+    }
+}
+
+impl PartialEq for RolloutActions {
+    fn eq(&self, other: &Self) -> bool {
+        self.all == other.all
+    }
+}
+
+impl Eq for RolloutActions {}
+
+impl FromIterator<(ActionId, ActionProgress)> for RolloutActions {
+    fn from_iter<I: IntoIterator<Item = (ActionId, ActionProgress)>>(actions: I) -> Self {
+        actions.into_iter().collect::<SharedMap<_, _>>().into()
+    }
+}
+
+impl From<SharedMap<ActionId, ActionProgress>> for RolloutActions {
+    fn from(all: SharedMap<ActionId, ActionProgress>) -> Self {
+        let states = all.iter().map(|(id, progress)| (*id, progress.state));
+        let in_flight = states.filter(|(_, state)| state.is_in_flight()).collect();
+        Self { all, in_flight }
+    }
+}
+
+impl From<RolloutActions> for SharedMap<ActionId, ActionProgress> {
+    fn from(actions: RolloutActions) -> Self {
+        actions.all
+    }
+}
+
+impl Rollout {
+    /// Creates a running rollout in which no action has begun.
+    #[must_use]
+    pub fn new(plan: PlanId, started_by: Principal, started_at: Instant) -> Self {
+        Self {
+            plan,
+            state: RolloutState::Running,
+            cause: None,
+            reason: None,
+            data_loss: DataLoss::default(),
+            rollback_interrupted: false,
+            started_by,
+            started_at,
+            ended_at: None,
+            slots_per_second: None,
+            restored: false,
+            warnings: Vec::new(),
+            actions: RolloutActions::default(),
+        }
+    }
+
+    /// Returns whether an abort or a rollback is in progress, including a rollback that is blocked.
+    #[must_use]
+    pub const fn is_ending(&self) -> bool {
+        self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
+    }
+
+    /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.
+    ///
+    /// The messages about a restored backup and about data loss are built here instead of being stored, so they can be
+    /// reworded without changing the replicated state.
+    #[must_use]
+    pub fn effective_cause(&self) -> Option<Cause> {
+        if self.restored {
+            let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
+            let hint = "compare the nodes with the slot table (`cluster check`), then run `rollout resume` or run \
+                `rollout abort`";
+            return Some(Cause::new(CauseCode::Restored, message).with_hint(hint));
+        }
+        if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
+            let hint = format!(
+                "check the keys in these slots and fix the cause, then run `rollout resume --ack {ack}` or run \
+                 `rollout abort`"
+            );
+            return Some(self.data_loss.summary().with_hint(hint));
+        }
+        if self.state.is_final() && !self.data_loss.is_empty() {
+            return Some(self.data_loss.summary());
+        }
+        self.cause.clone()
+    }
+
+    /// Returns the state of an action, or `None` if it is pending.
+    #[must_use]
+    pub fn state_of(&self, action: ActionId) -> Option<ActionState> {
+        self.actions.get(&action).map(|progress| progress.state)
+    }
+
+    /// Ids of the actions in one of the states, ascending.
+    pub fn in_state(&self, states: &[ActionState]) -> impl Iterator<Item = ActionId> {
+        let in_flight = states.iter().all(|state| state.is_in_flight());
+        let indexed = in_flight.then(|| self.actions.in_flight.iter().map(|(id, state)| (*id, *state)));
+        let all = (!in_flight).then(|| self.actions.all.iter().map(|(id, progress)| (*id, progress.state)));
+        let found = indexed.into_iter().flatten().chain(all.into_iter().flatten());
+        found.filter(move |(_, state)| states.contains(state)).map(|(id, _)| id)
+    }
+
+    /// Returns the id of the job that executes action `id`. A job is one or more actions that the driver runs together.
+    /// Its id is that of the action into which the others were merged.
+    #[must_use]
+    pub fn job_of(&self, id: ActionId) -> ActionId {
+        self.actions.get(&id).and_then(|progress| progress.merged_into).unwrap_or(id)
+    }
+
+    /// Ids of the actions in flight that are not merged into another, ascending.
+    pub fn jobs(&self) -> impl Iterator<Item = ActionId> {
+        self.in_flight().filter(|id| self.job_of(*id) == *id)
+    }
+
+    /// Returns `ids`, followed by the actions that are merged with any of them.
+    #[must_use]
+    pub fn with_merged(&self, ids: &[ActionId]) -> Vec<ActionId> {
+        let jobs: BTreeSet<ActionId> = ids.iter().map(|id| self.job_of(*id)).collect();
+        let others = self.in_flight().filter(|id| jobs.contains(&self.job_of(*id)) && !ids.contains(id));
+        ids.iter().copied().chain(others).collect()
+    }
+
+    /// Ids of the actions in flight (begun or reverting), ascending.
+    pub fn in_flight(&self) -> impl Iterator<Item = ActionId> {
+        self.in_state(&[ActionState::Begun, ActionState::Reverting])
+    }
+}

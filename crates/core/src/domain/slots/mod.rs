@@ -1,0 +1,13 @@
+//! Slots, sets of slots, the slot table and per-slot statistics.
+
+mod range;
+mod set;
+mod slot;
+mod statistics;
+mod table;
+
+pub use range::SlotRange;
+pub use set::{SlotSet, ranges_of};
+pub use slot::{SLOT_COUNT, Slot, hash_tag};
+pub use statistics::Statistics;
+pub use table::{SlotTable, UNASSIGNED, differing_owners, owner_runs};

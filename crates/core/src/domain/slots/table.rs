@@ -1,0 +1,325 @@
+//! The mapping from slots to shards.
+//!
+//! Owners are stored as indexes into a sorted list of shard ids, which keeps the table small and cheap to compare.
+//! Clones are copy-on-write.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Invalid, SLOT_COUNT, ShardId, Slot, SlotRange, SlotSet};
+
+/// Marks an unassigned slot in [`SlotTable::owners`].
+pub const UNASSIGNED: u16 = u16::MAX;
+
+/// Maps each slot to at most one shard.
+///
+/// The table lists all shards, including empty ones. It is serialized as the shard list and one
+/// `[first, last, shard index]` entry for each range of consecutive slots with the same owner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(try_from = "Encoded", into = "Encoded")]
+pub struct SlotTable {
+    shards: Arc<Vec<ShardId>>,
+    owners: Arc<[u16]>,
+    /// A cache of each shard's slot ranges. Computed on first use and shared between unmodified clones.
+    by_shard: Arc<OnceLock<ByShard>>,
+}
+
+/// The contiguous slot ranges that each shard owns.
+#[derive(Debug)]
+struct ByShard {
+    /// Shard `i` owns `ranges[starts[i]..starts[i + 1]]`.
+    starts: Vec<usize>,
+    /// The ranges, ascending within a shard.
+    ranges: Vec<SlotRange>,
+}
+
+impl ByShard {
+    fn of(&self, shard: u16) -> &[SlotRange] {
+        let shard = usize::from(shard);
+        &self.ranges[self.starts[shard]..self.starts[shard + 1]]
+    }
+}
+
+impl SlotTable {
+    /// A table without shards: every slot is unassigned.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::of(Vec::new())
+    }
+
+    /// A table of these shards, in any order, in which every slot is unassigned.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] if a shard is listed twice, or there are more shards than slots.
+    pub fn with_shards(mut shards: Vec<ShardId>) -> Result<Self, Invalid> {
+        shards.sort_unstable();
+        if let Some((_, duplicate)) = shards.iter().zip(shards.iter().skip(1)).find(|(a, b)| a == b) {
+            return Err(Invalid::new("shard", format!("{duplicate} is listed twice")));
+        }
+        if shards.len() > SLOT_COUNT {
+            return Err(Invalid::new("shards", format!("too many shards: {} (limit {SLOT_COUNT})", shards.len())));
+        }
+        Ok(Self::of(shards))
+    }
+
+    fn of(shards: Vec<ShardId>) -> Self {
+        let owners = std::iter::repeat_n(UNASSIGNED, SLOT_COUNT).collect();
+        Self { shards: Arc::new(shards), owners, by_shard: Arc::default() }
+    }
+
+    /// The shards, sorted by id.
+    #[must_use]
+    pub fn shards(&self) -> &[ShardId] {
+        &self.shards
+    }
+
+    /// The owner of each slot as an index into [`SlotTable::shards`], or [`UNASSIGNED`]; 16384 entries.
+    #[must_use]
+    pub fn owners(&self) -> &[u16] {
+        &self.owners
+    }
+
+    /// The index of a shard in [`SlotTable::shards`].
+    #[must_use]
+    pub fn index_of(&self, shard: &ShardId) -> Option<u16> {
+        let index = self.shards.binary_search(shard).ok()?;
+        Some(u16::try_from(index).expect("insert_shard bounds the number of shards"))
+    }
+
+    /// The shard that owns the slot.
+    #[must_use]
+    pub fn owner(&self, slot: Slot) -> Option<&ShardId> {
+        self.shards.get(usize::from(self.owners[slot.index()]))
+    }
+
+    /// Adds an empty shard. Returns `false` if it already exists.
+    ///
+    /// # Panics
+    /// Panics if the table already has 16384 shards. The state machine enforces a lower limit.
+    pub fn insert_shard(&mut self, shard: ShardId) -> bool {
+        let Err(position) = self.shards.binary_search(&shard) else { return false };
+        assert!(self.shards.len() < SLOT_COUNT, "more shards than slots");
+        Arc::make_mut(&mut self.shards).insert(position, shard);
+        for owner in self.owners_mut().iter_mut().filter(|o| **o != UNASSIGNED && usize::from(**o) >= position) {
+            *owner += 1;
+        }
+        true
+    }
+
+    /// Removes an empty shard.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] if it is not listed or still owns a slot.
+    pub fn remove_shard(&mut self, shard: &ShardId) -> Result<(), Invalid> {
+        let index =
+            self.index_of(shard).ok_or_else(|| Invalid::new("shard", format!("{shard} is not in the table")))?;
+        let owned = self.owners.iter().filter(|&&o| o == index).count();
+        if owned > 0 {
+            return Err(Invalid::new("shard", format!("{shard} still owns {owned} slots")));
+        }
+        Arc::make_mut(&mut self.shards).remove(usize::from(index));
+        for owner in self.owners_mut().iter_mut().filter(|o| **o != UNASSIGNED && **o > index) {
+            *owner -= 1;
+        }
+        Ok(())
+    }
+
+    /// Assigns `range` to `shard`, or unassigns it if `shard` is `None`.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] if the shard is not listed.
+    pub fn assign(&mut self, range: SlotRange, shard: Option<&ShardId>) -> Result<(), Invalid> {
+        let index = match shard {
+            None => UNASSIGNED,
+            Some(id) => self.index_of(id).ok_or_else(|| Invalid::new("shard", format!("{id} is not in the table")))?,
+        };
+        self.owners_mut()[range.first().index()..=range.last().index()].fill(index);
+        Ok(())
+    }
+
+    /// Returns the owners for modification and invalidates the range cache.
+    fn owners_mut(&mut self) -> &mut [u16] {
+        match Arc::get_mut(&mut self.by_shard) {
+            Some(mine) => drop(mine.take()),
+            None => self.by_shard = Arc::default(),
+        }
+        Arc::make_mut(&mut self.owners)
+    }
+
+    /// Splits all slots into the longest possible ranges that have a single owner or none, in ascending order.
+    pub fn runs(&self) -> impl Iterator<Item = (SlotRange, Option<&ShardId>)> + '_ {
+        self.all_runs().map(|(index, range)| (range, self.shards.get(usize::from(index))))
+    }
+
+    /// Splits the slots in `part` into the longest possible ranges that have a single owner or none.
+    pub fn runs_in(&self, part: SlotRange) -> impl Iterator<Item = (Option<&ShardId>, SlotRange)> + '_ {
+        let first = part.first().index();
+        owner_runs(&self.owners[first..=part.last().index()]).map(move |(owner, slots)| {
+            let (first, last) = (Slot::at(first + slots.start), Slot::at(first + slots.end - 1));
+            (self.shards.get(usize::from(owner)), SlotRange::new(first, last).expect("slot ranges are not empty"))
+        })
+    }
+
+    fn owned_runs(&self) -> impl Iterator<Item = (u16, SlotRange)> + '_ {
+        self.all_runs().filter(|(index, _)| *index != UNASSIGNED)
+    }
+
+    /// Yields `(owner's shard index, range)` for each range of consecutive slots with the same owner or none.
+    fn all_runs(&self) -> impl Iterator<Item = (u16, SlotRange)> + '_ {
+        owner_runs(&self.owners).map(|(owner, slots)| {
+            let range =
+                SlotRange::new(Slot::at(slots.start), Slot::at(slots.end - 1)).expect("slot ranges are not empty");
+            (owner, range)
+        })
+    }
+
+    /// Returns the number of contiguous slot ranges that have an owner. This determines the size of the published
+    /// topology.
+    #[must_use]
+    pub fn range_count(&self) -> usize {
+        owner_runs(&self.owners).filter(|(owner, _)| *owner != UNASSIGNED).count()
+    }
+
+    /// Number of slots of each shard, in the order of [`SlotTable::shards`].
+    #[must_use]
+    pub fn counts(&self) -> Vec<u32> {
+        let mut counts = vec![0; self.shards.len()];
+        for &owner in self.owners.iter().filter(|&&o| o != UNASSIGNED) {
+            counts[usize::from(owner)] += 1;
+        }
+        counts
+    }
+
+    /// Number of slots of one shard; 0 when it is not listed.
+    #[must_use]
+    pub fn count_of(&self, shard: &ShardId) -> u32 {
+        let Some(index) = self.index_of(shard) else { return 0 };
+        let ranges = self.by_shard.get_or_init(|| self.by_shard()).of(index);
+        let count: usize = ranges.iter().map(|range| range.count()).sum();
+        u32::try_from(count).expect("a shard owns at most 16384 slots")
+    }
+
+    /// Returns the slots that `shard` owns as ascending ranges, with adjacent slots merged.
+    #[must_use]
+    pub fn ranges_of(&self, shard: &ShardId) -> Vec<SlotRange> {
+        let Some(index) = self.index_of(shard) else { return Vec::new() };
+        self.by_shard.get_or_init(|| self.by_shard()).of(index).to_vec()
+    }
+
+    fn by_shard(&self) -> ByShard {
+        let mut runs: Vec<(u16, SlotRange)> = self.owned_runs().collect();
+        runs.sort_by_key(|(index, _)| *index);
+        let starts = (0..=self.shards.len()).map(|index| runs.partition_point(|run| usize::from(run.0) < index));
+        ByShard { starts: starts.collect(), ranges: runs.into_iter().map(|(_, range)| range).collect() }
+    }
+
+    /// Returns the slots whose owner differs in `other`, in ascending order. Both tables must list the same shards.
+    pub fn differing_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
+        let shared = Arc::ptr_eq(&self.owners, &other.owners);
+        let theirs = if shared { &[] } else { &*other.owners };
+        differing_owners(&self.owners, theirs).map(Slot::at)
+    }
+
+    /// Whether both tables list the same shards. O(1) for clones.
+    #[must_use]
+    pub fn has_shards_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shards, &other.shards) || self.shards == other.shards
+    }
+
+    /// Returns the number of unassigned slots.
+    #[must_use]
+    pub fn unassigned_count(&self) -> usize {
+        self.owners.iter().filter(|&&owner| owner == UNASSIGNED).count()
+    }
+
+    /// Returns the unassigned slots.
+    #[must_use]
+    pub fn unassigned(&self) -> SlotSet {
+        Slot::all().filter(|slot| self.owners[slot.index()] == UNASSIGNED).collect()
+    }
+}
+
+/// Returns the indexes at which two owner lists differ, up to the shorter length. Compares in chunks for speed.
+pub fn differing_owners<'a>(mine: &'a [u16], theirs: &'a [u16]) -> impl Iterator<Item = usize> + 'a {
+    const CHUNK: usize = 64;
+    let len = mine.len().min(theirs.len());
+    let chunks = mine[..len].chunks(CHUNK).zip(theirs[..len].chunks(CHUNK)).enumerate();
+    chunks.filter(|(_, (mine, theirs))| mine != theirs).flat_map(|(chunk, (mine, theirs))| {
+        let pairs = mine.iter().zip(theirs).enumerate().filter(|(_, (a, b))| a != b);
+        pairs.map(move |(at, _)| chunk * CHUNK + at)
+    })
+}
+
+/// Yields `(owner, index range)` for each stretch of consecutive equal values in `owners`. Scans in chunks for speed.
+pub fn owner_runs(owners: &[u16]) -> impl Iterator<Item = (u16, Range<usize>)> + '_ {
+    const CHUNK: usize = 32;
+    let mut first = 0;
+    std::iter::from_fn(move || {
+        let rest = &owners[first..];
+        let owner = *rest.first()?;
+        let is_uniform = |chunk: &&[u16]| chunk.iter().fold(0, |differs, other| differs | (other ^ owner)) == 0;
+        let run_length = |slots: &[u16]| slots.iter().take_while(|other| **other == owner).count();
+        let mut len = run_length(&rest[..rest.len().min(CHUNK)]);
+        if len == CHUNK {
+            len += rest[len..].chunks_exact(CHUNK).take_while(is_uniform).count() * CHUNK;
+            len += run_length(&rest[len..]);
+        }
+        let slots = first..first + len;
+        first = slots.end;
+        Some((owner, slots))
+    })
+}
+
+impl PartialEq for SlotTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.has_shards_of(other) && (Arc::ptr_eq(&self.owners, &other.owners) || self.owners == other.owners)
+    }
+}
+
+impl Eq for SlotTable {}
+
+impl Default for SlotTable {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Encoded {
+    shards: Arc<Vec<ShardId>>,
+    runs: Vec<(Slot, Slot, u16)>,
+}
+
+impl From<SlotTable> for Encoded {
+    fn from(table: SlotTable) -> Self {
+        let runs = table.owned_runs().map(|(index, range)| (range.first(), range.last(), index)).collect();
+        Self { shards: table.shards, runs }
+    }
+}
+
+impl TryFrom<Encoded> for SlotTable {
+    type Error = Invalid;
+    fn try_from(encoded: Encoded) -> Result<Self, Invalid> {
+        if !encoded.shards.is_sorted_by(|a, b| a < b) || encoded.shards.len() > SLOT_COUNT {
+            return Err(Invalid::new("slot table", "shard ids are unsorted, duplicated or too many".to_owned()));
+        }
+        let shard_count = encoded.shards.len();
+        let mut table = Self { shards: encoded.shards, ..Self::new() };
+        let owners = table.owners_mut();
+        let mut assigned = SlotSet::new();
+        for (first, last, index) in encoded.runs {
+            let range = SlotRange::new(first, last)?;
+            if usize::from(index) >= shard_count || !range.slots().all(|slot| assigned.insert(slot)) {
+                return Err(Invalid::new(
+                    "slot table",
+                    format!("slot range {range} has an unknown shard index ({index}) or overlaps another range"),
+                ));
+            }
+            owners[first.index()..=last.index()].fill(index);
+        }
+        Ok(table)
+    }
+}

@@ -1,0 +1,62 @@
+//! Audit log records.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Timestamp, schema};
+use crate::domain::{ClusterName, Principal, PrincipalName, Role, TokenId};
+
+/// The identity that performed an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PrincipalBody {
+    /// Name of the token or controller component.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub name: PrincipalName,
+    /// Role used for the operation.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
+    pub role: Role,
+    /// The token used, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub token: Option<TokenId>,
+}
+
+/// A record in the hash-chained audit log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AuditView {
+    /// Sequence number. Starts at 1 and has no gaps.
+    pub seq: u64,
+    /// Time of the operation.
+    pub at: Timestamp,
+    /// Principal that performed the operation.
+    pub by: PrincipalBody,
+    /// Operation name.
+    #[cfg_attr(feature = "openapi", schema(example = "plan.approve"))]
+    pub action: String,
+    /// Affected cluster, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub cluster: Option<ClusterName>,
+    /// Affected plan, node, shard or token, if any.
+    pub subject: Option<String>,
+    /// The events rendered as text. The wording may change between versions.
+    pub summary: String,
+    /// The effects of the operation. In each object, `event` is the type and the other fields depend on it.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
+    pub events: serde_json::Value,
+    /// Reason given by the caller, if any.
+    pub reason: Option<String>,
+    /// Cluster generation after the operation.
+    pub generation: Option<u64>,
+    /// Cluster epoch after the operation.
+    pub epoch: Option<u64>,
+    /// Hash of the previous record. Empty for the first record.
+    pub previous: String,
+    /// Hex SHA-256 of all other fields except `summary`.
+    pub hash: String,
+}
+
+impl From<&Principal> for PrincipalBody {
+    fn from(principal: &Principal) -> Self {
+        Self { name: principal.name.clone(), role: principal.role, token: principal.token.clone() }
+    }
+}

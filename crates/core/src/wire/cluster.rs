@@ -1,0 +1,143 @@
+//! Cluster requests and responses.
+
+use serde::{Deserialize, Serialize};
+
+use super::{CauseView, ClusterHealthView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
+use crate::domain::{Address, ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
+
+/// A cluster: a named slot table with its shards and nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterView {
+    /// Cluster name.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub name: ClusterName,
+    /// Unique ID. A cluster that is recreated under the same name has a different ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub id: ClusterId,
+    /// Increases when the cluster is recreated or restored from a backup.
+    pub generation: u64,
+    /// Increases with every change that is visible to clients.
+    pub epoch: u64,
+    /// Increases when the driver or policy changes, and on import.
+    pub revision: Revision,
+    /// Creation time.
+    pub created_at: Timestamp,
+    /// Driver that executes slot moves.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    pub driver: DriverKind,
+    /// Review policy and rollout limits.
+    pub policy: PolicyBody,
+    /// Number of nodes.
+    pub nodes: u32,
+    /// Number of shards.
+    pub shards: u32,
+    /// Number of unassigned slots.
+    pub unassigned: u32,
+    /// ID of the plan being rolled out, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub active_plan: Option<PlanId>,
+    /// Node and shard changes that are waiting for a rollout, such as additions and drains. They belong to the
+    /// unfinished plan or, if there is none, to the next plan proposed. They are discarded if that plan does not
+    /// complete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_changes: Vec<String>,
+    /// Servers, as `host:port`, that the controller must still detach from the Redis cluster. They joined it for a plan
+    /// or request that was then abandoned.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub leaving_nodes: Vec<Address>,
+    /// Status of the active rollout, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutBrief>,
+    /// Results of the health checks, if the cluster has probes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<ClusterHealthView>,
+}
+
+/// A summary of the active rollout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RolloutBrief {
+    /// Rollout state.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
+    pub state: RolloutState,
+    /// What blocks or delays the rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<CauseView>,
+    /// The reason given with the pause, abort or rollback that is in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Creates a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ClusterCreate {
+    /// Cluster name.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub name: ClusterName,
+    /// Driver that executes slot moves. Defaults to `flip`.
+    #[serde(default = "default_driver")]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    pub driver: DriverKind,
+    /// Overrides for the driver's default policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<PolicyPatch>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+const fn default_driver() -> DriverKind {
+    DriverKind::Flip
+}
+
+/// Updates a cluster. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ClusterPatch {
+    /// New driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Driver>))]
+    pub driver: Option<DriverKind>,
+    /// Policy fields to change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<PolicyPatch>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// The result of creating or updating a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterResponse {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// The cluster.
+    pub cluster: ClusterView,
+}
+
+/// The response to deleting a cluster. It holds the cluster's last topology version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Receipt {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+}
+
+impl ClusterPatch {
+    /// Creates a patch that changes only the rollout limits.
+    #[must_use]
+    pub fn limits(limits: LimitsPatch) -> Self {
+        let policy = PolicyPatch { limits: Some(limits), ..PolicyPatch::default() };
+        Self { policy: Some(policy), ..Self::default() }
+    }
+}

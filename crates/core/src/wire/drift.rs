@@ -1,0 +1,45 @@
+//! Topology drift: differences between the data nodes and the slot table.
+
+use serde::{Deserialize, Serialize};
+
+use super::schema;
+use crate::domain::{NodeId, ShardId, SlotRange};
+
+/// The result of comparing the data nodes with the slot table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DriftView {
+    /// Generation of the table that the nodes were compared with.
+    pub generation: u64,
+    /// Epoch of the table that the nodes were compared with.
+    pub epoch: u64,
+    /// Number of nodes queried.
+    pub nodes_queried: u64,
+    /// Number of nodes that replied.
+    pub nodes_reachable: u64,
+    /// Differences found, most severe first.
+    pub drift: Vec<DriftItem>,
+}
+
+/// A difference between the data nodes and the slot table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DriftItem {
+    /// One of `stale-address`, `cluster-down`, `marked-failed`, `uncovered`, `two-owners`, `foreign-claim`,
+    /// `open-slot`, `unreachable`, `open-at-replica`, `other-node`, `failover`, `replica-elsewhere`, `unknown-node`,
+    /// `missing-node` or `disagreement`.
+    pub kind: String,
+    /// Affected node, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub node: Option<NodeId>,
+    /// The node's shard, or the shard that should own the slots.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub shard: Option<ShardId>,
+    /// Affected slots.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>))]
+    pub ranges: Vec<SlotRange>,
+    /// Description of the difference.
+    pub message: String,
+    /// Suggested next step for the operator.
+    pub hint: String,
+}

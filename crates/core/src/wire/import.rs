@@ -1,0 +1,77 @@
+//! Importing a running cluster.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterView, FieldError, Text, schema};
+use crate::domain::{Address, Host, Zone, ZonePattern};
+
+/// Imports a running cluster from `CLUSTER NODES` output or from a seed node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ImportRequest {
+    /// Output of `CLUSTER NODES`. Exactly one of `nodes_text` and `seed` is required.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes_text: Option<String>,
+    /// Host to use for nodes that have an empty host in the `CLUSTER NODES` output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::HostText>))]
+    pub default_host: Option<Host>,
+    /// Address of any node in the cluster. The controller queries this node and all nodes it knows, using the
+    /// configured credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::AddressText>))]
+    pub seed: Option<Address>,
+    /// The zone of each node, by node id, `host:port` or host.
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::Name>))]
+    pub zones: BTreeMap<String, Zone>,
+    /// Derives the zone from the host name, for nodes that are not listed in `zones`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::ZonePatternText>))]
+    pub zone_pattern: Option<ZonePattern>,
+    /// Whether to replace the topology of a cluster that already has nodes. The cluster ID does not change, so clients
+    /// keep working. Zones, weights and draining states are kept; `min_slots`, `max_slots` and pinned slots are
+    /// cleared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+impl ImportRequest {
+    /// Validates constraints that deserialization does not enforce.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] unless exactly one of `nodes_text` and `seed` is set, or if `default_host` is combined
+    /// with `seed`.
+    pub fn validate(&self) -> Result<(), FieldError> {
+        match (&self.nodes_text, &self.seed, &self.default_host) {
+            (None, None, _) => Err(FieldError::new("seed", "either seed or nodes_text is required")),
+            (Some(_), Some(_), _) => Err(FieldError::new("seed", "cannot be combined with nodes_text")),
+            (None, Some(_), Some(_)) => Err(FieldError::new("default_host", "can only be used with nodes_text")),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The result of an import.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImportResponse {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// The cluster.
+    pub cluster: ClusterView,
+    /// Warnings about skipped or failing nodes, unassigned slots and durability settings.
+    pub notes: Vec<String>,
+}

@@ -1,0 +1,79 @@
+//! Request and response bodies of the HTTP API, their schemas, and conversions to and from domain types.
+//!
+//! IDs, slots, ranges and weights use domain types, so deserialization validates them. Requests reject unknown and
+//! duplicate fields. Responses ignore unknown fields because `/v1` may add more.
+//!
+//! Doc comments on schema types become descriptions in the `OpenAPI` document.
+
+mod audit;
+mod cluster;
+mod comparison;
+mod drift;
+mod duration;
+mod health;
+mod import;
+mod list;
+mod live_statistics;
+mod member;
+mod node;
+mod node_ref;
+mod distinct_keys;
+pub mod plan;
+mod plan_summary;
+mod policy;
+mod problem;
+mod propose;
+mod review;
+mod revision;
+mod rollout;
+mod cause;
+#[cfg(feature = "openapi")]
+pub mod schema;
+mod shard;
+mod slot;
+mod snapshot;
+mod statistics;
+mod text;
+pub mod timestamp;
+mod token;
+mod topology;
+
+pub use audit::{AuditView, PrincipalBody};
+pub use cause::{CauseView, DataLossView};
+pub use cluster::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Receipt, RolloutBrief};
+pub use comparison::{
+    ComparedNode, ComparisonRequest, ComparisonView, CopiesView, FamilyMetricsView, FamilyName, FamilyView,
+    HotKeysView, MissesView,
+};
+pub use drift::{DriftItem, DriftView};
+pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHealthView};
+pub use import::{ImportRequest, ImportResponse};
+pub use list::Page;
+pub use live_statistics::{LiveSlotView, LiveStatisticsView};
+pub use member::{
+    DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
+};
+pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
+pub use node_ref::{NodeRef, ShardRef};
+pub use plan::{PlanDiff, PlanView, ShardCount};
+pub use plan_summary::PlanSummary;
+pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
+pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
+pub use propose::{PlanItem, PlanRequest, PlanResponse};
+pub use review::ApprovalRequest;
+pub use revision::Revision;
+pub use rollout::{
+    ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutResponse, RolloutView,
+    SteerRequest, ThrottleRequest,
+};
+pub use shard::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};
+pub use snapshot::{SnapshotSummary, SnapshotTaken};
+pub use statistics::{SlotStatistics, StatisticsFile, StatisticsView};
+pub use text::Text;
+pub use timestamp::Timestamp;
+pub use token::{TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI};
+pub use topology::{
+    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ServingBody, ShardChangeBody, ShardStateBody, TopologyBody,
+    TopologyDelta, TopologyKind, TopologyNodeBody, TopologyResponse, TopologyShardBody,
+};

@@ -1,0 +1,255 @@
+//! Node requests and responses.
+
+use std::num::NonZeroU16;
+
+use serde::{Deserialize, Serialize};
+
+use super::{FieldError, NodeHealthView, PlanSummary, Revision, ShardRef, Text, schema};
+use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
+
+/// A node's role in its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum NodeRole {
+    /// Serves the shard's slots.
+    Primary,
+    /// Replicates the primary.
+    Replica,
+}
+
+/// A data node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeView {
+    /// Node ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub id: NodeId,
+    /// Host name or IP address that the controller connects to. Clients also use it, unless `announced` is present.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
+    pub host: Host,
+    /// Client port.
+    pub port: u16,
+    /// The `HOST:PORT` that the server announces to clients, if it differs from `host` and `port`. The published
+    /// topology then uses this address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub announced: Option<Address>,
+    /// Failure domain.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub zone: Option<Zone>,
+    /// Desired state.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_state))]
+    pub state: NodeState,
+    /// Shard that the node belongs to.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub shard: ShardId,
+    /// Role in the shard.
+    pub role: NodeRole,
+    /// Revision of the node.
+    pub revision: Revision,
+    /// Result of the health checks, if the cluster has probes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<NodeHealthView>,
+}
+
+/// A node to add.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NodeSpec {
+    /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub name: Option<NodeId>,
+    /// Host name or IP address that clients connect to.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
+    pub host: Host,
+    /// Client port.
+    #[cfg_attr(feature = "openapi", schema(value_type = u16, minimum = 1, maximum = 65535))]
+    pub port: NonZeroU16,
+    /// Failure domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub zone: Option<Zone>,
+    /// Weight of the new shard. Defaults to 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
+    pub weight: Option<Weight>,
+    /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub shard: Option<ShardId>,
+    /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or the `HOST:PORT` of a
+    /// node, which can be a primary that the same request adds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub replica_of: Option<ShardRef>,
+}
+
+/// Adds a node and optionally proposes a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NodeAdd {
+    /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub name: Option<NodeId>,
+    /// Host name or IP address that clients connect to.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
+    pub host: Host,
+    /// Client port.
+    #[cfg_attr(feature = "openapi", schema(value_type = u16, minimum = 1, maximum = 65535))]
+    pub port: NonZeroU16,
+    /// Failure domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub zone: Option<Zone>,
+    /// Weight of the new shard. Defaults to 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
+    pub weight: Option<Weight>,
+    /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub shard: Option<ShardId>,
+    /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or a node's `HOST:PORT`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub replica_of: Option<ShardRef>,
+    /// Whether to also propose a plan. Defaults to `true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub propose: Option<bool>,
+    /// Reason to record in the plan and the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// Updates a node. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NodePatch {
+    /// New host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::HostText>))]
+    pub host: Option<Host>,
+    /// New port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, minimum = 1, maximum = 65535))]
+    pub port: Option<NonZeroU16>,
+    /// New zone. `null` clears it.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub zone: Option<Option<Zone>>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// Drains a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DrainRequest {
+    /// Marks the node as permanently lost. Its slots are reassigned without migrating its data.
+    #[serde(default)]
+    pub lost: bool,
+    /// Whether to also propose a plan. Defaults to `true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub propose: Option<bool>,
+    /// Reason to record in the plan and the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// The result of a node operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeResponse {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// The node.
+    pub node: NodeView,
+    /// Shard that the node belongs to.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub shard: ShardId,
+    /// The proposed plan, or `null` if none was requested or no action is needed.
+    pub plan: Option<PlanSummary>,
+    /// Explains why a requested plan was not created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_plan_reason: Option<String>,
+    /// Warnings from the driver's inspection of the server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// The result of removing a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeRemoved {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// ID of the removed node.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub removed: NodeId,
+    /// Remaining cleanup steps for the operator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// The shard assignment of a new node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// The primary of a new shard with this optional ID and weight.
+    NewShard(Option<ShardId>, Weight),
+    /// A replica of this shard.
+    ReplicaOf(ShardRef),
+}
+
+impl NodeSpec {
+    /// Returns the node's address.
+    #[must_use]
+    pub fn address(&self) -> Address {
+        Address { host: self.host.clone(), port: self.port.get() }
+    }
+
+    /// Returns the shard assignment. `prefix` is prepended to field names in errors, for example `add[0].`.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if `replica_of` is combined with `shard` or `weight`.
+    pub fn placement(&self, prefix: &str) -> Result<Placement, FieldError> {
+        match (&self.replica_of, &self.shard, self.weight) {
+            (None, shard, weight) => Ok(Placement::NewShard(shard.clone(), weight.unwrap_or(Weight::ONE))),
+            (Some(shard), None, None) => Ok(Placement::ReplicaOf(shard.clone())),
+            (Some(_), Some(_), _) => {
+                Err(FieldError::new(format!("{prefix}replica_of"), "cannot be combined with shard"))
+            }
+            (Some(_), None, Some(_)) => Err(FieldError::new(
+                format!("{prefix}weight"),
+                "cannot be combined with replica_of: only shards have a weight",
+            )),
+        }
+    }
+
+    /// Creates an active node with the given ID.
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> Node {
+        let host = self.host.clone();
+        let port = self.port.get();
+        let zone = self.zone.clone();
+        Node { id, host, port, zone, state: NodeState::Active, announced: None }
+    }
+}
+
+impl From<NodeAdd> for NodeSpec {
+    fn from(add: NodeAdd) -> Self {
+        let NodeAdd { name, host, port, zone, weight, shard, replica_of, propose: _, reason: _ } = add;
+        Self { name, host, port, zone, weight, shard, replica_of }
+    }
+}

@@ -1,0 +1,264 @@
+//! The plan document that reviewers read and `plan check` verifies. Within one `format_version`, fields may be added
+//! but not renamed.
+
+mod diff;
+mod metrics;
+mod parts;
+mod placement;
+mod parse;
+mod render;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+pub use diff::{PlanDiff, ShardCount};
+pub use metrics::{
+    CostView, CostsView, CurvePointView, HotSlotView, LoadCostView, LoadCostsView, LoadView, ShardLoadView,
+};
+pub use parse::PlanTextError;
+pub use parts::{
+    ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, CheckView,
+    DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView, ShardWeight,
+    SummaryView,
+};
+pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, PlacementView, SpreadView};
+use serde::{Deserialize, Serialize};
+
+use super::Revision;
+use super::schema;
+use super::timestamp::Timestamp;
+use crate::domain::{Digest, NodeId, Plan, PlanId, PlanState, PrincipalName, Role, RolloutState, ShardId};
+
+/// The only supported version of the plan format.
+pub const FORMAT_VERSION: &str = "1.0";
+
+/// A plan and its review status.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PlanView {
+    /// Document format version. Always `1.0`.
+    #[cfg_attr(feature = "openapi", schema(example = "1.0"))]
+    pub format_version: String,
+    /// Plan ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "p-7q2m4xkz"))]
+    pub id: PlanId,
+    /// Lifecycle state.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
+    pub state: PlanState,
+    /// SHA-256 of the plan's `intent`, `base`, `actions`, `waves`, `limits` and approval rules. An approval must
+    /// include this value.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub digest: Digest,
+    /// The plan this one replaces.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub supersedes: Option<PlanId>,
+    /// The plan that replaced this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub superseded_by: Option<PlanId>,
+    /// The plan this one reverts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub reverts: Option<PlanId>,
+    /// The plan's goal, and the shards that it adds, drains or reweights.
+    pub intent: IntentView,
+    /// Cluster state that the plan was computed from.
+    pub base: BaseView,
+    /// Whether the plan is still valid.
+    pub freshness: FreshnessView,
+    /// Summary statistics of a plan.
+    pub summary: SummaryView,
+    /// Proof that no plan moves fewer slots.
+    pub certificate: CertificateView,
+    /// Shards before and after the plan, sorted by ID.
+    pub shards: Vec<ShardChangeView>,
+    /// Moves grouped by source and target, largest first.
+    pub moves: Vec<MoveView>,
+    /// Actions, sorted by ID.
+    pub actions: Vec<ActionView>,
+    /// Groups of action IDs that may run concurrently, in execution order.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Vec<String>>))]
+    pub waves: Vec<Vec<ActionName>>,
+    /// The plan's cost under both ways of choosing which slots to move: for the fewest slot ranges or the fewest bytes
+    /// moved. Present only if slot sizes are known. The digest does not cover `costs`, `curve` or `load`; `plan check`
+    /// recomputes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub costs: Option<CostsView>,
+    /// Shows how tolerating more imbalance would reduce the number of slot moves. Sorted by tolerance, starting at 0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub curve: Vec<CurvePointView>,
+    /// Load metrics, for the `balance_load` goal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<LoadView>,
+    /// Explains why the plan has no actions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_plan_reason: Option<String>,
+    /// The primary and replicas of each shard after the plan. Present only if replica placement was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlacementView>,
+    /// Results of the review and preflight checks.
+    pub checks: Vec<CheckView>,
+    /// Rollout limits.
+    pub limits: LimitsView,
+    /// Approvals received.
+    pub approvals: Vec<ApprovalView>,
+    /// Number of approvals required, from 0 to 2.
+    pub approvals_required: u8,
+    /// Whether an author of the plan may approve it.
+    #[serde(default)]
+    pub author_may_approve: bool,
+    /// Warnings acknowledged with the approvals.
+    #[serde(default)]
+    pub acks: Vec<String>,
+    /// Principal that proposed the plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub author: PrincipalName,
+    /// Role of the author.
+    #[serde(default = "operator")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
+    pub author_role: Role,
+    /// Creation time.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String, format = DateTime))]
+    pub created_at: Timestamp,
+    /// Deadline for approving and starting the plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, format = DateTime))]
+    pub expires_at: Timestamp,
+    /// Details of the rejection or withdrawal, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<EndedView>,
+    /// Principals that proposed the plan or made one of its changes. Omitted for offline plans.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub authors: Vec<PrincipalName>,
+    /// The node and shard changes that the plan includes, such as additions and drains. Changes inherited from
+    /// superseded plans are listed too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
+    /// Changes that were undone when the plan ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded: Vec<String>,
+    /// Rollout state. Omitted until the plan is started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
+    pub rollout_state: Option<RolloutState>,
+    /// Revision of the plan's record. Omitted for offline plans.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+}
+
+const fn operator() -> Role {
+    Role::Operator
+}
+
+/// The mutable state that accompanies an immutable plan.
+#[derive(Clone, Debug)]
+pub struct PlanStatus {
+    /// Lifecycle state.
+    pub state: PlanState,
+    /// Plan digest.
+    pub digest: Digest,
+    /// Whether the plan is still valid.
+    pub freshness: FreshnessView,
+    /// Approvals received.
+    pub approvals: Vec<ApprovalView>,
+    /// Warnings acknowledged.
+    pub acks: Vec<String>,
+    /// Details of the rejection or withdrawal, if any.
+    pub ended: Option<EndedView>,
+    /// Principals that proposed the plan or made one of its changes.
+    pub authors: Vec<PrincipalName>,
+    /// Changes to nodes and shards that the plan includes.
+    pub changes: Vec<String>,
+    /// Changes that were undone when the plan ended.
+    pub discarded: Vec<String>,
+    /// The plan that replaced this one.
+    pub superseded_by: Option<PlanId>,
+    /// Rollout state, once started.
+    pub rollout_state: Option<RolloutState>,
+    /// Revision of the plan's record.
+    pub revision: Option<u64>,
+    /// Known nodes of each shard, primary first.
+    pub members: BTreeMap<ShardId, Vec<NodeId>>,
+}
+
+impl PlanStatus {
+    /// Returns the status of a newly computed plan: proposed, not stale and without approvals.
+    #[must_use]
+    pub fn proposed(plan: &Plan) -> Self {
+        let freshness = FreshnessView { fresh: true, epoch: plan.base.version.epoch.0, changes: Vec::new() };
+        Self {
+            state: PlanState::Proposed,
+            digest: Digest::of_plan(plan),
+            freshness,
+            approvals: Vec::new(),
+            acks: Vec::new(),
+            ended: None,
+            authors: Vec::new(),
+            changes: Vec::new(),
+            discarded: Vec::new(),
+            superseded_by: None,
+            rollout_state: None,
+            revision: None,
+            members: BTreeMap::new(),
+        }
+    }
+}
+
+impl PlanView {
+    /// Builds the plan document.
+    #[must_use]
+    pub fn new(plan: &Plan, status: PlanStatus) -> Self {
+        let base = &plan.base;
+        let mut members = status.members;
+        let shard = |change| {
+            let view = ShardChangeView::from(change);
+            ShardChangeView { nodes: members.remove(&view.id).unwrap_or_default(), ..view }
+        };
+        Self {
+            format_version: FORMAT_VERSION.to_owned(),
+            id: plan.id.clone(),
+            state: status.state,
+            digest: status.digest,
+            supersedes: plan.supersedes.clone(),
+            superseded_by: status.superseded_by,
+            reverts: plan.reverts.clone(),
+            intent: IntentView::from(&plan.intent),
+            base: BaseView {
+                cluster_id: base.cluster_id.clone(),
+                generation: base.version.generation.0,
+                epoch: base.version.epoch.0,
+                fingerprint: base.fingerprint,
+            },
+            freshness: status.freshness,
+            summary: SummaryView::from(&plan.body),
+            certificate: CertificateView::from(&plan.body.certificate),
+            shards: plan.body.shards.iter().map(shard).collect(),
+            moves: plan.body.moves().into_iter().map(MoveView::from).collect(),
+            actions: plan.body.actions.iter().map(ActionView::from).collect(),
+            waves: plan.body.waves.iter().map(|wave| wave.iter().copied().map(ActionName).collect()).collect(),
+            costs: plan.body.figures.costs.map(CostsView::from),
+            curve: plan.body.figures.curve.iter().copied().map(CurvePointView::from).collect(),
+            load: plan.body.figures.load.as_ref().map(LoadView::from),
+            no_plan_reason: plan.body.no_plan_reason.clone(),
+            placement: plan.body.placement.as_ref().map(PlacementView::from),
+            checks: plan.checks.iter().map(CheckView::from).collect(),
+            limits: LimitsView::from(&plan.limits),
+            approvals: status.approvals,
+            approvals_required: plan.approvals_required,
+            author_may_approve: plan.author_may_approve,
+            acks: status.acks,
+            author: plan.author.name.clone(),
+            author_role: plan.author.role,
+            created_at: Timestamp(plan.created_at),
+            expires_at: Timestamp(plan.expires_at),
+            ended: status.ended,
+            authors: status.authors,
+            changes: status.changes,
+            discarded: status.discarded,
+            rollout_state: status.rollout_state,
+            revision: status.revision.map(Revision),
+        }
+    }
+}

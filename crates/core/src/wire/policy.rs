@@ -1,0 +1,232 @@
+//! Review policy and rollout limits.
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::LimitsView;
+use super::problem::FieldError;
+use super::{HealthPolicyBody, HealthPolicyPatch, schema};
+use crate::domain::{BackoffLimits, Limits, Policy, Window, double_option};
+
+/// The review policy and rollout limits of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PolicyBody {
+    /// Number of approvals that a plan requires.
+    #[cfg_attr(feature = "openapi", schema(maximum = 2))]
+    pub approvals: u8,
+    /// Whether the author's own approval counts.
+    pub author_may_approve: bool,
+    /// Time until a proposed plan expires.
+    #[serde(rename = "ttl", with = "crate::wire::duration")]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
+    pub ttl_ms: u64,
+    /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
+    /// a replica counts as zero slots; with other drivers, it always needs a review. `null` disables automatic
+    /// approval.
+    pub auto_approve_max_slots: Option<u32>,
+    /// Rollout limits.
+    pub limits: LimitsView,
+    /// The `redis` driver can combine several slot moves into one atomic migration, up to this estimated total size in
+    /// bytes. 0 disables combining.
+    pub max_transfer_bytes: u64,
+    /// Moves wait while their source or target primary takes longer than this to reply. The value can be at most `2s`.
+    /// `null` disables the limit.
+    #[serde(rename = "max_node_latency", with = "crate::wire::duration::option")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
+    pub max_node_latency_ms: Option<u64>,
+    /// Moves wait while their target uses more than this percentage of its `maxmemory`, or of its host's memory if
+    /// `maxmemory` is unset. `null` disables the limit.
+    pub max_target_memory_percent: Option<u32>,
+    /// Moves wait while a replica of their source or target is disconnected or lags its primary by more than this many
+    /// bytes. `null` disables the limit.
+    pub max_replica_lag_bytes: Option<u64>,
+    /// Health checks and failover.
+    pub health: HealthPolicyBody,
+}
+
+/// Changes to rollout limits. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LimitsPatch {
+    /// Maximum concurrent actions per source shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1024))]
+    pub moves_per_source: Option<u32>,
+    /// Maximum concurrent actions per target shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1024))]
+    pub moves_per_target: Option<u32>,
+    /// Maximum slots per action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1024))]
+    pub slots_per_move: Option<u32>,
+    /// Slot rate limit across all actions. `null` removes the limit.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1, maximum = 1_000_000))]
+    pub slots_per_second: Option<Option<u32>>,
+    /// Byte rate limit across all actions. `null` removes the limit.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1))]
+    pub bytes_per_second: Option<Option<u64>>,
+    /// With the `flip` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
+    /// During this time, clients can fetch missing values from the previous owner. At most `1d`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "overlap", with = "crate::wire::duration::option")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
+    pub overlap_ms: Option<u64>,
+    /// Replaces the weekly UTC time windows in which actions may start. An empty list allows any time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::WindowText>>, max_items = 32))]
+    pub windows: Option<Vec<Window>>,
+}
+
+/// Changes to a cluster policy. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PolicyPatch {
+    /// Number of approvals that a plan requires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 2))]
+    pub approvals: Option<u8>,
+    /// Whether the author's own approval counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author_may_approve: Option<bool>,
+    /// Time until a proposed plan expires, from one second to 30 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "ttl", with = "crate::wire::duration::option")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
+    pub ttl_ms: Option<u64>,
+    /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
+    /// a replica counts as zero slots; with other drivers, it always needs a review. `null` disables automatic
+    /// approval.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
+    pub auto_approve_max_slots: Option<Option<u32>>,
+    /// Rollout limits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<LimitsPatch>,
+    /// The `redis` driver can combine several slot moves into one atomic migration, up to this estimated total size in
+    /// bytes. 0 disables combining.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_transfer_bytes: Option<u64>,
+    /// Moves wait while their source or target primary takes longer than this to reply. The value can be at most `2s`.
+    /// `null` disables the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "max_node_latency", with = "crate::wire::duration::clearable")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
+    pub max_node_latency_ms: Option<Option<u64>>,
+    /// Moves wait while their target uses more than this percentage of its `maxmemory`, or of its host's memory if
+    /// `maxmemory` is unset. `null` disables the limit.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1, maximum = 100))]
+    pub max_target_memory_percent: Option<Option<u32>>,
+    /// Moves wait while a replica of their source or target is disconnected or lags its primary by more than this many
+    /// bytes. `null` disables the limit.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub max_replica_lag_bytes: Option<Option<u64>>,
+    /// Health checks and failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthPolicyPatch>,
+}
+
+impl LimitsPatch {
+    /// Applies the patch to `base`. `path` locates the patch in the request, for error messages.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if a resulting value is invalid.
+    pub fn apply(&self, path: &str, base: &Limits) -> Result<Limits, FieldError> {
+        let limits = Limits {
+            moves_per_source: self.moves_per_source.unwrap_or(base.moves_per_source),
+            moves_per_target: self.moves_per_target.unwrap_or(base.moves_per_target),
+            slots_per_move: self.slots_per_move.unwrap_or(base.slots_per_move),
+            slots_per_second: self.slots_per_second.unwrap_or(base.slots_per_second),
+            bytes_per_second: self.bytes_per_second.unwrap_or(base.bytes_per_second),
+            overlap_ms: self.overlap_ms.unwrap_or(base.overlap_ms),
+            windows: self.windows.clone().unwrap_or_else(|| base.windows.clone()),
+        };
+        limits.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
+        Ok(limits)
+    }
+}
+
+impl PolicyPatch {
+    /// Applies the patch to `base`. `path` locates the patch in the request, for error messages.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if a resulting value is invalid.
+    pub fn apply(&self, path: &str, base: &Policy) -> Result<Policy, FieldError> {
+        let limits = match &self.limits {
+            Some(limits) => limits.apply(&format!("{path}.limits"), &base.limits)?,
+            None => base.limits.clone(),
+        };
+        let policy = Policy {
+            approvals: self.approvals.unwrap_or(base.approvals),
+            author_may_approve: self.author_may_approve.unwrap_or(base.author_may_approve),
+            ttl_ms: self.ttl_ms.unwrap_or(base.ttl_ms),
+            auto_approve_max_slots: self.auto_approve_max_slots.unwrap_or(base.auto_approve_max_slots),
+            limits,
+            max_transfer_bytes: self.max_transfer_bytes.unwrap_or(base.max_transfer_bytes),
+            backoff: BackoffLimits {
+                node_latency_ms: self.max_node_latency_ms.unwrap_or(base.backoff.node_latency_ms),
+                target_memory_percent: self.max_target_memory_percent.unwrap_or(base.backoff.target_memory_percent),
+                replica_lag_bytes: self.max_replica_lag_bytes.unwrap_or(base.backoff.replica_lag_bytes),
+            },
+            health: self.health.clone().unwrap_or_default().apply(base.health.clone()),
+        };
+        policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
+        Ok(policy)
+    }
+}
+
+impl From<&Policy> for PolicyBody {
+    fn from(policy: &Policy) -> Self {
+        Self {
+            approvals: policy.approvals,
+            author_may_approve: policy.author_may_approve,
+            ttl_ms: policy.ttl_ms,
+            auto_approve_max_slots: policy.auto_approve_max_slots,
+            limits: (&policy.limits).into(),
+            max_transfer_bytes: policy.max_transfer_bytes,
+            max_node_latency_ms: policy.backoff.node_latency_ms,
+            max_target_memory_percent: policy.backoff.target_memory_percent,
+            max_replica_lag_bytes: policy.backoff.replica_lag_bytes,
+            health: policy.health.clone().into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::DriverKind;
+
+    #[test]
+    fn patch_keeps_omitted_fields_and_clears_null_limits() {
+        let base = Policy::default_for(DriverKind::Flip);
+        let patch: PolicyPatch =
+            serde_json::from_str(r#"{"approvals":2,"limits":{"slots_per_second":null,"slots_per_move":8}}"#).unwrap();
+        let policy = patch.apply("policy", &base).unwrap();
+        assert_eq!((2, base.ttl_ms), (policy.approvals, policy.ttl_ms));
+        assert_eq!((None, 8, 16), {
+            let limits = &policy.limits;
+            (limits.slots_per_second, limits.slots_per_move, limits.moves_per_source)
+        });
+    }
+
+    #[test]
+    fn invalid_patch_errors_name_the_field() {
+        let base = Policy::default_for(DriverKind::Flip);
+        let invalid_field = |json: &str| {
+            let patch: PolicyPatch = serde_json::from_str(json).unwrap();
+            patch.apply("policy", &base).unwrap_err().field
+        };
+        assert_eq!("policy.approvals", invalid_field(r#"{"approvals":3}"#));
+        assert_eq!("policy.ttl", invalid_field(r#"{"ttl":"1ms"}"#));
+        assert_eq!("policy.limits.slots_per_move", invalid_field(r#"{"limits":{"slots_per_move":0}}"#));
+        assert!(serde_json::from_str::<PolicyPatch>(r#"{"approvals":1,"approvals":1}"#).is_err());
+        assert!(serde_json::from_str::<PolicyPatch>(r#"{"aprovals":1}"#).is_err());
+    }
+}

@@ -1,0 +1,190 @@
+//! Plan proposal requests and responses. The plan document is defined in `plan`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::{GoalView, PlacementGoalView, PlanView};
+use super::{
+    FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp, schema,
+};
+use crate::domain::{Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight};
+
+/// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PlanRequest {
+    /// Nodes to add.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 4096))]
+    pub add: Vec<NodeSpec>,
+    /// Nodes to drain, by ID or `HOST:PORT`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
+    pub drain: Vec<NodeRef>,
+    /// Shards to drain, including all their nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, max_items = 4096))]
+    pub drain_shards: Vec<ShardId>,
+    /// New weights by shard.
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::WeightNumber>))]
+    pub reweight: BTreeMap<ShardId, Weight>,
+    /// Planning goal. Defaults to `balance` with zero tolerance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goal: Option<GoalView>,
+    /// What to minimize when choosing which slots to move: the number of slot `ranges` (default), the `bytes` moved or
+    /// the number of slot `moves`. Minimizing `bytes` requires `statistics`. Minimizing `moves` makes a difference only
+    /// for the `balance_load` goal, where the default may move up to 10% more data to keep slots contiguous.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::objective, required = false))]
+    pub objective: Option<Objective>,
+    /// Per-slot statistics. They are used for this plan only and are not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub statistics: Option<StatisticsView>,
+    /// Replica placement goal. If omitted, nodes stay in their current shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlacementGoalView>,
+    /// Overrides for the rollout limits in the cluster policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<LimitsPatch>,
+    /// ID of a finished plan to revert. Can only be combined with `reason` and `limits`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub revert: Option<PlanId>,
+    /// Whether to propose a repair plan, which changes the servers to match the slot owners, replicas and nodes that
+    /// the controller has recorded. A slot with no recorded owner is assigned to the shard that serves it. Can only be
+    /// combined with `reason` and `limits`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub repair: bool,
+    /// Reason to record in the plan and the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// The result of a plan operation or dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PlanResponse {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// The plan, or `null` if no action is needed.
+    pub plan: Option<PlanSummary>,
+    /// The complete plan. Present only for a dry run, whose plan is not stored and cannot be read from `plan.href`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub document: Option<PlanView>,
+    /// Explains why no plan was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_plan_reason: Option<String>,
+}
+
+/// A brief description of a plan, used in plan lists and event streams.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PlanItem {
+    /// Plan ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub id: PlanId,
+    /// Lifecycle state.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
+    pub state: PlanState,
+    /// Plan digest, required to approve the plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DigestText))]
+    pub digest: Digest,
+    /// Planning goal.
+    pub goal: GoalView,
+    /// Reason given by the author. May be empty.
+    pub reason: String,
+    /// Number of slots that change owner.
+    pub slots: u32,
+    /// Whether the plan reaches its goal and the number of moved slots equals the lower bound.
+    pub minimal: bool,
+    /// Epoch that the plan was computed from.
+    pub base_epoch: u64,
+    /// Number of approvals received.
+    pub approvals: u32,
+    /// Number of approvals required.
+    pub approvals_required: u8,
+    /// Principal that proposed the plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub author: PrincipalName,
+    /// Creation time.
+    pub created_at: Timestamp,
+    /// Deadline for approving and starting the plan.
+    pub expires_at: Timestamp,
+    /// Rollout state. Omitted until the plan is started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
+    pub rollout_state: Option<RolloutState>,
+    /// Revision of the plan's record.
+    pub revision: Revision,
+}
+
+impl PlanRequest {
+    /// Validates constraints that deserialization does not enforce.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if a list has duplicates, or if `revert` or `repair` is combined with other changes.
+    pub fn validate(&self) -> Result<(), FieldError> {
+        let check_unique = |field: &str, mut ids: Vec<&str>| {
+            ids.sort_unstable();
+            match ids.windows(2).find(|pair| pair[0] == pair[1]) {
+                Some(pair) => Err(FieldError::new(field, format!("{:?} is listed twice", pair[0]))),
+                None => Ok(()),
+            }
+        };
+        let drain: Vec<String> = self.drain.iter().cloned().map(String::from).collect();
+        check_unique("drain", drain.iter().map(String::as_str).collect())?;
+        check_unique("drain_shards", self.drain_shards.iter().map(ShardId::as_str).collect())?;
+        check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
+        let has_changes = !(self.add.is_empty()
+            && self.drain.is_empty()
+            && self.drain_shards.is_empty()
+            && self.reweight.is_empty()
+            && self.goal.is_none()
+            && self.objective.is_none()
+            && self.statistics.is_none()
+            && self.placement.is_none());
+        if self.revert.is_some() && has_changes {
+            return Err(FieldError::new("revert", "can only be combined with reason and limits"));
+        }
+        if self.repair && (has_changes || self.revert.is_some()) {
+            return Err(FieldError::new("repair", "can only be combined with reason and limits"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn goal_rejects_unknown_and_duplicate_fields() {
+        let read = |goal: &str| serde_json::from_str::<PlanRequest>(&format!(r#"{{"goal":{goal}}}"#));
+        assert!(read(r#"{"kind":"budget","max_moves":3}"#).is_ok());
+        assert!(read(r#"{"kind":"budget"}"#).unwrap_err().to_string().contains("missing field `max_moves`"));
+        assert!(read(r#"{"kind":"drain_only","max_moves":3}"#).unwrap_err().to_string().contains("unknown field"));
+        let error = read(r#"{"kind":"budget","max_moves":3,"max_moves":3}"#).unwrap_err();
+        assert!(error.to_string().contains("duplicate field `max_moves`"), "{error}");
+        let error = read(r#"{"kind":"drain_only","kind":"drain_only"}"#).unwrap_err();
+        assert!(error.to_string().contains("duplicate field `kind`"), "{error}");
+    }
+
+    #[test]
+    fn request_rejects_duplicates_and_conflicting_fields() {
+        let read = |json: &str| serde_json::from_str::<PlanRequest>(json);
+        assert_eq!("drain", read(r#"{"drain":["a","b","a"]}"#).unwrap().validate().unwrap_err().field);
+        assert_eq!("revert", read(r#"{"revert":"p-1","drain":["a"]}"#).unwrap().validate().unwrap_err().field);
+        assert!(read(r#"{"reweight":{"a":1,"a":2}}"#).unwrap_err().to_string().contains("duplicate field `a`"));
+        assert!(read(r#"{"reweight":{"a":-1}}"#).is_err());
+    }
+}

@@ -1,0 +1,23 @@
+//! Plan review requests.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Text, schema};
+use crate::domain::Digest;
+
+/// Approves a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ApprovalRequest {
+    /// Digest of the reviewed plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DigestText))]
+    pub digest: Digest,
+    /// Codes or names of the warnings to acknowledge.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    pub acks: Vec<Text>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}

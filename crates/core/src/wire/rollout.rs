@@ -1,0 +1,280 @@
+//! Rollouts and their actions.
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::ActionView;
+use super::{CauseView, DataLossView, PrincipalBody, Text, Timestamp, schema};
+use crate::domain::{Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
+
+/// The execution state of an action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ActionStatus {
+    /// Not started.
+    Pending,
+    /// In progress.
+    Begun,
+    /// Completed.
+    Done,
+    /// Failed. The source still owns the slots.
+    Failed,
+    /// Being rolled back.
+    Reverting,
+    /// Rolled back.
+    Reverted,
+}
+
+/// An action and its execution state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RolloutAction {
+    /// The action.
+    #[serde(flatten)]
+    pub action: ActionView,
+    /// Execution state.
+    pub state: ActionStatus,
+    /// Time of the last state change. Omitted while the action is pending.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<Timestamp>,
+    /// Number of attempts started.
+    pub attempts: u32,
+    /// Principal that started the latest attempt. No other principal can claim the action while it is in flight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub by: Option<PrincipalName>,
+    /// Why the last attempt failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<CauseView>,
+}
+
+/// Rollout progress counters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProgressBody {
+    /// Number of actions in the plan.
+    pub actions_total: u32,
+    /// Actions completed and not rolled back.
+    pub actions_done: u32,
+    /// Actions in progress.
+    pub actions_in_flight: u32,
+    /// Actions that failed.
+    pub actions_failed: u32,
+    /// Number of slots to move or repair.
+    pub slots_total: u32,
+    /// Slots in completed actions.
+    pub slots_done: u32,
+    /// Slots in actions that are in progress.
+    pub slots_in_flight: u32,
+}
+
+/// The execution of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RolloutView {
+    /// Plan ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub plan: PlanId,
+    /// Rollout state.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollout_state))]
+    pub state: RolloutState,
+    /// What blocks or delays the rollout. After the rollout has ended, this is set only if it lost data.
+    pub cause: Option<CauseView>,
+    /// The reason given with the pause, abort or rollback that is in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// All evidence of lost keys, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_loss: Vec<DataLossView>,
+    /// After data loss, a request to resume or roll back must include this value in `acks`. The value changes with each
+    /// new entry in `data_loss`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub required_ack: Option<String>,
+    /// The latest 16 warnings, oldest first. The audit log also has the earlier ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<CauseView>,
+    /// Principal that started the rollout.
+    pub started_by: PrincipalBody,
+    /// Start time.
+    pub started_at: Timestamp,
+    /// End time, or `null` while the rollout is active.
+    pub ended_at: Option<Timestamp>,
+    /// The rate limit that an operator has set for this rollout, or `null` if only the plan's own limit applies.
+    pub slots_per_second: Option<u32>,
+    /// Rate limit approved with the plan.
+    pub slots_per_second_max: Option<u32>,
+    /// Estimated remaining time in seconds, as `[min, max]`. Omitted if there is no rate limit or no slots remain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<u64>>))]
+    pub eta_seconds: Option<(u64, u64)>,
+    /// Start of the next maintenance window. Present only while the rollout is waiting for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_window_at: Option<Timestamp>,
+    /// Progress counters.
+    pub progress: ProgressBody,
+    /// In-flight and failed actions. The plan's `actions` endpoint lists all actions.
+    pub actions: Vec<RolloutAction>,
+}
+
+/// The result of a rollout operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RolloutResponse {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// The rollout.
+    pub rollout: RolloutView,
+}
+
+/// Pauses, resumes, aborts or rolls back a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SteerRequest {
+    /// Warnings to acknowledge, such as `stale-cache` when rolling back with the `flip` driver.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    pub acks: Vec<Text>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// A request body that contains only an optional reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ReasonRequest {
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// Sets or removes a rollout's throttle.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ThrottleRequest {
+    /// Maximum slots to move per second. Cannot exceed the limit approved with the plan. `null` restores that limit.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1_000_000))]
+    pub slots_per_second: Option<u32>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// Reports a completed action. Sent by the mover, the external program that executes actions for the `manual` driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DoneRequest {
+    /// `true` if the caller rolled the action back, `false` if it executed the action. Send `true` if the `begin`
+    /// endpoint returned the state `reverting`, and `false` if it returned `begun`. A mismatch is rejected, so that a
+    /// delayed report of the execution cannot mark a later rollback as done. If omitted, this check is skipped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undone: Option<bool>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// Reports a failed action. Sent by the mover, the external program that executes actions for the `manual` driver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct FailedRequest {
+    /// Error message.
+    pub error: Text,
+}
+
+impl ThrottleRequest {
+    /// Validates the rate limit.
+    ///
+    /// # Errors
+    /// Returns [`super::FieldError`] if the rate is out of range.
+    pub fn validate(&self) -> Result<(), super::FieldError> {
+        match self.slots_per_second {
+            Some(rate) if !(1..=1_000_000).contains(&rate) => {
+                Err(super::FieldError::new("slots_per_second", "must be between 1 and 1000000"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl RolloutView {
+    /// Returns the suggested next step for the operator, if the rollout's `cause` includes one.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        self.cause.as_ref()?.hint.as_deref()
+    }
+}
+
+impl RolloutAction {
+    /// Returns the suggested next step for the operator, if the action's `error` includes one.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        self.error.as_ref()?.hint.as_deref()
+    }
+
+    /// Builds the view of `action` in the `pending` state, for a plan that has no rollout yet.
+    #[must_use]
+    pub fn pending(action: &Action) -> Self {
+        Self { action: action.into(), state: ActionStatus::Pending, since: None, attempts: 0, by: None, error: None }
+    }
+
+    /// Combines a plan action with its progress in `rollout`.
+    #[must_use]
+    pub fn new(action: &Action, rollout: &Rollout) -> Self {
+        let progress = rollout.actions.get(&action.id);
+        let error = progress.and_then(|progress| progress.error.as_ref());
+        Self {
+            action: action.into(),
+            state: progress.map_or(ActionStatus::Pending, |progress| progress.state.into()),
+            since: progress.map(|progress| progress.since.into()),
+            attempts: progress.map_or(0, |progress| progress.attempts),
+            by: progress.and_then(|progress| progress.by.clone()),
+            error: error.map(|error| CauseView::of_action_error(error, rollout)),
+        }
+    }
+}
+
+impl ProgressBody {
+    /// Counts actions and slots by state.
+    #[must_use]
+    pub fn new(body: &PlanBody, rollout: &Rollout) -> Self {
+        let mut progress = Self::default();
+        for action in &body.actions {
+            let slots = u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384");
+            progress.actions_total += 1;
+            progress.slots_total += slots;
+            match rollout.state_of(action.id) {
+                Some(ActionState::Done) => {
+                    progress.actions_done += 1;
+                    progress.slots_done += slots;
+                }
+                Some(ActionState::Begun | ActionState::Reverting) => {
+                    progress.actions_in_flight += 1;
+                    progress.slots_in_flight += slots;
+                }
+                Some(ActionState::Failed) => progress.actions_failed += 1,
+                Some(ActionState::Reverted) | None => {}
+            }
+        }
+        progress
+    }
+}
+
+impl From<ActionState> for ActionStatus {
+    fn from(state: ActionState) -> Self {
+        match state {
+            ActionState::Begun => Self::Begun,
+            ActionState::Done => Self::Done,
+            ActionState::Failed => Self::Failed,
+            ActionState::Reverting => Self::Reverting,
+            ActionState::Reverted => Self::Reverted,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Shard requests and responses.
+
+use serde::{Deserialize, Serialize};
+
+use super::{FieldError, PlanSummary, Revision, Text, schema};
+use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option};
+
+/// A shard: one primary node and its replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShardView {
+    /// Shard ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub id: ShardId,
+    /// Relative share of the slots.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::WeightNumber))]
+    pub weight: Weight,
+    /// Desired state.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::shard_state))]
+    pub state: ShardState,
+    /// Primary node.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub primary: NodeId,
+    /// Replica nodes.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>))]
+    pub replicas: Vec<NodeId>,
+    /// Number of slots owned.
+    pub slots: u32,
+    /// Slot ranges owned.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>))]
+    pub ranges: Vec<SlotRange>,
+    /// Minimum slot count while the shard is active.
+    pub min_slots: Option<u16>,
+    /// Maximum slot count.
+    pub max_slots: Option<u16>,
+    /// Slots that must not leave the shard while it owns them.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>))]
+    pub pinned: Vec<SlotRange>,
+    /// Revision of the shard.
+    pub revision: Revision,
+}
+
+/// Updates a shard. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ShardPatch {
+    /// New weight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
+    pub weight: Option<Weight>,
+    /// New minimum slot count. `null` removes the bound.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, maximum = 16384))]
+    pub min_slots: Option<Option<u16>>,
+    /// New maximum slot count. `null` removes the bound.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, maximum = 16384))]
+    pub max_slots: Option<Option<u16>>,
+    /// The slot ranges that must stay on this shard. Replaces the previous list. The ranges must not overlap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::SlotPair>>))]
+    pub pinned: Option<Vec<SlotRange>>,
+    /// Whether to also propose a plan. Defaults to `true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub propose: Option<bool>,
+    /// Reason to record in the plan and the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// Drains a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ShardDrainRequest {
+    /// Whether to also propose a plan. Defaults to `true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub propose: Option<bool>,
+    /// Reason to record in the plan and the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// The result of a shard operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShardResponse {
+    /// Cluster generation after the request.
+    pub generation: u64,
+    /// Cluster epoch after the request.
+    pub epoch: u64,
+    /// The updated shard.
+    pub shard: ShardView,
+    /// The proposed plan, or `null` if none was requested or no action is needed.
+    pub plan: Option<PlanSummary>,
+    /// Explains why a requested plan was not created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_plan_reason: Option<String>,
+}
+
+impl ShardView {
+    /// Builds the view of `shard`, taking its slots from `table`.
+    #[must_use]
+    pub fn new(shard: &Shard, revision: u64, table: &SlotTable) -> Self {
+        Self {
+            id: shard.id.clone(),
+            weight: shard.weight,
+            state: shard.state,
+            primary: shard.primary.clone(),
+            replicas: shard.replicas.clone(),
+            slots: table.count_of(&shard.id),
+            ranges: table.ranges_of(&shard.id),
+            min_slots: shard.min_slots,
+            max_slots: shard.max_slots,
+            pinned: shard.pinned.ranges(),
+            revision: Revision(revision),
+        }
+    }
+}
+
+impl ShardPatch {
+    /// Validates constraints that deserialization does not enforce.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if the `pinned` ranges overlap, `min_slots` or `max_slots` exceeds 16384, or `min_slots`
+    /// exceeds `max_slots`.
+    pub fn validate(&self) -> Result<(), FieldError> {
+        if let Some(pinned) = &self.pinned {
+            SlotSet::from_ranges(pinned.iter().copied()).map_err(|invalid| FieldError::in_field("pinned", &invalid))?;
+        }
+        for (field, bound) in [("min_slots", self.min_slots), ("max_slots", self.max_slots)] {
+            if bound.flatten().is_some_and(|slots| slots > 16384) {
+                return Err(FieldError::new(field, "must be between 0 and 16384"));
+            }
+        }
+        match (self.min_slots.flatten(), self.max_slots.flatten()) {
+            (Some(min), Some(max)) if min > max => Err(FieldError::new("min_slots", "must not exceed max_slots")),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Slot lookups, key lookups and ownership explanations.
+
+use serde::{Deserialize, Serialize};
+
+use super::{MovingBody, schema};
+use crate::domain::{Host, Node, NodeId, PlanId, ShardId, Slot, Zone};
+
+/// The address of a data node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeAddress {
+    /// Node ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub id: NodeId,
+    /// Host name or IP address.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
+    pub host: Host,
+    /// Client port.
+    pub port: u16,
+    /// Failure domain.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub zone: Option<Zone>,
+}
+
+/// A slot and its current owner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SlotView {
+    /// Cluster generation.
+    pub generation: u64,
+    /// Cluster epoch.
+    pub epoch: u64,
+    /// Slot number.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::SlotNumber))]
+    pub slot: Slot,
+    /// Owning shard, or `null` if the slot is unassigned.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub shard: Option<ShardId>,
+    /// The primary node of the shard that owns the slot, or `null` if the slot is unassigned.
+    pub primary: Option<NodeAddress>,
+    /// Migration in progress for this slot, if any.
+    pub moving: Option<MovingBody>,
+}
+
+/// The slot of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeySlotView {
+    /// The key; bytes that are not UTF-8 are shown as U+FFFD.
+    pub key: String,
+    /// The part of the key that is hashed.
+    pub hash_tag: String,
+    /// The key's slot and its owner.
+    pub slot: SlotView,
+}
+
+/// Explains a slot's current owner and how the open plan affects the slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ExplainView {
+    /// Slot number.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::SlotNumber))]
+    pub slot: Slot,
+    /// Owning shard, or `null` if the slot is unassigned.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub owner: Option<ShardId>,
+    /// Plan that the explanation refers to, if any.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub plan: Option<PlanId>,
+    /// The explanation, one sentence per entry.
+    pub explanation: Vec<String>,
+}
+
+/// Explains a plan's decision for one slot or shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PlanExplainView {
+    /// Plan ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub plan: PlanId,
+    /// Requested slot, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::SlotNumber>))]
+    pub slot: Option<Slot>,
+    /// Requested shard, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub shard: Option<ShardId>,
+    /// The explanation, one sentence per entry.
+    pub explanation: Vec<String>,
+}
+
+impl From<&Node> for NodeAddress {
+    fn from(node: &Node) -> Self {
+        let address = node.client_address();
+        Self { id: node.id.clone(), host: address.host, port: address.port, zone: node.zone.clone() }
+    }
+}

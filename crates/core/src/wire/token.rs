@@ -1,0 +1,114 @@
+//! API tokens and caller identity.
+
+use serde::{Deserialize, Serialize};
+
+use super::{FieldError, Text, Timestamp, schema};
+use crate::domain::{ClusterScope, PrincipalName, Role, TokenId};
+
+/// A token, without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TokenView {
+    /// Token ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub id: TokenId,
+    /// Name of the token's holder, as shown in approvals and audit records.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub name: PrincipalName,
+    /// Role that the token grants.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
+    pub role: Role,
+    /// Clusters that the token may access, or `null` for all clusters.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::Name>>))]
+    pub clusters: ClusterScope,
+    /// Creation time.
+    pub created_at: Timestamp,
+    /// Expiry time, or `null` if the token does not expire.
+    pub expires_at: Option<Timestamp>,
+}
+
+/// Creates a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct TokenCreate {
+    /// Name of the token's holder, as shown in approvals and audit records.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub name: PrincipalName,
+    /// Role to grant. `system` and `joiner` are not allowed.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
+    pub role: Role,
+    /// Limits the token to the 1 to 256 clusters with these names. The clusters need not exist yet. A limited token
+    /// cannot manage tokens, members or snapshots. If omitted, the token may access all clusters.
+    #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::Name>>))]
+    pub clusters: ClusterScope,
+    /// Expiry time. If omitted, the token does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<Timestamp>,
+    /// Reason to record in the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Text>,
+}
+
+/// A new token and its secret. The secret cannot be retrieved later.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TokenCreated {
+    /// The token.
+    pub token: TokenView,
+    /// Bearer token in the form `sk_<id>_<secret>`.
+    pub secret: String,
+}
+
+/// The result of revoking a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TokenResponse {
+    /// ID of the revoked token.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub revoked: TokenId,
+}
+
+/// The authenticated caller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WhoAmI {
+    /// The name of the token.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
+    pub name: PrincipalName,
+    /// Role of the caller.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::role))]
+    pub role: Role,
+    /// Token ID, or `null` for unauthenticated requests in development mode.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub token: Option<TokenId>,
+    /// Clusters that the caller may access, or `null` for all clusters.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::Name>>))]
+    pub clusters: ClusterScope,
+    /// Permissions that the role grants.
+    pub permissions: Vec<String>,
+}
+
+impl TokenCreate {
+    /// Validates constraints that deserialization does not enforce.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if the role is reserved for internal use.
+    pub fn validate(&self) -> Result<(), FieldError> {
+        if Role::OF_TOKENS.contains(&self.role) {
+            Ok(())
+        } else {
+            Err(FieldError::new("role", format!("role {} is reserved for internal use", self.role)))
+        }
+    }
+}
+
+/// Implemented by hand so that the secret is never printed.
+impl std::fmt::Debug for TokenCreated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TokenCreated").field("token", &self.token).finish_non_exhaustive()
+    }
+}

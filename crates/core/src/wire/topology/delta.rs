@@ -1,0 +1,182 @@
+//! Topology deltas: the changes since a version that the client has cached.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MovingBody, ShardStateBody, TopologyBody, TopologyNodeBody, check_nodes, parse_moving_ranges, parse_shard, range,
+};
+use crate::domain::{
+    ClusterId, Epoch, Generation, Invalid, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard, Version,
+};
+
+/// A full topology or a delta. A delta is sent only if `delta=true` was requested and the delta is available and
+/// smaller than the full topology.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(untagged)]
+pub enum TopologyResponse {
+    /// `kind` is `full`.
+    Full(TopologyBody),
+    /// `kind` is `delta`.
+    Delta(TopologyDelta),
+}
+
+/// The changes since an earlier epoch of the same generation. Anything not listed is unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TopologyDelta {
+    /// Always `delta`.
+    pub kind: DeltaKind,
+    /// Cluster ID. Clients must reject the delta if their cached topology has a different ID.
+    pub cluster_id: String,
+    /// The generation to which the epochs `from` and `to` both belong.
+    pub generation: u64,
+    /// The epoch that the client's cached topology must have for this delta to apply.
+    pub from: u64,
+    /// Epoch after applying the delta.
+    pub to: u64,
+    /// Added or changed shards, without their slots, sorted by ID.
+    pub shards: Vec<ShardChangeBody>,
+    /// IDs of removed shards. The list may include shards that the client does not know, because they were both added
+    /// and removed after epoch `from`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub removed: Vec<ShardId>,
+    /// Current owners of the slots that may have changed, in ascending order.
+    pub ranges: Vec<OwnedRange>,
+    /// All slot ranges being migrated. Replaces the previous list.
+    pub moving: Vec<MovingBody>,
+    /// Reserved for routing the reads of hot keys to several nodes. Currently always empty.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
+    pub hot: Vec<serde_json::Value>,
+}
+
+/// Identifies a delta response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum DeltaKind {
+    /// A topology delta.
+    Delta,
+}
+
+/// A shard and its nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShardChangeBody {
+    /// Shard ID.
+    pub id: String,
+    /// Relative share of the slots, from 0 to 10000.
+    pub weight: u32,
+    /// Desired state.
+    pub state: ShardStateBody,
+    /// Primary node.
+    pub primary: TopologyNodeBody,
+    /// Replica nodes.
+    pub replicas: Vec<TopologyNodeBody>,
+}
+
+/// A slot range and its owner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct OwnedRange {
+    /// First and last slot.
+    #[cfg_attr(feature = "openapi", schema(example = json!([0, 63])))]
+    pub range: [u16; 2],
+    /// Owning shard, or `null` if the slots are unassigned.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub shard: Option<ShardId>,
+}
+
+impl From<&TopologyShard> for ShardChangeBody {
+    fn from(shard: &TopologyShard) -> Self {
+        Self {
+            id: shard.id.to_string(),
+            weight: shard.weight.get(),
+            state: shard.state.into(),
+            primary: TopologyNodeBody::from(&shard.primary),
+            replicas: shard.replicas.iter().map(TopologyNodeBody::from).collect(),
+        }
+    }
+}
+
+impl TopologyDelta {
+    /// Builds the delta that updates a client from epoch `from` to `topology`. `slots` and `shards` must include every
+    /// slot and shard that has changed since that epoch.
+    #[must_use]
+    pub fn new(from: Epoch, topology: &Topology, slots: &SlotSet, shards: &BTreeSet<ShardId>) -> Self {
+        let table = &topology.table;
+        let mut ranges: Vec<OwnedRange> = Vec::new();
+        for slot in slots.iter() {
+            let number = slot.get();
+            let owner = table.owner(slot);
+            match ranges.last_mut() {
+                Some(last) if last.range[1] + 1 == number && last.shard.as_ref() == owner => last.range[1] = number,
+                _ => ranges.push(OwnedRange { range: [number, number], shard: owner.cloned() }),
+            }
+        }
+        let exists = |id: &&ShardId| table.index_of(id).is_some();
+        Self {
+            kind: DeltaKind::Delta,
+            cluster_id: topology.cluster_id.to_string(),
+            generation: topology.version.generation.0,
+            from: from.0,
+            to: topology.version.epoch.0,
+            shards: topology.shards.iter().filter(|shard| shards.contains(&shard.id)).map(Into::into).collect(),
+            removed: shards.iter().filter(|id| !exists(id)).cloned().collect(),
+            ranges,
+            moving: topology.moving.iter().map(MovingBody::from).collect(),
+            hot: Vec::new(),
+        }
+    }
+
+    /// Applies the delta to `base` and returns the new topology.
+    ///
+    /// # Errors
+    /// Returns [`Invalid`] if `base` has a different cluster ID or version, or if the result is inconsistent.
+    pub fn apply(self, base: &Topology) -> Result<Topology, Invalid> {
+        let version = Version { generation: Generation(self.generation), epoch: Epoch(self.to) };
+        let from = Version { epoch: Epoch(self.from), ..version };
+        if ClusterId::new(&self.cluster_id)? != base.cluster_id {
+            let reason = format!(
+                "is for cluster {}, but the cached topology is for cluster {}",
+                self.cluster_id, base.cluster_id
+            );
+            return Err(Invalid::new("delta", reason));
+        }
+        if from != base.version || version <= from {
+            let reason = format!("from {from} to {version} cannot be applied to version {}", base.version);
+            return Err(Invalid::new("delta", reason));
+        }
+        let mut shards = base.shards.clone();
+        let mut table = base.table.clone();
+        for change in self.shards {
+            let shard = parse_shard(change.id, change.weight, change.state, change.primary, change.replicas)?;
+            match shards.binary_search_by(|known| known.id.cmp(&shard.id)) {
+                Ok(index) => shards[index] = shard,
+                Err(index) => {
+                    // Enforce the same shard limit as for a full topology.
+                    if shards.len() == SLOT_COUNT {
+                        return Err(Invalid::new("delta", "more shards than slots".to_owned()));
+                    }
+                    table.insert_shard(shard.id.clone());
+                    shards.insert(index, shard);
+                }
+            }
+        }
+        for owned in self.ranges {
+            table.assign(range(owned.range)?, owned.shard.as_ref())?;
+        }
+        for removed in self.removed {
+            if let Ok(index) = shards.binary_search_by(|shard| shard.id.cmp(&removed)) {
+                table.remove_shard(&removed)?;
+                shards.remove(index);
+            }
+        }
+        check_nodes(&shards)?;
+        let moving = parse_moving_ranges(self.moving, &table)?;
+        Ok(Topology { cluster_id: base.cluster_id.clone(), version, shards, table, moving })
+    }
+}

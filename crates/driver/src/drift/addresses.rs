@@ -1,0 +1,148 @@
+//! Finds nodes that changed their address, and peers that missed such a change.
+//!
+//! `docs/decisions/0036-address-changes.md` explains which servers are trusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use slotkeeper_cluster_nodes::{Health, NodeEntry, Role, View};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Topology};
+
+use super::{Drift, DriftKind, SurveyIndex, has_expected_id, members, new_drift};
+use crate::nodes::{NodesError, Survey};
+
+/// Returns a copy of `topology` in which each node that seems to have moved has its likely new address, or `None` if no
+/// node moved. To confirm the addresses, query the nodes there and pass the replies to [`address_updates`].
+#[must_use]
+pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
+    let is_absent = |node: &&Node| match survey.nodes.get(&node.id).map(|node| &node.report) {
+        Some(Ok(report)) => !has_expected_id(&node.id, report),
+        None | Some(Err(NodesError::Loading(_) | NodesError::Unresponsive(_))) => false,
+        Some(Err(_)) => true,
+    };
+    // Accept address reports only from the nodes of shards that own slots. A node of an empty shard could be an
+    // impostor, because an operator can set its address to any server.
+    let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
+    let absent: Vec<&Node> = topology.nodes().filter(is_absent).collect();
+    if absent.is_empty() {
+        return None;
+    }
+    let trusted: BTreeMap<&NodeId, &Node> =
+        owners.flat_map(|shard| shard.replicas.iter().chain([&shard.primary])).map(|node| (&node.id, node)).collect();
+    let (primaries, replicas): (Vec<&View>, Vec<&View>) = members(topology, survey)
+        .into_iter()
+        .filter(|(id, _)| trusted.contains_key(id))
+        .map(|(_, report)| &report.view)
+        .partition(|view| view.myself().is_some_and(|me| me.role == Role::Master));
+    let voters = if primaries.is_empty() { replicas } else { primaries };
+    let locate = |node: &Node| {
+        let address = majority_address(&voters, &node.id).or_else(|| {
+            // No majority of peers knows where the node is. This happens if all nodes swapped addresses and lost
+            // contact. Check whether the node replied at another node's recorded address.
+            let mut others = trusted.values().filter(|other| !has_dns_name(other) && !has_dns_name(node));
+            let other = others.find(|other| survey.report(&other.id).is_some_and(|r| has_expected_id(&node.id, r)));
+            other.map(|other| Address::from(*other))
+        })?;
+        // If the node's host is a DNS name, keep it and update only the port. The name should resolve to the new
+        // location, and certificates and credentials may depend on it.
+        let address = if has_dns_name(node) { Address { host: node.host.clone(), ..address } } else { address };
+        (address != Address::from(node)).then(|| (node.id.clone(), address))
+    };
+    let mut moves: BTreeMap<NodeId, Address> = absent.into_iter().filter_map(locate).collect();
+    if moves.is_empty() {
+        return None;
+    }
+    let mut relocated = topology.clone();
+    for node in relocated.shards.iter_mut().flat_map(|shard| shard.replicas.iter_mut().chain([&mut shard.primary])) {
+        if let Some(Address { host, port }) = moves.remove(&node.id) {
+            node.host = host;
+            node.port = port;
+        }
+    }
+    Some(relocated)
+}
+
+/// Whether the node's host is a real DNS name. Names that end in `.invalid` are placeholders, which `cluster import`
+/// gives to nodes that have no address.
+fn has_dns_name(node: &Node) -> bool {
+    let host = node.host.as_str();
+    host.parse::<IpAddr>().is_err() && host.rsplit('.').next() != Some("invalid")
+}
+
+/// Returns the address at which a majority of the `CLUSTER NODES` outputs in `voters` show a working link to `node`.
+/// Outputs that have no address for `node` are not counted.
+fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
+    let entries = voters.iter().filter_map(|view| view.node(node)).filter(|entry| entry.health != Health::Addressless);
+    let mut tally = BTreeMap::<Address, usize>::new();
+    for entry in entries.clone().filter(|entry| entry.connected) {
+        *tally.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
+    }
+    let total = entries.count();
+    tally.into_iter().find(|(_, count)| 2 * count > total).map(|(address, _)| address)
+}
+
+/// Returns the nodes whose address or announced address must change, with their new values.
+///
+/// A node gets the address at which it was queried if it replied there with its own ID and still belongs to the
+/// cluster. If node A moved to the address of node B and B was not found, B is given an address that a moved node has
+/// vacated, so that no two nodes share an address.
+#[must_use]
+pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
+    let verified: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
+    let taken: BTreeSet<&Address> = verified.keys().map(|id| &survey.nodes[*id].address).collect();
+    let previous = topology.nodes().filter(|node| verified.contains_key(&node.id)).map(Address::from);
+    let mut vacated = previous.filter(|address| !taken.contains(address));
+    let update = |node: &Node| {
+        let (address, announced) = match verified.get(&node.id) {
+            Some(report) => {
+                let address = survey.nodes[&node.id].address.clone();
+                let preferred = report.facts.endpoints.as_ref().and_then(|endpoints| endpoints.preferred.as_ref());
+                let announced = preferred.or(node.announced.as_ref()).filter(|other| **other != address).cloned();
+                (address, announced)
+            }
+            None if taken.contains(&Address::from(node)) => (vacated.next()?, node.announced.clone()),
+            None => return None,
+        };
+        Some(Node { host: address.host, port: address.port, announced, ..node.clone() }).filter(|new| new != node)
+    };
+    topology.nodes().filter_map(update).collect()
+}
+
+/// Maps each running node to the peers that cannot reach it because they have a wrong address for it, or none.
+#[must_use]
+pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
+    let mut members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
+    // Do not reconnect a node that is marked as lost: it would delete its keys on learning that its slots were
+    // reassigned.
+    for node in topology.nodes().filter(|node| node.state == NodeState::Lost) {
+        members.remove(&node.id);
+    }
+    let is_stale = |entry: &NodeEntry| {
+        let report = members.get(&entry.id)?;
+        let endpoints = report.facts.endpoints.as_ref()?;
+        let me = report.view.myself()?;
+        let is_current =
+            entry.port == me.port && entry.host.as_ref().is_some_and(|host| endpoints.hosts.contains(host));
+        Some(entry.health == Health::Addressless || !is_current)
+    };
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for (&peer, &report) in &members {
+        // Check only broken links. A working link with a different address may use another network interface of the
+        // node.
+        let broken = report.view.nodes.iter().filter(|entry| !entry.connected || entry.health != Health::Good);
+        for entry in broken.filter(|entry| !entry.myself && is_stale(entry) == Some(true)) {
+            found.entry(&entry.id).or_default().push(peer);
+        }
+    }
+    found
+}
+
+pub(super) fn stale_addresses(index: &SurveyIndex<'_>) -> Vec<Drift> {
+    let to_drift = |(node, peers): (&NodeId, Vec<&NodeId>)| {
+        let message = format!("the current address of {} is unknown to {}", index.name(node), index.names(&peers));
+        let shard = index.shard_of(node).cloned();
+        let node = Some(node.clone());
+        Drift { node, shard, ..new_drift(DriftKind::StaleAddress, message) }
+    };
+    misaddressed(index.topology, index.survey).into_iter().map(to_drift).collect()
+}

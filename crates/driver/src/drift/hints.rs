@@ -1,0 +1,66 @@
+//! Remediation hints for specific kinds of drift.
+
+use std::fmt::Display;
+
+use slotkeeper_core::domain::{NodeId, Slot};
+
+/// The placeholder that is replaced with the affected node's address.
+pub const NODE: &str = "ADDRESS";
+
+/// The hint for a node that does not reply. It suggests waiting 15 s, the default `cluster-node-timeout`.
+pub const UNRESPONSIVE: &str = "the node accepts connections but does not reply, so it is hung or overloaded, or the \
+    network just failed; wait 15 s, then check its process and restart it if necessary";
+
+/// The hint for a replica whose primary is down and still owns slots.
+pub const LAST_COPY: &str = "keep this node, which may have the last copy of its primary's slots; start the primary, \
+    or run CLUSTER FAILOVER FORCE at ADDRESS";
+
+/// The hint for a node that has no slots and was reset or joined another cluster.
+pub const DEPARTED: &str = "run `node remove ADDRESS`; to add it again, run CLUSTER RESET HARD on it, then run `node \
+    add ADDRESS` (with --replica-of for a replica)";
+
+/// The hint for a node that should own slots but was reset or joined another cluster.
+pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, then run `plan create --repair`; if \
+    it joined another cluster, run CLUSTER FORGET on every other node and `redis-cli --cluster fix HOST:PORT` \
+    against one of them (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
+
+/// The hint for a replica that no longer replicates its shard, if a repair plan can fix that.
+pub const REATTACH: &str = "run `plan create --repair`, which makes the node a replica of its shard again";
+
+/// The hint for a dead node that the Redis cluster still lists but that is not in the topology.
+pub const FORGET: &str = "if the node is permanently lost, run `plan create --repair`, which makes all nodes forget \
+    it; otherwise start it first, because a forgotten node cannot take over from its primary";
+
+/// The hint for the slots of a shard whose nodes are all marked as lost.
+pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without their keys";
+
+/// The hint for open (migrating or importing) slots of a lost shard. They must be closed before `cluster import` can
+/// run.
+pub const CLOSE_AND_IMPORT: &str = "the recorded owner is marked as lost; run `redis-cli --cluster fix HOST:PORT` \
+    (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
+
+/// The hint for slots that have no owner in the slot table and that only an unreachable node claims.
+pub const UNREACHABLE_OWNER: &str = "restore access to the node that owns the slots; if it is permanently lost, \
+    reassign all its slots with `redis-cli --cluster fix HOST:PORT --cluster-fix-with-unreachable-masters` (covers \
+    only database 0), then run `cluster import --replace --seed HOST:PORT`";
+
+/// The hint for slots owned by a node outside the topology. It does not suggest a repair plan, because reassigning the
+/// slots would make that node delete their keys.
+pub const RESHARD_UNKNOWN_NODE: &str = "close any open slots with `redis-cli --cluster fix HOST:PORT`, then move the \
+    node's slots to their recorded owners with `redis-cli --cluster reshard HOST:PORT` (both cover only database 0); \
+    or, with no slot open, accept the current topology with `cluster import --replace --seed HOST:PORT`";
+
+/// The hint for slots owned by a failed node outside the topology. If a repair reassigned the slots, that node would
+/// delete their keys when it restarts.
+pub const START_UNKNOWN_NODE: &str = "start that node, which may still have the keys of its slots; if it is \
+    permanently lost, reassign its slots with `redis-cli --cluster fix HOST:PORT \
+    --cluster-fix-with-unreachable-masters` (covers only database 0); in both cases, then run `cluster import \
+    --replace --seed HOST:PORT`";
+
+/// Returns the command that assigns `slot` back to `owner`. It is safe only if no keys moved with the slot.
+pub fn restore_owner_command(slot: Slot, has_more: bool, address: &impl Display, owner: &NodeId) -> String {
+    let repeat = if has_more { " (repeat for each slot)" } else { "" };
+    format!(
+        "run `redis-cli --cluster call {address} CLUSTER SETSLOT {slot} NODE {owner} --cluster-only-masters`{repeat}"
+    )
+}

@@ -1,0 +1,292 @@
+//! Indexes the nodes' replies (a survey) by shard, node and slot, for drift detection.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use slotkeeper_cluster_nodes::{Flag, Health, Role, View};
+use slotkeeper_core::domain::{
+    Address, Host, NodeId, NodeState, SLOT_COUNT, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard, ranges_of,
+};
+
+use super::claims::Claims;
+use super::{Failover, has_expected_id, members};
+use crate::nodes::Survey;
+
+/// The maximum number of nodes named in one message.
+const NAMES_MAX: usize = 3;
+
+pub(super) struct SurveyIndex<'a> {
+    pub topology: &'a Topology,
+    pub survey: &'a Survey,
+    /// Each node's shard, its recorded address, and whether it is marked as lost.
+    pub members: BTreeMap<&'a NodeId, (&'a ShardId, Address, bool)>,
+    /// The parsed `CLUSTER NODES` output of each node that still belongs to the cluster, sorted by node ID.
+    pub views: Vec<(&'a NodeId, &'a View)>,
+    /// The subset of `views` from nodes that report the primary role.
+    primaries: Vec<(&'a NodeId, &'a View)>,
+    pub claims: Claims<'a>,
+}
+
+impl<'a> SurveyIndex<'a> {
+    pub fn new(topology: &'a Topology, survey: &'a Survey) -> Self {
+        // `members` returns nothing if no node knows a majority of the recorded shards. The topology is then outdated,
+        // so fall back to every node that replied with its expected ID.
+        let mut reports = members(topology, survey);
+        if reports.is_empty() {
+            reports = survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
+        }
+        let mut members = BTreeMap::new();
+        for shard in &topology.shards {
+            for node in std::iter::once(&shard.primary).chain(&shard.replicas) {
+                members.insert(&node.id, (&shard.id, Address::from(node), node.state == NodeState::Lost));
+            }
+        }
+        let reports = reports.into_iter().filter(|(id, _)| members.contains_key(*id));
+        let views: Vec<(&NodeId, &View)> = reports.map(|(id, report)| (id, &report.view)).collect();
+        let is_primary = |view: &View| view.myself().is_some_and(|me| me.role == Role::Master);
+        let primaries: Vec<(&NodeId, &View)> = views.iter().copied().filter(|(_, view)| is_primary(view)).collect();
+        let claims = Claims::new(claims(&views, &primaries));
+        Self { topology, survey, members, views, primaries, claims }
+    }
+
+    pub fn shard_of(&self, node: &NodeId) -> Option<&'a ShardId> {
+        self.members.get(node).map(|(shard, ..)| *shard)
+    }
+
+    pub fn is_lost(&self, node: &NodeId) -> bool {
+        self.members.get(node).is_some_and(|(.., lost)| *lost)
+    }
+
+    /// Whether a node has left the cluster, or its address now belongs to a server that knows no other node.
+    pub fn has_departed(&self, node: &NodeId) -> bool {
+        let report = self.survey.report(node).filter(|_| self.view(node).is_none());
+        report.is_some_and(|report| has_expected_id(node, report) || report.view.nodes.len() == 1)
+    }
+
+    /// Whether every node of a shard is marked as lost.
+    pub fn is_shard_lost(&self, shard: &ShardId) -> bool {
+        self.members.values().filter(|(entry, ..)| *entry == shard).all(|(.., lost)| *lost)
+    }
+
+    /// Detects a shard that has no primary of its own and replicates from a node outside the shard. Returns
+    /// `(node of this shard, its replication source)`. Checks the shard's recorded primary first.
+    pub fn foreign_replication(&self, shard: &ShardId) -> Option<(&'a NodeId, &'a NodeId)> {
+        let entry = self.topology.shards.iter().find(|entry| entry.id == *shard)?;
+        let nodes = || std::iter::once(&entry.primary).chain(&entry.replicas).map(|node| &node.id);
+        if nodes().any(|node| self.role(node) == Some(&Role::Master)) {
+            return None;
+        }
+        nodes().find_map(|node| match self.role(node)? {
+            Role::ReplicaOf(upstream) if self.shard_of(upstream) != Some(shard) => Some((node, upstream)),
+            _ => None,
+        })
+    }
+
+    /// Whether the table assigns all slots claimed by `node` to `shard`.
+    pub fn owns_only_of(&self, shard: &ShardId, node: &NodeId) -> bool {
+        let claimed = self.claims.runs().filter(|(_, claimants)| claimants.contains(&node));
+        claimed.flat_map(|(run, _)| self.topology.table.runs_in(run)).all(|(owner, _)| owner == Some(shard))
+    }
+
+    /// Whether a node still owns slots and neither the controller nor any primary can reach it.
+    pub fn is_unreachable_owner(&self, node: &NodeId) -> bool {
+        self.view(node).is_none() && self.connected_primaries(node).is_empty() && self.claims.has(node)
+    }
+
+    /// Whether a node outside the topology owns slots and is marked as failed by every primary that knows it.
+    pub fn is_failed_unknown_owner(&self, node: &NodeId) -> bool {
+        self.shard_of(node).is_none() && self.claims.has(node) && !self.is_running_unknown_node(node)
+    }
+
+    /// Whether a node is outside the topology and some primary does not mark it as failed.
+    pub fn is_running_unknown_node(&self, node: &NodeId) -> bool {
+        let runs = |view: &View| view.node(node).is_some_and(|line| line.health < Health::Failed);
+        self.shard_of(node).is_none() && self.primaries().any(|(_, view)| runs(view))
+    }
+
+    /// Returns the slots that a repair plan must skip. A repair collects keys only from the shards' primaries, so it
+    /// would lose the keys of:
+    ///
+    /// - slots owned by a node outside the topology, even if that node is down;
+    /// - slots migrating to or importing from a running node outside the topology;
+    /// - slots owned by a recorded replica but not assigned to its shard.
+    pub fn unrepairable_slots(&self) -> SlotSet {
+        let mut slots = SlotSet::new();
+        // Collect the replicas whose keys a repair would miss. Skip shards whose recorded primary no longer reports
+        // that role: after a failover, the repair does read keys from the promoted replica.
+        let has_primary = |shard: &&TopologyShard| self.role(&shard.primary.id) == Some(&Role::Master);
+        let replicas = self.topology.shards.iter().filter(has_primary);
+        let replicas = replicas.flat_map(|shard| shard.replicas.iter().map(|node| (&node.id, &shard.id)));
+        let replicas: BTreeMap<&NodeId, &ShardId> = replicas.collect();
+        for (run, claimants) in self.claims.runs() {
+            if claimants.iter().any(|node| self.shard_of(node).is_none()) {
+                slots.insert_range(run);
+                continue;
+            }
+            let shards: Vec<&ShardId> = claimants.iter().filter_map(|node| replicas.get(node).copied()).collect();
+            let is_foreign = |slot: &Slot| shards.iter().any(|shard| self.topology.table.owner(*slot) != Some(*shard));
+            for slot in run.slots().filter(|slot| !shards.is_empty() && is_foreign(slot)) {
+                slots.insert(slot);
+            }
+        }
+        let mut cache: BTreeMap<&NodeId, bool> = BTreeMap::new();
+        let mut is_running_unknown =
+            |node: &'a NodeId| *cache.entry(node).or_insert_with(|| self.is_running_unknown_node(node));
+        for open in self.primaries().filter_map(|(_, view)| view.myself()).flat_map(|me| &me.open) {
+            let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
+            if is_running_unknown(other) {
+                slots.insert(open.slot);
+            }
+        }
+        slots
+    }
+
+    /// Chooses the shard that should own a slot that is unassigned in the table. This is the shard of a reachable node
+    /// that claims the slot. If no node claims it, it is the shard of `open_at`, a node that is migrating or importing
+    /// it.
+    pub fn shard_for_unassigned(&self, slot: Slot, open_at: Option<&NodeId>) -> Option<&'a ShardId> {
+        let claimants = self.claims.of(slot);
+        let reachable = claimants.iter().copied().find(|node| self.role(node).is_some());
+        reachable.or(open_at.filter(|_| claimants.is_empty())).and_then(|node| self.shard_of(node))
+    }
+
+    /// Whether a node is the recorded primary of a shard with slots.
+    pub fn owns(&self, node: &NodeId) -> bool {
+        let shard = self.topology.shards.iter().find(|shard| shard.primary.id == *node);
+        shard.is_some_and(|shard| self.topology.table.count_of(&shard.id) > 0)
+    }
+
+    /// Returns the slots that are unavailable while the primary `node` is down: those of its shard that only `node`
+    /// claims, or all of its shard's slots if no primary is reachable.
+    pub fn unavailable_slots(&self, node: &NodeId) -> SlotSet {
+        let mut slots = SlotSet::new();
+        if let Some(shard) = self.topology.shards.iter().find(|shard| shard.primary.id == *node) {
+            let is_sole_claimant =
+                |claimants: &[&NodeId]| *claimants == [node] || claimants.is_empty() && self.primaries.is_empty();
+            let claimed = self.claims.runs().filter(|(_, claimants)| is_sole_claimant(claimants));
+            let owned = claimed.flat_map(|(run, _)| self.topology.table.runs_in(run));
+            for (_, range) in owned.filter(|(owner, _)| *owner == Some(&shard.id)) {
+                slots.insert_range(range);
+            }
+        }
+        slots
+    }
+
+    /// Whether a node reports `cluster_state:ok`, if known.
+    pub fn serves(&self, node: &NodeId) -> Option<bool> {
+        self.survey.nodes.get(node)?.report.as_ref().ok()?.facts.serves
+    }
+
+    /// Returns a node's address, or its ID if it is not in the topology.
+    pub fn name(&self, node: &NodeId) -> String {
+        self.members.get(node).map_or_else(|| node.to_string(), |(_, address, _)| address.to_string())
+    }
+
+    pub fn names(&self, nodes: &[&NodeId]) -> String {
+        let shown: Vec<String> = nodes.iter().take(NAMES_MAX).map(|node| self.name(node)).collect();
+        let more = nodes.len().saturating_sub(NAMES_MAX);
+        if more > 0 { format!("{} and {more} more", shown.join(", ")) } else { shown.join(", ") }
+    }
+
+    /// Returns the primaries that have a healthy link to `node`.
+    pub fn connected_primaries(&self, node: &NodeId) -> Vec<&'a NodeId> {
+        let is_connected =
+            |view: &View| view.node(node).is_some_and(|line| line.health == Health::Good && line.connected);
+        self.primaries().filter(|(peer, view)| *peer != node && is_connected(view)).map(|(peer, _)| peer).collect()
+    }
+
+    /// Returns the address that `peer` has for `node` if it differs from the address in the topology. Compares only IP
+    /// addresses, and returns `None` if either host is a DNS name.
+    pub fn moved(&self, node: &NodeId, peer: &NodeId) -> Option<Address> {
+        let line = self.view(peer)?.node(node)?;
+        let (_, recorded, _) = self.members.get(node)?;
+        let ip = |host: &Host| host.as_str().parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
+        let current = Address { host: line.host.clone()?, port: line.port };
+        ((ip(&current.host)?, current.port) != (ip(&recorded.host)?, recorded.port)).then_some(current)
+    }
+
+    /// Returns the role that a node reports for itself.
+    pub fn role(&self, node: &NodeId) -> Option<&'a Role> {
+        self.view(node)?.myself().map(|me| &me.role)
+    }
+
+    pub fn primaries(&self) -> impl Iterator<Item = (&'a NodeId, &'a View)> {
+        self.primaries.iter().copied()
+    }
+
+    /// Returns the shard's failover if the promoted replica and a majority of the primaries confirm it.
+    pub fn failover(&self, shard: &TopologyShard) -> Option<Failover> {
+        let old = &shard.primary.id;
+        let is_primary = |node: &&NodeId| self.role(node) == Some(&Role::Master);
+        let is_confirmed = |node: &&NodeId| {
+            let agreeing = self.primaries().filter(|(_, view)| self.shows_failover(view, &shard.id, node, old)).count();
+            agreeing * 2 > self.voters()
+        };
+        let to = shard.replicas.iter().map(|node| &node.id).filter(is_primary).find(is_confirmed)?;
+        Some(Failover { shard: shard.id.clone(), from: old.clone(), to: to.clone() })
+    }
+
+    /// Returns the number of primaries of which a majority must confirm a failover: the number of reachable primaries
+    /// or the number of shards that own slots, whichever is larger.
+    fn voters(&self) -> usize {
+        let serving = self.topology.table.counts().into_iter().filter(|count| *count > 0).count();
+        self.primaries.len().max(serving)
+    }
+
+    /// Whether `view` shows that `new` replaced `old` as the primary: `new` owns the shard's slots, or `old` replicates
+    /// `new`. If both are primaries without slots, a node was reset, which is not a failover.
+    fn shows_failover(&self, view: &View, shard: &ShardId, new: &NodeId, old: &NodeId) -> bool {
+        let Some(current) = view.node(new).filter(|node| node.role == Role::Master) else { return false };
+        let mut slots = current.ranges.iter().flat_map(|range| range.slots());
+        let serves = slots.any(|slot| self.topology.table.owner(slot) == Some(shard));
+        match view.node(old) {
+            None => serves,
+            Some(old) => old.role == Role::ReplicaOf(new.clone()) || serves && old.ranges.is_empty(),
+        }
+    }
+
+    pub fn view(&self, node: &NodeId) -> Option<&'a View> {
+        view_of(&self.views, node)
+    }
+
+    /// Numbers the nodes that own slots, starting at 1. Returns the number of each node and, for each slot, the number
+    /// of its owner. A slot that no node or several nodes claim gets 0.
+    pub fn sole_owners(&self) -> (BTreeMap<&'a NodeId, u32>, Vec<u32>) {
+        let mut numbers = BTreeMap::new();
+        let mut owners = vec![0; SLOT_COUNT];
+        for (run, claimants) in self.claims.runs() {
+            if let [owner] = claimants {
+                let next = u32::try_from(numbers.len() + 1).expect("at most one owner per slot");
+                owners[run.first().index()..=run.last().index()].fill(*numbers.entry(*owner).or_insert(next));
+            }
+        }
+        (numbers, owners)
+    }
+}
+
+fn view_of<'a>(views: &[(&'a NodeId, &'a View)], node: &NodeId) -> Option<&'a View> {
+    views.binary_search_by(|(id, _)| (*id).cmp(node)).ok().map(|at| views[at].1)
+}
+
+/// Returns the slot ranges that each node claims to own. A node that replied is taken at its word. Any other node is
+/// given the slots that a majority of the primaries list for it in `CLUSTER NODES`.
+fn claims<'a>(views: &[(&'a NodeId, &'a View)], primaries: &[(&'a NodeId, &'a View)]) -> Vec<(&'a NodeId, SlotRange)> {
+    let own = views.iter().filter_map(|(id, view)| Some((*id, view.myself()?)));
+    let mut claims: Vec<(&NodeId, SlotRange)> =
+        own.flat_map(|(id, me)| me.ranges.iter().map(move |range| (id, *range))).collect();
+    let mut tallies: BTreeMap<&NodeId, Vec<usize>> = BTreeMap::new();
+    for line in primaries.iter().flat_map(|(_, view)| &view.nodes) {
+        if line.ranges.is_empty() || view_of(views, &line.id).is_some() {
+            continue;
+        }
+        let votes = tallies.entry(&line.id).or_insert_with(|| vec![0; SLOT_COUNT]);
+        for slot in line.ranges.iter().flat_map(|range| range.slots()) {
+            votes[slot.index()] += 1;
+        }
+    }
+    for (owner, votes) in tallies {
+        let slots = Slot::all().filter(|slot| votes[slot.index()] * 2 > primaries.len());
+        claims.extend(ranges_of(slots).into_iter().map(|range| (owner, range)));
+    }
+    claims
+}

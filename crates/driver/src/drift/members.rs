@@ -1,0 +1,59 @@
+//! Determines which nodes of the topology still belong to the cluster.
+
+use slotkeeper_core::domain::{Node, NodeId, NodeState, Topology, TopologyShard};
+
+use crate::nodes::{NodeReport, Survey};
+
+/// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports its expected ID, and its
+/// `CLUSTER NODES` output lists either a majority of the shards or another node that does. The second case covers a
+/// node that has forgotten a dead shard that other nodes still list.
+///
+/// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
+/// would merge the two clusters.
+pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a NodeId, &'a NodeReport)> {
+    let shards: Vec<Vec<&NodeId>> = shards(topology).into_iter().map(|shard| representatives(shard, survey)).collect();
+    // Stop counting once a majority is found, because checking every shard for every node takes quadratic time.
+    let knows_most = |report: &NodeReport| {
+        let knows = |nodes: &&Vec<&NodeId>| nodes.iter().any(|id| report.view.node(id).is_some());
+        shards.iter().filter(knows).nth(shards.len() / 2).is_some()
+    };
+    let mut members: Vec<(&NodeId, &NodeReport)> =
+        survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
+    let confirmed: Vec<&NodeId> = members.iter().filter(|(_, report)| knows_most(report)).map(|(id, _)| *id).collect();
+    members.retain(|(_, report)| confirmed.iter().any(|id| report.view.node(id).is_some()));
+    members
+}
+
+/// Returns whether the report comes from the node with this ID.
+pub(crate) fn has_expected_id(id: &NodeId, report: &NodeReport) -> bool {
+    report.view.myself().is_some_and(|me| me.id == *id)
+}
+
+/// Returns the shards whose primary is not marked as lost.
+pub(crate) fn live_shards(topology: &Topology) -> impl Iterator<Item = &TopologyShard> {
+    topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost)
+}
+
+/// Returns the shards of which a node must know a majority to count as part of this cluster. These are the shards that
+/// own slots and are not lost. If there are none, falls back to the shards that are not lost, and then to all shards.
+fn shards(topology: &Topology) -> Vec<&TopologyShard> {
+    let with_slots = |shard: &&TopologyShard| topology.table.count_of(&shard.id) > 0;
+    let owners = live_shards(topology).filter(with_slots).collect();
+    let others = live_shards(topology).collect();
+    let lost: Vec<&TopologyShard> = topology.shards.iter().collect();
+    [owners, others, lost].into_iter().find(|shards| !shards.is_empty()).unwrap_or_default()
+}
+
+/// Returns the node IDs to look for in a peer's `CLUSTER NODES` output to decide whether the peer knows `shard`.
+/// Normally this is just the primary. If the primary is unreachable, the replicas are included, because one may have
+/// replaced it. If the primary was reset, only the replicas are returned.
+fn representatives<'a>(shard: &'a TopologyShard, survey: &Survey) -> Vec<&'a NodeId> {
+    let primary = &shard.primary.id;
+    let report = survey.report(primary).filter(|report| has_expected_id(primary, report));
+    let owns_nothing = |report: &&NodeReport| report.view.myself().is_none_or(|me| me.ranges.is_empty());
+    if !shard.replicas.is_empty() && report.filter(owns_nothing).is_some_and(|report| report.view.nodes.len() == 1) {
+        return shard.replicas.iter().map(|node| &node.id).collect();
+    }
+    let others: &[Node] = if report.is_some() { &[] } else { &shard.replicas };
+    std::iter::once(&shard.primary).chain(others).map(|node| &node.id).collect()
+}

@@ -1,0 +1,449 @@
+//! Detects drift: differences between the recorded topology and a survey of the nodes. Performs no I/O. Only the
+//! results of [`failovers`] and [`address_updates`] are applied to the topology automatically.
+//!
+//! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
+//! of the primaries list for it.
+
+mod addresses;
+mod claims;
+pub(super) mod hints;
+mod index;
+mod kind;
+mod members;
+mod open;
+mod owners;
+mod repairs;
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_cluster_nodes::{Health, Role};
+use slotkeeper_core::domain::{Address, NodeId, NodeState, ShardId, Slot, SlotSet, Topology};
+
+pub use self::addresses::{address_updates, misaddressed, relocate};
+use self::index::SurveyIndex;
+pub use self::kind::DriftKind;
+pub(super) use self::members::{has_expected_id, live_shards, members};
+pub use self::repairs::node_repairs;
+use super::nodes::{NodesError, Survey};
+
+/// One difference between the nodes and the recorded topology.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Drift {
+    /// The kind of difference.
+    pub kind: DriftKind,
+    /// The affected node, if any.
+    pub node: Option<NodeId>,
+    /// The node's shard, or the shard that should own the slots.
+    pub shard: Option<ShardId>,
+    /// The affected slots.
+    pub slots: SlotSet,
+    /// A description that names nodes by address.
+    pub message: String,
+    /// How the operator can resolve the drift.
+    pub hint: Cow<'static, str>,
+}
+
+/// Changes made by the controller, which drift detection takes into account.
+#[derive(Clone, Debug, Default)]
+pub struct ExpectedChanges {
+    /// The slots of actions in flight, each with its source and target shards.
+    pub busy: BTreeMap<Slot, BTreeSet<ShardId>>,
+    /// Nodes that were removed.
+    pub removed: BTreeSet<NodeId>,
+    /// Nodes whose role a rollout action is changing, or whose recorded role changed while the nodes were being
+    /// queried.
+    pub roles: BTreeSet<NodeId>,
+}
+
+impl ExpectedChanges {
+    /// Returns whether the controller itself requested this failover.
+    fn promotes(&self, failover: &Failover) -> bool {
+        [&failover.from, &failover.to].into_iter().all(|node| self.roles.contains(node))
+    }
+}
+
+/// A change of primary within a shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failover {
+    /// The shard.
+    pub shard: ShardId,
+    /// The recorded primary.
+    pub from: NodeId,
+    /// The primary that the nodes report.
+    pub to: NodeId,
+}
+
+/// Returns a predicate that tests whether a node is running, even if it is marked as lost. A node is running if it
+/// reports its own ID, denies access, is loading, or is connected to a primary.
+pub fn runs<'a>(topology: &'a Topology, survey: &'a Survey) -> impl Fn(&NodeId) -> bool + 'a {
+    let index = SurveyIndex::new(topology, survey);
+    move |node| {
+        survey.report(node).is_some_and(|report| has_expected_id(node, report))
+            || survey
+                .nodes
+                .get(node)
+                .is_some_and(|node| matches!(node.report, Err(NodesError::Denied(_) | NodesError::Loading(_))))
+            || !index.connected_primaries(node).is_empty()
+    }
+}
+
+/// Returns all drift, most urgent first.
+#[must_use]
+pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let index = SurveyIndex::new(topology, survey);
+    let mut found = owners::claims(&index, expected_changes);
+    found.extend(owners::third_party_claims(&index, expected_changes));
+    found.extend(open::on_primaries(&index, expected_changes));
+    found.extend(open::on_replicas(&index, expected_changes));
+    found.extend(unreachable_nodes(&index));
+    found.extend(addresses::stale_addresses(&index));
+    found.extend(roles(&index, expected_changes));
+    found.extend(membership(&index, expected_changes));
+    found.extend(owners::disagreement(&index, expected_changes));
+    found.extend(down(&index, &found));
+    for drift in &mut found {
+        if let Some(node) = drift.node.as_ref().filter(|_| drift.hint.contains(hints::NODE)) {
+            drift.hint = drift.hint.replace(hints::NODE, &index.name(node)).into();
+        }
+    }
+    // Sort by kind, but put an unreachable or replaced primary first in two cases: its slots are unavailable, or its
+    // shard has no slots. The second case is urgent because Redis does not fail over such a primary, and no repair plan
+    // can start without it.
+    let empty_shards = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) == 0);
+    let empty_primaries: BTreeSet<&NodeId> = empty_shards.map(|shard| &shard.primary.id).collect();
+    let can_wait = |drift: &Drift| {
+        !is_node_absent(drift.kind)
+            || drift.slots.is_empty() && drift.node.as_ref().is_none_or(|node| !empty_primaries.contains(node))
+    };
+    found.sort_by(|a, b| (can_wait(a), a.kind, &a.shard, &a.node).cmp(&(can_wait(b), b.kind, &b.shard, &b.node)));
+    found
+}
+
+/// Returns the unplanned failovers that both the new primary and a majority of the primaries confirm.
+#[must_use]
+pub fn failovers(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> Vec<Failover> {
+    let index = SurveyIndex::new(topology, survey);
+    let found = topology.shards.iter().filter_map(|shard| index.failover(shard));
+    found.filter(|failover| !expected_changes.promotes(failover)).collect()
+}
+
+/// Returns the slots that a repair can fix, each with the shard that should own it. A slot that is unassigned in the
+/// table stays with the node that has it.
+///
+/// Slots are skipped if the repair cannot read their keys, or if their shard is lost or has no primary.
+#[must_use]
+pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> BTreeMap<Slot, ShardId> {
+    use DriftKind::{Disagreement, ForeignClaim, OpenSlot, TwoOwners, Uncovered};
+    let kinds = [Uncovered, TwoOwners, ForeignClaim, OpenSlot, Disagreement];
+    let found = drift(topology, survey, expected_changes);
+    let index = SurveyIndex::new(topology, survey);
+    let unrepairable = index.unrepairable_slots();
+    let shards = topology.shards.iter().map(|shard| &shard.id);
+    let eligible: BTreeSet<&ShardId> =
+        shards.filter(|shard| !index.is_shard_lost(shard) && index.foreign_replication(shard).is_none()).collect();
+    let mut destinations = BTreeMap::new();
+    for drift in found.iter().filter(|drift| kinds.contains(&drift.kind)) {
+        for slot in drift.slots.iter().filter(|slot| !unrepairable.contains(*slot)) {
+            let owner = topology.table.owner(slot).or_else(|| index.shard_for_unassigned(slot, drift.node.as_ref()));
+            destinations.extend(owner.filter(|owner| eligible.contains(owner)).map(|owner| (slot, owner.clone())));
+        }
+    }
+    destinations
+}
+
+/// Returns the hint for drift in `slots`: `default`, or manual instructions if a repair cannot fix some of the slots.
+fn hint_for_slots(
+    index: &SurveyIndex<'_>,
+    unrepairable: &SlotSet,
+    slots: &SlotSet,
+    default: &'static str,
+) -> &'static str {
+    let Some(slot) = slots.iter().find(|slot| unrepairable.contains(*slot)) else { return default };
+    let is_down = index.claims.of(slot).iter().any(|node| index.is_failed_unknown_owner(node));
+    if is_down { hints::START_UNKNOWN_NODE } else { hints::RESHARD_UNKNOWN_NODE }
+}
+
+const fn is_node_absent(kind: DriftKind) -> bool {
+    matches!(kind, DriftKind::Unreachable | DriftKind::OtherNode)
+}
+
+fn new_drift(kind: DriftKind, message: String) -> Drift {
+    Drift { kind, node: None, shard: None, slots: SlotSet::new(), message, hint: kind.hint().into() }
+}
+
+/// Finds nodes that are unreachable, were reset, or were replaced by another server.
+fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
+    let node_drift = |node: &NodeId, kind, message| Drift {
+        node: Some(node.clone()),
+        shard: index.shard_of(node).cloned(),
+        ..new_drift(kind, message)
+    };
+    let mut found = Vec::new();
+    for (id, node) in &index.survey.nodes {
+        let (kind, message) = match node.report.as_ref().map(|report| report.view.myself()) {
+            Ok(Some(_)) if index.view(id).is_some() => continue,
+            Ok(Some(me)) if me.id == *id => {
+                (DriftKind::OtherNode, format!("{} does not know this cluster", node.address))
+            }
+            Ok(Some(me)) => {
+                (DriftKind::OtherNode, format!("{} reports node ID {}, expected {id}", node.address, me.id))
+            }
+            Ok(None) => (DriftKind::OtherNode, format!("{} does not report its node ID", node.address)),
+            Err(reason) => (DriftKind::Unreachable, format!("{}: {reason}", node.address)),
+        };
+        if index.is_lost(id) {
+            // The operator already knows about a node that is marked as lost, so report it only while it owns slots.
+            // Report it as unreachable, even if another server now replies at its address.
+            if index.owns(id) {
+                let message = format!("{message}; it is marked as lost but still owns slots");
+                let slots = index.unavailable_slots(id);
+                let hint = hints::REASSIGN.into();
+                found.push(Drift { slots, hint, ..node_drift(id, DriftKind::Unreachable, message) });
+            }
+            continue;
+        }
+        if index.has_departed(id) && !index.owns(id) {
+            found.push(Drift { hint: hints::DEPARTED.into(), ..node_drift(id, DriftKind::MissingNode, message) });
+            continue;
+        }
+        let mut drift = node_drift(id, kind, message);
+        let peers = index.connected_primaries(id);
+        let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
+        let is_denied = matches!(node.report, Err(NodesError::Denied(_)));
+        if is_reset || peers.is_empty() && !is_denied {
+            drift.slots = index.unavailable_slots(id);
+            drift.message += &describe_outage(index, id, drift.slots.len());
+        }
+        if is_reset {
+            drift.hint = hints::RESET.into();
+        } else if let Some(Address { host, port }) = peers.first().and_then(|peer| index.moved(id, peer)) {
+            let peers = index.names(&peers);
+            drift.hint = format!(
+                "the node is connected to {peers} at another address, which the leader records once it can reach the \
+                 node there; if this persists, check allow_networks in [redis] and the controller's access to the \
+                 node, or, if it moved, run `node set {} --host {host} --port {port}`",
+                node.address
+            )
+            .into();
+        } else if let Err(error) = &node.report {
+            drift.hint = match error {
+                NodesError::Unresponsive(_) => hints::UNRESPONSIVE.into(),
+                _ if !peers.is_empty() => format!(
+                    "the node is running and connected to {}; check the controller's password, ACL user and network \
+                     access",
+                    index.names(&peers)
+                )
+                .into(),
+                NodesError::Loading(_) => "the node is running; wait until it has loaded its data".into(),
+                NodesError::Denied(_) => "the node is running; check the controller's password and ACL user".into(),
+                // Most primaries are unreachable, so the nodes may all have changed their addresses.
+                _ if 2 * index.primaries().count() < index.topology.shards.len() => {
+                    format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", kind.hint()).into()
+                }
+                NodesError::Refused(_) | NodesError::Unavailable(_) => kind.hint().into(),
+            };
+        }
+        found.push(drift);
+    }
+    found
+}
+
+/// Returns a message suffix that describes the outage caused by a missing primary, whose `slots` slots are unavailable.
+/// Returns an empty string if `node` is not a primary or `slots` is 0.
+fn describe_outage(index: &SurveyIndex<'_>, node: &NodeId, slots: usize) -> String {
+    let shard = index.topology.shards.iter().find(|shard| shard.primary.id == *node && slots > 0);
+    shard.map_or_else(String::new, |shard| {
+        let has_replica = shard.replicas.iter().any(|replica| index.view(&replica.id).is_some());
+        let replicas = if has_replica { "" } else { ", and no replica is reachable" };
+        let others = if index.primaries().any(|(other, _)| index.serves(other) == Some(false)) {
+            "; other primaries reply with CLUSTERDOWN"
+        } else {
+            ""
+        };
+        format!("; primary of shard {}: its {slots} slots are unavailable{replicas}{others}", shard.id)
+    })
+}
+
+/// Finds nodes whose role differs from the topology, ignoring planned role changes.
+fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let mut found = Vec::new();
+    for shard in &index.topology.shards {
+        let failover = index.failover(shard);
+        if let Some(Failover { from, to, .. }) =
+            failover.as_ref().filter(|failover| !expected_changes.promotes(failover))
+        {
+            let message = format!("{} is primary of shard {}, not {}", index.name(to), shard.id, index.name(from));
+            let node = Some(to.clone());
+            let shard = Some(shard.id.clone());
+            found.push(Drift { node, shard, ..new_drift(DriftKind::Failover, message) });
+        }
+        let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
+        for node in nodes.filter(|node| !expected_changes.roles.contains(&node.id)) {
+            let Some(role) = index.role(&node.id) else { continue };
+            let is_primary = failover.as_ref().map_or(node.id == shard.primary.id, |failover| failover.to == node.id);
+            let name = index.name(&node.id);
+            let message = match role {
+                Role::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {
+                    format!("{name} of shard {} replicates {}", shard.id, index.name(primary))
+                }
+                Role::ReplicaOf(_) if is_primary && failover.is_none() => {
+                    format!("{name} should be the primary of shard {}, but is a replica", shard.id)
+                }
+                Role::Master if !is_primary => {
+                    format!("{name} should be a replica in shard {}, but is a primary", shard.id)
+                }
+                _ => continue,
+            };
+            let id = Some(node.id.clone());
+            let shard_id = Some(shard.id.clone());
+            let mut drift = Drift { node: id, shard: shard_id, ..new_drift(DriftKind::ReplicaElsewhere, message) };
+            if let Role::ReplicaOf(primary) = role
+                && index.is_unreachable_owner(primary)
+            {
+                drift.hint = hints::LAST_COPY.into();
+            } else if repairs::can_reattach(index, shard, &node.id) {
+                drift.hint = hints::REATTACH.into();
+            } else if !index.claims.has(&node.id)
+                && (index.topology.table.count_of(&shard.id) == 0 || node.state == NodeState::Draining && !is_primary)
+            {
+                // A primary can be removed only after its replicas.
+                let nodes = shard.replicas.iter().filter(|_| node.id == shard.primary.id).chain([node]);
+                let commands: Vec<String> = nodes.map(|node| format!("`node remove {node}`")).collect();
+                drift.hint = format!("the node is drained; run {}", commands.join(", then ")).into();
+            }
+            found.push(drift);
+        }
+    }
+    found
+}
+
+/// Compares each node's `CLUSTER NODES` output with the topology, and reports the nodes listed in only one of them.
+fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let mut unknown: BTreeMap<&NodeId, (Option<String>, bool, Vec<&NodeId>)> = BTreeMap::new();
+    let mut missing: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
+    for (observer, view) in &index.views {
+        // Walk this node's `CLUSTER NODES` entries and the topology's nodes in step. Both are sorted by ID.
+        let mut lines = view.nodes.iter().peekable();
+        let mut members = index.members.keys().peekable();
+        loop {
+            let order = match (lines.peek(), members.peek()) {
+                (Some(line), Some(member)) => line.id.cmp(member),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+                (None, None) => break,
+            };
+            let line = lines.next_if(|_| order != Ordering::Greater);
+            let member = members.next_if(|_| order != Ordering::Less);
+            match (line, member) {
+                (Some(node), None) => {
+                    let address = node.host.as_ref().map(|host| format!("{host}:{}", node.port));
+                    let handshake = node.role == Role::Handshake;
+                    unknown.entry(&node.id).or_insert((address, handshake, Vec::new())).2.push(observer);
+                }
+                (None, Some(node)) if !index.is_lost(node) && !index.has_departed(node) => {
+                    missing.entry(node).or_default().push(observer);
+                }
+                _ => {}
+            }
+        }
+    }
+    let to_drift = |(node, (known_address, handshake, peers)): (&NodeId, (Option<String>, bool, Vec<&NodeId>))| {
+        let peers = index.names(&peers);
+        let address = known_address.as_deref().unwrap_or("no address");
+        let is_down = index.is_failed_unknown_owner(node);
+        let down = if is_down { "; it is down and owns slots" } else { "" };
+        let message = match (handshake, expected_changes.removed.contains(node)) {
+            (true, _) => format!("a node at {address} is in handshake, known to {peers}"),
+            (false, true) => format!("node {node} at {address} was removed but is still known to {peers}{down}"),
+            (false, false) => format!("node {node} at {address} is not in the topology but is known to {peers}{down}"),
+        };
+        // Do not suggest `CLUSTER FORGET` for a node that owns slots, because the keys in those slots would be lost.
+        let hint = match (index.claims.has(node), &known_address) {
+            (true, _) if is_down => hints::START_UNKNOWN_NODE.into(),
+            (true, _) => hints::RESHARD_UNKNOWN_NODE.into(),
+            _ if repairs::is_ghost(index, node) => hints::FORGET.into(),
+            (false, Some(address)) => format!("run `node add {address}`, or {}", DriftKind::UnknownNode.hint()).into(),
+            (false, None) => DriftKind::UnknownNode.hint().into(),
+        };
+        Drift { node: Some(node.clone()), hint, ..new_drift(DriftKind::UnknownNode, message) }
+    };
+    let mut found: Vec<Drift> = unknown.into_iter().map(to_drift).collect();
+    found.extend(missing.into_iter().map(|(node, peers)| {
+        let message = format!("{} does not know {}", index.names(&peers), index.name(node));
+        let shard = index.shard_of(node).cloned();
+        Drift { node: Some(node.clone()), shard, ..new_drift(DriftKind::MissingNode, message) }
+    }));
+    found
+}
+
+/// Finds reachable nodes that are marked as failed, and `CLUSTERDOWN` states that no other drift explains.
+fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
+    let is_primary = |node: &NodeId| index.topology.shards.iter().any(|shard| shard.primary.id == *node);
+    let explains = |drift: &Drift| match drift.kind {
+        DriftKind::Uncovered | DriftKind::TwoOwners | DriftKind::StaleAddress => true,
+        kind => is_node_absent(kind) && drift.node.as_ref().is_some_and(is_primary),
+    };
+    let mut failed: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
+    for (observer, view) in index.primaries() {
+        for node in view.nodes.iter().filter(|node| node.health == Health::Failed).map(|node| &node.id) {
+            if index.view(node).is_some() && !index.is_lost(node) {
+                failed.entry(node).or_default().push(observer);
+            }
+        }
+    }
+    for node in
+        found.iter().filter(|drift| drift.kind == DriftKind::StaleAddress).filter_map(|drift| drift.node.as_ref())
+    {
+        failed.remove(node);
+    }
+    let mut drifts: Vec<Drift> = Vec::new();
+    for (node, peers) in failed {
+        let message = format!("{} is reachable, but is marked fail by {}", index.name(node), index.names(&peers));
+        let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
+        drifts.push(Drift { node, shard, ..new_drift(DriftKind::MarkedFailed, message) });
+    }
+    // A primary that wrongly believes that a dead node owns a slot replies with `CLUSTERDOWN`. Skip such primaries:
+    // they are already reported as `Disagreement`, and repairing that also ends the `CLUSTERDOWN`.
+    let has_stale_view = |node: &NodeId| {
+        found.iter().any(|drift| drift.kind == DriftKind::Disagreement && drift.node.as_ref() == Some(node))
+    };
+    let down = index
+        .primaries()
+        .map(|(node, _)| node)
+        .filter(|node| index.serves(node) == Some(false) && !has_stale_view(node));
+    let down: Vec<&NodeId> = down.collect();
+    if !down.is_empty() && !found.iter().any(explains) {
+        let message = format!("the cluster is down on {}: clients receive CLUSTERDOWN", index.names(&down));
+        let is_unassigned =
+            |slot: &Slot| index.claims.of(*slot).is_empty() && index.topology.table.owner(*slot).is_none();
+        let slots: SlotSet = Slot::all().filter(is_unassigned).collect();
+        drifts.push(if slots.is_empty() {
+            new_drift(DriftKind::ClusterDown, message)
+        } else {
+            let message = format!("{message}; {} are unassigned", format_slots(&slots));
+            Drift {
+                slots,
+                hint: "run `plan create`, which assigns the slots".into(),
+                ..new_drift(DriftKind::ClusterDown, message)
+            }
+        });
+    }
+    drifts
+}
+
+/// Formats slots as `slot 5` or `7 slots (5-9,11,13)`.
+fn format_slots(slots: &SlotSet) -> String {
+    const RANGES_MAX: usize = 4;
+    let ranges = slots.ranges();
+    let shown: Vec<String> = ranges.iter().take(RANGES_MAX).map(ToString::to_string).collect();
+    let more = if ranges.len() > RANGES_MAX { ",…" } else { "" };
+    match slots.len() {
+        1 => format!("slot {}", shown.join("")),
+        count => format!("{count} slots ({}{more})", shown.join(",")),
+    }
+}
+
+#[cfg(test)]
+mod tests;

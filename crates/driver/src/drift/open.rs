@@ -1,0 +1,65 @@
+//! Finds open slots (slots marked as migrating or importing) that no running rollout action accounts for.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_cluster_nodes::{Flag, Role};
+use slotkeeper_core::domain::{NodeId, Slot, SlotSet};
+
+use super::index::SurveyIndex;
+use super::{Drift, DriftKind, ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+
+/// Finds unexpected migrating and importing flags on primaries.
+pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let mut found: BTreeMap<(&NodeId, &Flag), SlotSet> = BTreeMap::new();
+    for (node, view) in index.primaries() {
+        let flags = view.myself().into_iter().flat_map(|me| &me.open);
+        for open in flags.filter(|open| !expected_changes.busy.contains_key(&open.slot)) {
+            found.entry((node, &open.flag)).or_default().insert(open.slot);
+        }
+    }
+    if found.is_empty() {
+        return Vec::new();
+    }
+    let unrepairable = index.unrepairable_slots();
+    let to_drift = |((node, flag), slots): ((&NodeId, &Flag), SlotSet)| {
+        let (direction, other) = match flag {
+            Flag::Migrating(other) => ("migrating to", other),
+            Flag::Importing(other) => ("importing from", other),
+        };
+        let message = format!("{}: {} is {direction} {}", format_slots(&slots), index.name(node), index.name(other));
+        let shard = index.shard_of(node).cloned();
+        let is_shard_lost =
+            |slot: Slot| index.topology.table.owner(slot).is_some_and(|owner| index.is_shard_lost(owner));
+        let hint = if slots.iter().any(is_shard_lost) { hints::CLOSE_AND_IMPORT } else { DriftKind::OpenSlot.hint() };
+        let hint = hint_for_slots(index, &unrepairable, &slots, hint).into();
+        Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::OpenSlot, message) }
+    };
+    found.into_iter().map(to_drift).collect()
+}
+
+/// Finds slots that a replica still marks as migrating or importing although its primary does not. Valkey 8 clears the
+/// mark only on replicas that are online. If a replica with a stale mark is promoted, requests for new keys are
+/// redirected in a loop.
+pub(super) fn on_replicas(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let mut found = Vec::new();
+    for (node, view) in index.views.iter().copied() {
+        let Some(me) = view.myself() else { continue };
+        let Role::ReplicaOf(primary) = &me.role else { continue };
+        let Some(primary_view) = index.view(primary).filter(|_| index.role(primary) == Some(&Role::Master)) else {
+            continue;
+        };
+        let is_stale = |slot: &Slot| primary_view.flag(*slot).is_none() && !expected_changes.busy.contains_key(slot);
+        let slots: SlotSet = me.open.iter().map(|open| open.slot).filter(is_stale).collect();
+        let Some(first) = slots.iter().next() else { continue };
+        let each = if slots.len() > 1 { " (repeat for each slot)" } else { "" };
+        let replica = index.name(node);
+        let primary = index.name(primary);
+        let message =
+            format!("{}: open on replica {replica}, but closed on its primary {primary}", format_slots(&slots));
+        let hint =
+            format!("CLUSTER SETSLOT {first} STABLE at {primary}{each}, which propagates to its replicas").into();
+        let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
+        found.push(Drift { node, shard, slots, hint, ..new_drift(DriftKind::OpenAtReplica, message) });
+    }
+    found
+}

@@ -1,0 +1,148 @@
+//! Compares slot ownership on the nodes with the slot table.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{NodeId, ShardId, Slot, SlotSet};
+
+use super::index::SurveyIndex;
+use super::{Drift, DriftKind, ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+
+/// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
+/// recorded owner are reported as one item.
+pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let mut groups: BTreeMap<(&[&NodeId], Option<&ShardId>), SlotSet> = BTreeMap::new();
+    for (run, claimants) in index.claims.runs() {
+        for (owner, part) in index.topology.table.runs_in(run) {
+            let slots = part.slots().filter(|slot| !expected_changes.busy.contains_key(slot));
+            let group = groups.entry((claimants, owner)).or_default();
+            for slot in slots {
+                group.insert(slot);
+            }
+        }
+    }
+    let mut found: Vec<(DriftKind, &[&NodeId], Option<&ShardId>, SlotSet)> = Vec::new();
+    for ((claimants, owner), slots) in groups.into_iter().filter(|(_, slots)| !slots.is_empty()) {
+        let shards: BTreeSet<Option<&ShardId>> = claimants.iter().map(|node| index.shard_of(node)).collect();
+        let kind = match (claimants, owner) {
+            ([], None) => continue,
+            // If no primary is reachable, every slot looks unowned. Skip these: the unreachable nodes are already
+            // reported.
+            ([], Some(_)) if index.primaries().next().is_none() => continue,
+            ([], Some(_)) => DriftKind::Uncovered,
+            _ if shards.len() > 1 || shards.first() == Some(&None) && claimants.len() > 1 => DriftKind::TwoOwners,
+            _ if shards.first() == Some(&owner) && owner.is_some() => continue,
+            _ => DriftKind::ForeignClaim,
+        };
+        found.push((kind, claimants, owner, slots));
+    }
+    if found.is_empty() {
+        return Vec::new();
+    }
+    let unrepairable = index.unrepairable_slots();
+    let to_drift = |(kind, claimants, owner, slots): (DriftKind, &[&NodeId], Option<&ShardId>, SlotSet)| {
+        let names: Vec<String> = claimants.iter().map(|node| index.name(node)).collect();
+        let table = owner.map_or_else(|| "none".to_owned(), |shard| format!("shard {shard}"));
+        let slot_list = format_slots(&slots);
+        let message = match kind {
+            DriftKind::Uncovered => format!("{slot_list}: not owned by any node; recorded owner: {table}"),
+            DriftKind::TwoOwners => {
+                format!("{slot_list}: claimed by {}; recorded owner: {table}", names.join(" and "))
+            }
+            _ => format!("{slot_list}: owned by {}; recorded owner: {table}", names.join(" and ")),
+        };
+        let node = claimants.first().map(|node| (*node).clone());
+        let hint = match owner {
+            Some(owner) if index.is_shard_lost(owner) => kind.hint_for_lost_owner(),
+            None if !claimants.iter().any(|node| index.role(node).is_some()) => hints::UNREACHABLE_OWNER,
+            _ => kind.hint(),
+        };
+        let restore = owner.and_then(|owner| demoted_shard_hint(index, owner, claimants));
+        let hint = restore.unwrap_or_else(|| hint_for_slots(index, &unrepairable, &slots, hint).into());
+        Drift { node, shard: owner.cloned(), slots, hint, ..new_drift(kind, message) }
+    };
+    found.into_iter().map(to_drift).collect()
+}
+
+/// Returns the hint for a shard that has no primary because its nodes now replicate another shard.
+fn demoted_shard_hint(index: &SurveyIndex<'_>, owner: &ShardId, claimants: &[&NodeId]) -> Option<Cow<'static, str>> {
+    const REIMPORT: &str = "run `cluster import --replace --seed HOST:PORT` to accept the current topology";
+    let (replica, upstream) = index.foreign_replication(owner).filter(|_| !claimants.is_empty())?;
+    if *claimants == [upstream] && index.owns_only_of(owner, upstream) {
+        return Some(
+            format!(
+                "run CLUSTER FAILOVER at {}, which replicates the current owner; or {REIMPORT}",
+                index.name(replica)
+            )
+            .into(),
+        );
+    }
+    Some(REIMPORT.into())
+}
+
+/// Finds slots that a rollout is moving but that are claimed by a node outside the move's source and target shards.
+pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let mut found: BTreeMap<(&NodeId, Option<&ShardId>), SlotSet> = BTreeMap::new();
+    for (slot, shards) in &expected_changes.busy {
+        for node in index.claims.of(*slot) {
+            if index.shard_of(node).is_none_or(|shard| !shards.contains(shard)) {
+                found.entry((*node, index.topology.table.owner(*slot))).or_default().insert(*slot);
+            }
+        }
+    }
+    let to_drift = |((node, owner), slots): ((&NodeId, Option<&ShardId>), SlotSet)| {
+        let recorded = owner.and_then(|id| index.topology.shards.iter().find(|shard| shard.id == *id));
+        let table = recorded.map_or_else(|| "none".to_owned(), |shard| shard.primary.to_string());
+        let slot_list = format_slots(&slots);
+        let claimant = index.name(node);
+        let message = format!(
+            "{slot_list}: being migrated, but owned by {claimant}, which is neither source nor target; recorded \
+             owner: {table}"
+        );
+        let shard = owner.cloned();
+        let first = slots.iter().next().expect("each entry of `found` has at least one slot");
+        let restore = recorded
+            .map(|shard| hints::restore_owner_command(first, slots.len() > 1, &shard.primary, &shard.primary.id));
+        let restore = restore.map_or_else(String::new, |restore| {
+            format!("{restore}, only if no keys were moved, then run `rollout resume`; or ")
+        });
+        let hint = format!("{restore}run `rollout abort`, then run `plan create --repair`").into();
+        Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::ForeignClaim, message) }
+    };
+    found.into_iter().map(to_drift).collect()
+}
+
+/// Finds primaries whose `CLUSTER NODES` output has the wrong owner for a slot. Checks only slots that exactly one node
+/// claims.
+pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
+    let (numbers, mut owners) = index.sole_owners();
+    for slot in expected_changes.busy.keys() {
+        owners[slot.index()] = 0;
+    }
+    let mut found = Vec::new();
+    for (observer, view) in index.primaries() {
+        let mut reported = vec![0; owners.len()];
+        for line in view.nodes.iter().filter(|line| !line.ranges.is_empty()) {
+            let number = numbers.get(&line.id).copied().unwrap_or(0);
+            for range in &line.ranges {
+                reported[range.first().index()..=range.last().index()].fill(number);
+            }
+        }
+        let differs = |slot: &Slot| owners[slot.index()] != 0 && owners[slot.index()] != reported[slot.index()];
+        let slots: SlotSet = Slot::all().filter(differs).collect();
+        if !slots.is_empty() {
+            let down = if index.serves(observer) == Some(false) { "; its clients receive CLUSTERDOWN" } else { "" };
+            let slot_list = format_slots(&slots);
+            let name = index.name(observer);
+            let message = format!("{slot_list}: {name} has a stale view of the owner{down}");
+            let shard = index.shard_of(observer).cloned();
+            found.push(Drift {
+                node: Some(observer.clone()),
+                shard,
+                slots,
+                ..new_drift(DriftKind::Disagreement, message)
+            });
+        }
+    }
+    found
+}

@@ -1,0 +1,43 @@
+//! Tests which reports from other nodes are sufficient to accept that a node has changed its address.
+
+use super::*;
+
+/// Returns the new address that `relocate` chooses for primary P1 when P1 is unreachable and `peers` list it at
+/// 10.0.0.9:7.
+fn expected_address(topology: &Topology, peers: &[&'static str]) -> Option<String> {
+    let mut texts = NodeOutputs::of(HEALTHY);
+    texts.edit(peers, &format!("{P1} 127.0.0.1:21000"), &format!("{P1} 10.0.0.9:7"));
+    let relocated = relocate(topology, &texts.survey(topology, &[P1]))?;
+    relocated.nodes().find(|node| node.id == id(P1)).map(ToString::to_string)
+}
+
+#[test]
+fn new_address_needs_a_majority_of_the_slot_owners() {
+    let mut topology = topology();
+    assert_eq!(expected_address(&topology, &[P2, P3]).as_deref(), Some("10.0.0.9:7"));
+    assert_eq!(expected_address(&topology, &[P2]), None);
+    topology.table.assign("10923-16383".parse().unwrap(), Some(&ShardId::new(P2).unwrap())).unwrap();
+    assert_eq!(expected_address(&topology, &[P2]).as_deref(), Some("10.0.0.9:7"), "P3 has no slots and no vote");
+}
+
+#[test]
+fn dns_name_is_kept_but_placeholder_is_replaced() {
+    for (host, expected) in [("a.example.test", "a.example.test:7"), ("a.invalid", "10.0.0.9:7")] {
+        let mut topology = topology();
+        let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == id(P1)).unwrap();
+        shard.primary.host = slotkeeper_core::domain::Host::new(host).unwrap();
+        assert_eq!(expected_address(&topology, &[P2, P3]).as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn server_at_the_new_address_must_report_the_node_id() {
+    let topology = topology();
+    let mut survey = NodeOutputs::of(HEALTHY).survey(&topology, &[]);
+    survey.nodes.get_mut(&id(P1)).unwrap().address = "10.0.0.9:7".parse().unwrap();
+    let updates: Vec<String> = address_updates(&topology, &survey).iter().map(ToString::to_string).collect();
+    assert_eq!(updates, ["10.0.0.9:7"]);
+    let other = survey.nodes[&id(P2)].report.clone();
+    survey.nodes.get_mut(&id(P1)).unwrap().report = other;
+    assert_eq!(address_updates(&topology, &survey), []);
+}

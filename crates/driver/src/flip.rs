@@ -1,0 +1,26 @@
+//! The driver for caches. It changes slot ownership in the table and moves no data.
+
+use futures::future::{BoxFuture, ready};
+use slotkeeper_core::domain::{DriverKind, Topology};
+
+use super::{Driver, DriverError, Job};
+
+/// The driver of kind `flip`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Flip;
+
+impl Driver for Flip {
+    fn kind(&self) -> DriverKind {
+        DriverKind::Flip
+    }
+
+    fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
+        let unsupported =
+            || DriverError::Pause(format!("the flip driver cannot execute action {}", job.action.id).into());
+        Box::pin(ready(if self.supports(&job.action.kind) { Ok(()) } else { Err(unsupported()) }))
+    }
+
+    fn verify<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(ready(Ok(())))
+    }
+}

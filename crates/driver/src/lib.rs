@@ -1,0 +1,225 @@
+//! Drivers execute plan actions on data nodes. There is one driver per kind of cluster.
+//!
+//! A driver knows nothing about Raft or scheduling. The executor commits the start of an action (the *intent*) to the
+//! Raft log before it calls the driver, and commits the outcome afterwards.
+
+pub mod drift;
+mod flip;
+pub mod health;
+mod lease;
+#[cfg(any(test, feature = "test-util"))]
+pub mod observe_only;
+mod manual;
+pub mod nodes;
+pub mod redis;
+#[cfg(any(test, feature = "test-util"))]
+mod scripted;
+mod progress;
+mod reason;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::{
+    Action, ActionKind, ClusterName, DriverKind, Limits, Node, PlanId, ShardId, SlotSet, Topology,
+};
+use tracing::{error, warn};
+
+pub use self::flip::Flip;
+pub use self::lease::Lease;
+pub use self::manual::Manual;
+pub use self::nodes::{LeaseGuard, NodeAdmin};
+pub use self::progress::{MigrationCounters, ProgressReporter, Transfer};
+pub use self::reason::{Hint, Reason};
+#[cfg(any(test, feature = "test-util"))]
+pub use self::scripted::{Script, Scripted};
+
+/// One action to execute or roll back.
+#[derive(Clone, Debug)]
+pub struct Job {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The plan that contains the action.
+    pub plan: PlanId,
+    /// The action to execute. If the scheduler merged other moves into it, it also includes their slots.
+    pub action: Action,
+    /// Whether to execute the action or roll it back.
+    pub direction: Direction,
+    /// The topology at the time when the start of the action was committed.
+    pub topology: Arc<Topology>,
+    /// For the rollback of a `SetReplicaOf`, the node's original shard.
+    pub came_from: Option<ShardId>,
+    /// The shards involved in the action that have failed over since it began. They may have lost acknowledged writes.
+    pub failed_over: BTreeSet<ShardId>,
+    /// Whether the driver may have been called for this action before, by this leader or a former one.
+    pub resumed: bool,
+    /// The plan's rate and concurrency limits.
+    pub limits: Limits,
+    /// Names of the checks that were acknowledged when the plan was approved.
+    pub acks: Arc<BTreeSet<String>>,
+    /// Whether the rollout was aborting or rolling back when this job was created. If so, the driver reverts an action
+    /// that cannot complete.
+    pub ending: bool,
+    /// The leader lease. The driver checks it before every batch of commands.
+    pub lease: Lease,
+    /// Lets the driver tell the executor why the action is waiting, and report warnings and data loss.
+    pub progress: ProgressReporter,
+}
+
+impl Job {
+    /// Returns whether the rollout is being aborted or rolled back. Always false for a job that itself undoes an
+    /// action.
+    #[must_use]
+    pub fn is_ending(&self) -> bool {
+        self.direction == Direction::Forward && (self.ending || self.progress.is_ending())
+    }
+
+    /// Attaches a permanent warning to the rollout. The executor commits it before the action's outcome.
+    pub fn warn(&self, message: &str) {
+        warn!(cluster = %self.cluster, action = %self.action.id, warning = message, "action reported a warning");
+        self.progress.warn(self.action.id, message);
+    }
+
+    /// Reports evidence that keys in `slots` were lost.
+    ///
+    /// The executor starts no further action and commits the report before this action's outcome. The rollout is then
+    /// blocked until an operator acknowledges the loss or aborts, and it can no longer end as `succeeded`. The action
+    /// should still return `Ok` if its slots moved.
+    pub fn report_data_loss(&self, slots: &SlotSet, message: &str) {
+        error!(cluster = %self.cluster, action = %self.action.id, %slots, evidence = message, "data loss detected");
+        self.progress.report_data_loss(self.action.id, self.direction, slots, message);
+    }
+}
+
+/// Load measurements of a node. The executor compares them with the back-off limits in the cluster's policy.
+#[derive(Clone, Copy, Debug)]
+pub struct Vitals {
+    /// The longest round-trip time among the queries that read these measurements.
+    pub latency: Duration,
+    /// Used memory and capacity in bytes, if reported.
+    pub memory: Option<(u64, u64)>,
+    /// The replication offset in bytes. `None` if it is not reported or the node is disconnected from its primary.
+    pub offset: Option<u64>,
+}
+
+/// The direction in which an action is executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// As planned.
+    Forward,
+    /// Reversed, for a rollback.
+    Back,
+}
+
+/// A driver failure. The variant determines how the executor reacts.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DriverError {
+    /// A transient failure. The executor retries with backoff a limited number of times.
+    #[error("{0}")]
+    Retry(Reason),
+    /// An operator must intervene. The rollout is blocked.
+    #[error("{0}")]
+    Pause(Reason),
+    /// Continuing is unsafe. The rollout ends after the actions in flight.
+    #[error("{0}")]
+    Abort(Reason),
+    /// The action failed and left the nodes in their previous state. Other actions continue.
+    #[error("{0}")]
+    Failed(Reason),
+    /// The action is partly applied. It stays in flight and is retried, and the rollout is blocked.
+    #[error("{0}")]
+    Incomplete(Reason),
+}
+
+impl DriverError {
+    /// Returns the message and hint.
+    #[must_use]
+    pub const fn reason(&self) -> &Reason {
+        let (Self::Retry(reason)
+        | Self::Pause(reason)
+        | Self::Abort(reason)
+        | Self::Failed(reason)
+        | Self::Incomplete(reason)) = self;
+        reason
+    }
+}
+
+/// Executes actions. Every method must be idempotent, because a new leader repeats unfinished calls.
+pub trait Driver: Send + Sync {
+    /// Returns the kind of cluster that this driver supports.
+    fn kind(&self) -> DriverKind;
+
+    /// Returns whether the executor begins and finishes actions. Otherwise an external program does so through the API.
+    fn is_executor_driven(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the driver can execute `action`.
+    fn supports(&self, action: &ActionKind) -> bool {
+        self.kind().can(action)
+    }
+
+    /// Prevents leaders of earlier terms from sending commands to the nodes. Called once per term and cluster before
+    /// the first action, and retried until it succeeds.
+    fn fence<'a>(
+        &'a self,
+        _cluster: &'a ClusterName,
+        _topology: &'a Topology,
+        _lease: &'a Lease,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Sets the current node addresses, which take precedence over those in [`Job::topology`]. Called before the first
+    /// action of a rollout and whenever an address changes during it.
+    fn set_addresses(&self, _cluster: &ClusterName, _topology: &Topology) {}
+
+    /// Called when this member loses Raft leadership. Drops the node connections and other state kept for that term.
+    fn step_down(&self) {}
+
+    /// Executes one action to completion. The future is dropped if this member loses leadership.
+    fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>>;
+
+    /// Returns the node administration interface, if the driver has one.
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
+        None
+    }
+
+    /// Reads a node's latency, memory usage and replication offset. The error explains why they are unknown.
+    fn read_vitals<'a>(&'a self, _node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
+        Box::pin(std::future::ready(Err("the driver does not query nodes".to_owned())))
+    }
+
+    /// Checks that no reachable node still marks any of the slots as migrating or importing. Called before an abort or
+    /// a rollback completes.
+    fn verify_slots_closed<'a>(
+        &'a self,
+        _topology: &'a Topology,
+        _slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Looks for a primary that owns slots and is down, and returns a description of it. Such an outage can explain why
+    /// actions on other shards fail.
+    fn find_outage<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Checks that the keys which `plan` has moved are still on their targets, and reports missing ones to `progress`.
+    /// Called before a rollout completes.
+    fn check_moved_keys<'a>(
+        &'a self,
+        _cluster: &'a ClusterName,
+        _plan: &'a PlanId,
+        _topology: &'a Topology,
+        _progress: &'a ProgressReporter,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Checks that the nodes agree with the slot table and that no slot is migrating or importing.
+    fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>>;
+}

@@ -1,0 +1,386 @@
+//! Node administration: discovery, inspection and membership changes. See [`super::Driver::nodes`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use slotkeeper_cluster_nodes::{ImportedCluster, View};
+use slotkeeper_core::domain::{Address, ClusterName, Host, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
+use tokio::time::timeout;
+
+use super::Lease;
+
+/// Inspects, adds and removes data nodes. Every call has a timeout and a reply size limit.
+pub trait NodeAdmin: Send + Sync {
+    /// Returns the key size in bytes above which a reviewer must acknowledge the migration, because `MIGRATE` blocks
+    /// both servers while it transfers a key.
+    fn big_key_bytes(&self) -> u64;
+
+    /// Returns whether the nodes reject commands from a former leader.
+    fn are_fenced(&self) -> bool;
+
+    /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
+    fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
+
+    /// Queries every node of the cluster. Errors are recorded per node.
+    fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey>;
+
+    /// Counts the keys in `slots` on their primaries and samples key sizes.
+    fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
+
+    /// Selects the migration method for each route (a pair of source and target shards) by probing both primaries.
+    /// Changes nothing.
+    fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
+    -> BoxFuture<'a, RouteMethods>;
+
+    /// Checks that a slot repair can query the primaries of `shards` and migrate keys between each `(source, target)`
+    /// pair in `routes`. Returns one message per problem.
+    fn check_repair<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a BTreeSet<ShardId>,
+        routes: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, Vec<String>>;
+
+    /// Checks that a server can join. It must be empty, be in cluster mode, and know only this cluster's nodes and the
+    /// servers in `together`, which join in the same request. Changes nothing.
+    fn inspect<'a>(
+        &'a self,
+        topology: &'a Topology,
+        address: &'a Address,
+        together: &'a [Address],
+    ) -> BoxFuture<'a, Result<Candidate, NodesError>>;
+
+    /// Adds an inspected server to the cluster and waits until every node knows it. Idempotent.
+    fn admit<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        topology: &'a Topology,
+        candidate: &'a Candidate,
+        replica_of: Option<&'a NodeId>,
+    ) -> BoxFuture<'a, Result<(), NodesError>>;
+
+    /// Waits until the admitted servers accept client commands, which takes a few seconds after joining.
+    fn wait_until_serving<'a>(
+        &'a self,
+        topology: &'a Topology,
+        candidates: &'a [Candidate],
+    ) -> BoxFuture<'a, Result<(), NodesError>>;
+
+    /// Asks `peers` to connect to `node` at the address in `survey`. Does not wait for the result. Idempotent.
+    fn introduce<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        survey: &'a Survey,
+        node: &'a NodeId,
+        peers: &'a [&'a NodeId],
+    ) -> BoxFuture<'a, Result<(), NodesError>>;
+
+    /// Resets `node` if it is reachable and makes all other nodes forget it. Idempotent.
+    fn forget<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        topology: &'a Topology,
+        node: &'a NodeId,
+    ) -> BoxFuture<'a, Result<Removal, NodesError>>;
+}
+
+/// The leader's authority to change a cluster's nodes during one term.
+#[derive(Clone, Debug)]
+pub struct LeaseGuard {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// Checked before every command that changes a node.
+    pub lease: Lease,
+}
+
+/// How long to wait for an expired lease to be renewed.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl LeaseGuard {
+    /// Waits up to two seconds for a valid lease.
+    ///
+    /// # Errors
+    /// Returns [`NodesError::Unavailable`] if the lease is not renewed in time.
+    pub async fn confirm(&self) -> Result<(), NodesError> {
+        timeout(LEASE_TIMEOUT, self.lease.held()).await.map_err(|_| {
+            NodesError::Unavailable(format!(
+                "could not confirm the leader lease within {LEASE_TIMEOUT:?}; no further commands were sent to the \
+                 nodes; retry the request"
+            ))
+        })
+    }
+}
+
+/// An error from querying or changing nodes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodesError {
+    /// The state of the server or the cluster does not allow the operation.
+    #[error("{0}")]
+    Refused(String),
+    /// The server rejected the controller's credentials or permissions.
+    #[error("{0}")]
+    Denied(String),
+    /// The server is still loading its data. Transient.
+    #[error("{0}")]
+    Loading(String),
+    /// The server accepts connections but did not reply in time. Transient.
+    #[error("{0}")]
+    Unresponsive(String),
+    /// The server is unreachable, or the nodes did not converge in time. Transient.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// How much a survey reads from each node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Depth {
+    /// Only `CLUSTER NODES`, [`Facts::serves`] and [`Facts::endpoints`].
+    Views,
+    /// `CLUSTER NODES` and all [`Facts`].
+    Full,
+}
+
+/// A running cluster, as reported by its primaries.
+#[derive(Clone, Debug)]
+pub struct Discovery {
+    /// The nodes, shards and slots.
+    pub imported: ImportedCluster,
+    /// The total number of keys on the reachable primaries.
+    pub keys: u64,
+}
+
+/// The results of querying every node of a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// One entry per node of the topology.
+    pub nodes: BTreeMap<NodeId, NodeSurvey>,
+}
+
+/// The result of querying one node.
+#[derive(Clone, Debug)]
+pub struct NodeSurvey {
+    /// The address that was queried.
+    pub address: Address,
+    /// The node's report, or the reason why the query failed.
+    pub report: Result<NodeReport, NodesError>,
+}
+
+/// The state that a node reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeReport {
+    /// The parsed `CLUSTER NODES` output.
+    pub view: View,
+    /// The server's status and configuration.
+    pub facts: Facts,
+}
+
+/// Estimates how many seconds of writes a replica missed. This is how long the primary kept answering the replica's
+/// cluster bus pings after the replication link broke. The true gap can be up to half of `cluster-node-timeout` longer.
+///
+/// Returns `None` if no gap is known, and [`u64::MAX`] if the replica has had no link since it started.
+#[must_use]
+pub fn missed_s(replica: &View, primary: &NodeId, link_lost_ms: Option<u64>) -> Option<u64> {
+    let pong_received_ms = replica.node(primary)?.pong_received_ms;
+    let lost_ms = link_lost_ms?;
+    let missed_s = if lost_ms == 0 { u64::MAX } else { pong_received_ms.saturating_sub(lost_ms) / 1000 };
+    // If the link broke because the primary crashed, the link loss is later than the last pong, so there is no gap.
+    (missed_s > 0).then_some(missed_s)
+}
+
+/// A server's status and configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
+pub struct Facts {
+    /// A random ID that changes on every restart.
+    pub run_id: String,
+    /// `redis` or `valkey`.
+    pub server: String,
+    /// The server version.
+    pub version: String,
+    /// Whether cluster mode is enabled.
+    pub cluster: bool,
+    /// Whether `CLUSTER INFO` reports `cluster_state:ok`, if known. Even a [`Depth::Views`] query reads this.
+    pub serves: Option<bool>,
+    /// The server's addresses, if known. Even a [`Depth::Views`] query reads them.
+    pub endpoints: Option<Endpoints>,
+    /// Whether the server is loading its data from disk.
+    pub loading: bool,
+    /// The number of keys in all databases.
+    pub keys: u64,
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// `maxmemory` in bytes, or 0 if unlimited.
+    pub max_bytes: u64,
+    /// The host's memory in bytes, or 0 if unknown.
+    pub host_bytes: u64,
+    /// Whether `maxmemory-policy` is one of the `allkeys-*` policies.
+    pub evicts: bool,
+    /// The replication offset in bytes.
+    pub offset: u64,
+    /// Whether the replication link is up. `None` for a primary.
+    pub link_up: Option<bool>,
+    /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
+    /// it was never up.
+    pub link_lost_ms: Option<u64>,
+    /// The persistence level.
+    pub durability: Durability,
+    /// `cluster-allow-replica-migration`, if known.
+    pub replica_migration: Option<bool>,
+    /// `cluster-node-timeout`, if known.
+    pub node_timeout_ms: Option<u64>,
+    /// The controller's ACL user.
+    pub user: Option<String>,
+    /// Commands that the controller needs but that its ACL user may not run.
+    pub denied: Vec<String>,
+    /// True if the controller could not check the permissions of its ACL user.
+    pub acl_hidden: bool,
+    /// The settings and `INFO` fields that could not be read.
+    pub unknown: Vec<&'static str>,
+}
+
+/// The addresses at which clients and peers reach a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoints {
+    /// The address that clients should use, or `None` if the server's settings could not be read.
+    pub preferred: Option<Address>,
+    /// The valid hosts of this server. A peer that lists another host for it in `CLUSTER NODES` has an outdated
+    /// address.
+    pub hosts: Vec<Host>,
+    /// The IP address for cluster bus connections: the one that the server announces, or else the one that the
+    /// controller connected to.
+    pub bus_ip: IpAddr,
+    /// The cluster bus port, if reported.
+    pub bus_port: Option<u16>,
+}
+
+/// A server's persistence level, from weakest to strongest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Durability {
+    /// The persistence settings could not be read.
+    #[default]
+    Unknown,
+    /// Nothing is written to disk.
+    None,
+    /// A crash loses the writes since the last snapshot.
+    Snapshots,
+    /// A crash loses the writes that the operating system has not flushed.
+    System,
+    /// A crash loses about one second of writes.
+    EverySecond,
+    /// A crash loses no acknowledged write.
+    Always,
+}
+
+impl Durability {
+    /// Describes the level in terms of the server configuration.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "persistence settings unknown",
+            Self::None => "no persistence",
+            Self::Snapshots => "snapshots only",
+            Self::System => "appendfsync no",
+            Self::EverySecond => "appendfsync everysec",
+            Self::Always => "appendfsync always",
+        }
+    }
+}
+
+/// Key counts and sampled key sizes for a set of slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sample {
+    /// The key count of each requested slot.
+    pub keys: BTreeMap<u16, u64>,
+    /// The estimated size of each slot in bytes, if available.
+    pub slot_bytes: BTreeMap<u16, u64>,
+    /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
+    pub slot_busy_us: BTreeMap<u16, u64>,
+    /// The number of keys whose size was measured.
+    pub measured: u64,
+    /// The total size of the measured keys.
+    pub bytes: u64,
+    /// The largest measured keys, in descending order of size.
+    pub largest: Vec<LargeKey>,
+    /// A lower bound on the keys that a shard's primary holds in slots that it does not own. Known only for shards
+    /// whose slots were all requested.
+    pub stray_keys: BTreeMap<ShardId, u64>,
+    /// One message per shard that could not be sampled.
+    pub errors: Vec<String>,
+}
+
+/// A key and its size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LargeKey {
+    /// The key's slot.
+    pub slot: u16,
+    /// The key name, escaped and truncated.
+    pub name: String,
+    /// The size reported by `MEMORY USAGE`.
+    pub bytes: u64,
+}
+
+/// A server that passed inspection and can join the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidate {
+    /// The server's node ID.
+    pub id: NodeId,
+    /// The client address.
+    pub address: Address,
+    /// The cluster bus port, unless it is the default.
+    pub bus_port: Option<u16>,
+    /// Warnings for the operator.
+    pub notes: Vec<String>,
+}
+
+/// The result of removing a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Removal {
+    /// Warnings for the operator.
+    pub notes: Vec<String>,
+}
+
+impl Survey {
+    /// Returns the successful reports, ordered by node ID.
+    pub fn reports(&self) -> impl Iterator<Item = (&NodeId, &NodeReport)> {
+        self.nodes.iter().filter_map(|(id, node)| Some((id, node.report.as_ref().ok()?)))
+    }
+
+    /// Returns a node's report if its query succeeded.
+    #[must_use]
+    pub fn report(&self, node: &NodeId) -> Option<&NodeReport> {
+        self.nodes.get(node)?.report.as_ref().ok()
+    }
+
+    /// Returns the nodes whose query failed.
+    #[must_use]
+    pub fn unreachable(&self) -> BTreeSet<&NodeId> {
+        self.nodes.iter().filter(|(_, node)| node.report.is_err()).map(|(id, _)| id).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_cluster_nodes::view;
+
+    use super::*;
+
+    #[test]
+    fn replication_gap_runs_from_link_loss_to_last_pong() {
+        let (old, new) = ("a".repeat(40), "b".repeat(40));
+        let text = format!(
+            "{new} h:2@2 myself,slave {old} 0 0 1 connected\n{old} h:1@1 master,fail - 1699999999000 1700000000000 1 \
+             disconnected 0-16383\n"
+        );
+        let view = view(text.as_bytes(), None).unwrap();
+        let missed = |lost_ms| missed_s(&view, &NodeId::new(&old).unwrap(), lost_ms);
+        assert_eq!(missed(None), None, "the link is up");
+        assert_eq!(missed(Some(1_700_000_000_400)), None, "the link went down with the primary");
+        assert_eq!(missed(Some(1_699_999_998_500)), Some(1));
+        assert_eq!(missed(Some(1_699_999_967_000)), Some(33));
+        assert_eq!(missed(Some(0)), Some(u64::MAX));
+        assert_eq!(missed_s(&view, &NodeId::new("c").unwrap(), Some(0)), None, "unknown primary");
+    }
+}

@@ -1,0 +1,112 @@
+//! A test driver whose nodes can be queried but not changed.
+
+use std::collections::BTreeSet;
+
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::{Address, DriverKind, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
+
+use super::nodes::{Candidate, Depth, Discovery, NodesError, Removal, Sample, Survey};
+use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
+
+/// Supplies the survey and sample results of a test driver. Discovery, execution and membership changes panic.
+pub trait ObserveOnlyDriver: Send + Sync {
+    /// Returns the result that [`NodeAdmin::survey`] should report.
+    fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey>;
+    /// Returns the result that [`NodeAdmin::sample`] should report.
+    fn sample<'a>(&'a self, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
+}
+
+impl<T: ObserveOnlyDriver> Driver for T {
+    fn kind(&self) -> DriverKind {
+        DriverKind::Redis
+    }
+
+    fn execute<'a>(&'a self, _: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
+        unreachable!("unexpected execute")
+    }
+
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
+        Some(self)
+    }
+
+    fn verify<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
+        unreachable!("unexpected verify")
+    }
+}
+
+impl<T: ObserveOnlyDriver> NodeAdmin for T {
+    fn big_key_bytes(&self) -> u64 {
+        64 << 20
+    }
+
+    fn are_fenced(&self) -> bool {
+        true
+    }
+
+    fn discover<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
+        unreachable!("unexpected discover")
+    }
+
+    fn survey<'a>(&'a self, topology: &'a Topology, _: Depth) -> BoxFuture<'a, Survey> {
+        ObserveOnlyDriver::survey(self, topology)
+    }
+
+    fn sample<'a>(&'a self, _: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        ObserveOnlyDriver::sample(self, slots)
+    }
+
+    fn select_methods<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>) -> BoxFuture<'a, RouteMethods> {
+        Box::pin(std::future::ready(RouteMethods::new()))
+    }
+
+    fn check_repair<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a BTreeSet<ShardId>,
+        _: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    fn inspect<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a Address,
+        _: &'a [Address],
+    ) -> BoxFuture<'a, Result<Candidate, NodesError>> {
+        unreachable!("unexpected inspect")
+    }
+
+    fn admit<'a>(
+        &'a self,
+        _: &'a LeaseGuard,
+        _: &'a Topology,
+        _: &'a Candidate,
+        _: Option<&'a NodeId>,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        unreachable!("unexpected admit")
+    }
+
+    fn wait_until_serving<'a>(&'a self, _: &'a Topology, _: &'a [Candidate]) -> BoxFuture<'a, Result<(), NodesError>> {
+        unreachable!("unexpected wait_until_serving")
+    }
+
+    fn introduce<'a>(
+        &'a self,
+        _: &'a LeaseGuard,
+        _: &'a Survey,
+        _: &'a NodeId,
+        _: &'a [&'a NodeId],
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        unreachable!("unexpected introduce")
+    }
+
+    fn forget<'a>(
+        &'a self,
+        _: &'a LeaseGuard,
+        _: &'a Topology,
+        _: &'a NodeId,
+    ) -> BoxFuture<'a, Result<Removal, NodesError>> {
+        unreachable!("unexpected forget")
+    }
+}

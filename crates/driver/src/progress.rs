@@ -1,0 +1,177 @@
+//! Reports from running actions to the executor: wait reasons, warnings, data loss and migrated keys.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ActionId, Route, SlotSet};
+use tokio::sync::{Notify, watch};
+
+use super::{Direction, Reason};
+
+/// Collects wait reasons, warnings, data loss and key counts from a rollout's actions for the executor. Clones share
+/// state.
+#[derive(Clone, Debug, Default)]
+pub struct ProgressReporter(Arc<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    waiting: Mutex<BTreeMap<ActionId, Reason>>,
+    reports: Mutex<Reports>,
+    transfers: Mutex<BTreeMap<ActionId, Transfer>>,
+    changed: Notify,
+    ending: watch::Sender<bool>,
+    migrated: Arc<MigrationCounters>,
+}
+
+/// The data moved between the nodes of one cluster, including rollbacks.
+#[derive(Debug, Default)]
+pub struct MigrationCounters {
+    /// Number of keys.
+    pub keys: AtomicU64,
+    /// Estimated memory usage of those keys.
+    pub bytes: AtomicU64,
+}
+
+/// The size and duration of a completed atomic migration. The executor uses them to choose the size of the next
+/// migration between the same two shards.
+#[derive(Clone, Debug)]
+pub struct Transfer {
+    /// The source and target shards.
+    pub route: Route,
+    /// Estimated memory usage of the keys.
+    pub bytes: u64,
+    /// Time from the start command until both servers reported the new owner.
+    pub duration: Duration,
+}
+
+/// The warnings and data loss reports of a rollout, and how many of each the executor has committed to the Raft log.
+#[derive(Debug, Default)]
+struct Reports {
+    warnings: Vec<(ActionId, String)>,
+    warnings_committed: usize,
+    /// Data loss reports, oldest first.
+    data_loss: Vec<(Direction, (ActionId, SlotSet, String))>,
+    data_loss_committed: usize,
+}
+
+impl ProgressReporter {
+    /// Creates a reporter that counts migrated keys in `migrated`.
+    #[must_use]
+    pub fn new(migrated: Arc<MigrationCounters>) -> Self {
+        Self(Arc::new(Inner { migrated, ..Inner::default() }))
+    }
+
+    /// Counts keys that have reached their target.
+    pub fn record_migrated(&self, keys: u64, bytes: u64) {
+        self.0.migrated.keys.fetch_add(keys, Ordering::Relaxed);
+        self.0.migrated.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that an action migrated its slots atomically.
+    pub fn record_transfer(&self, action: ActionId, transfer: Transfer) {
+        self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).insert(action, transfer);
+    }
+
+    /// Removes and returns the size and duration that `record_transfer` stored for `action`.
+    #[must_use]
+    pub fn take_transfer(&self, action: ActionId) -> Option<Transfer> {
+        self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&action)
+    }
+
+    /// Sets or clears the reason why an action is waiting.
+    pub fn set_waiting(&self, action: ActionId, reason: Option<Reason>) {
+        let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = match reason {
+            Some(reason) => waiting.insert(action, reason),
+            None => waiting.remove(&action),
+        };
+        if previous.is_some() != waiting.contains_key(&action) {
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Returns the waiting action with the lowest id, and its reason.
+    #[must_use]
+    pub fn first_waiting(&self) -> Option<(ActionId, Reason)> {
+        let waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.iter().next().map(|(action, reason)| (*action, reason.clone()))
+    }
+
+    /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
+    pub fn report_data_loss(&self, action: ActionId, direction: Direction, slots: &SlotSet, message: &str) {
+        let report = (direction, (action, slots.clone(), message.to_owned()));
+        let mut state = self.reports();
+        if !state.data_loss.contains(&report) {
+            state.data_loss.push(report);
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Returns the action, slots and message of the oldest uncommitted data loss report.
+    #[must_use]
+    pub fn pending_data_loss(&self) -> Option<(ActionId, SlotSet, String)> {
+        let state = self.reports();
+        state.data_loss.get(state.data_loss_committed).map(|(_, report)| report.clone())
+    }
+
+    /// Marks the report returned by `pending_data_loss` as committed to the Raft log.
+    pub fn pop_data_loss(&self) {
+        self.reports().data_loss_committed += 1;
+    }
+
+    /// Queues a warning for the executor to commit. Duplicates are ignored.
+    pub fn warn(&self, action: ActionId, message: &str) {
+        let warning = (action, message.to_owned());
+        let mut reports = self.reports();
+        if !reports.warnings.contains(&warning) {
+            reports.warnings.push(warning);
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Returns the oldest uncommitted warning as one line.
+    #[cfg(test)]
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.pending_warning().map(|(action, message)| format!("action {action}: {message}"))
+    }
+
+    /// Returns the action and message of the oldest uncommitted warning.
+    #[must_use]
+    pub fn pending_warning(&self) -> Option<(ActionId, String)> {
+        let reports = self.reports();
+        reports.warnings.get(reports.warnings_committed).cloned()
+    }
+
+    /// Marks the warning returned by `pending_warning` as committed to the Raft log.
+    pub fn pop_warning(&self) {
+        self.reports().warnings_committed += 1;
+    }
+
+    fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.0.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until an action starts or stops waiting, or a report is queued.
+    pub async fn changed(&self) {
+        self.0.changed.notified().await;
+    }
+
+    /// Notifies running actions that the rollout is aborting or rolling back.
+    pub fn mark_ending(&self) {
+        self.0.ending.send_if_modified(|ending| !std::mem::replace(ending, true));
+    }
+
+    /// Returns whether the rollout is aborting or rolling back.
+    #[must_use]
+    pub fn is_ending(&self) -> bool {
+        *self.0.ending.borrow()
+    }
+
+    /// Waits until the rollout is aborting or rolling back.
+    pub async fn wait_until_ending(&self) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.0.ending.subscribe().wait_for(|ending| *ending).await);
+    }
+}

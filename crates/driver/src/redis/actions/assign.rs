@@ -1,0 +1,789 @@
+//! Executes `AssignSlots` and `RepairSlot`.
+//!
+//! An assignment claims slots that are unassigned or whose owner is lost. A repair moves a slot's keys from all other
+//! primaries to the owner that the slot table names, and then clears the slot's migration flags on every primary.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::join_all;
+use redis::Cmd;
+use slotkeeper_cluster_nodes::{Flag, Health, Role};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::loss_check::LossCheck;
+use crate::drift::hints::{RESHARD_UNKNOWN_NODE, START_UNKNOWN_NODE};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, text};
+use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::hints;
+use crate::redis::keys::in_doubt::resolve_in_doubt;
+use crate::redis::keys::listing::{Listings, key_size_limit};
+use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::ownership::{authorize_claim, withdraw_claim};
+use crate::redis::probe::{
+    LOST_NODE_TIMEOUT, NodeError, NodeProbe, has_keys, member_ids, members, probe_primary, probe_topology,
+};
+use crate::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
+use crate::redis::throttle::{BatchSizer, ByteRateLimiter};
+use crate::{DriverError, Hint, Job, Reason};
+
+/// How long the action may make no progress before the attempt fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for gossip to spread a slot's new owner before sending `CLUSTER SETSLOT NODE` to the other nodes.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One attempt to make the shard `to` the owner of slots.
+pub(crate) struct SlotAssignment<'a> {
+    pub(crate) pool: &'a Arc<ConnectionPool>,
+    pub(crate) job: &'a Job,
+    pub(crate) to: &'a TopologyShard,
+    /// The slots' previous owner, if that shard was declared lost. It is skipped when the primaries are queried.
+    pub(crate) lost: Option<&'a TopologyShard>,
+    pub(crate) limiter: Arc<ByteRateLimiter>,
+    /// When this attempt first found a node that did not know the new owner.
+    pub(crate) propagation_started: OnceLock<Instant>,
+    /// The number of key batches migrated and slots claimed so far. Each increase restarts `STALL_TIMEOUT`.
+    pub(crate) sent: AtomicU64,
+    pub(crate) loss_check: Arc<LossCheck>,
+}
+
+/// Maximum slots per `CLUSTER ADDSLOTS`. It is sent through a Lua script, which can pass only a few thousand arguments.
+const ADDSLOTS_MAX: usize = 1000;
+/// Maximum `CLUSTER SETSLOT NODE` commands sent to one node at a time. A longer pipeline can stall the server.
+const NOTIFY_MAX: usize = 64;
+
+#[derive(Clone, Copy)]
+pub(crate) enum AssignmentKind<'a> {
+    /// Claim slots without moving keys.
+    Assign(&'a [Slot]),
+    /// Move a slot's keys from all other primaries to its owner, and clear all its `MIGRATING` and `IMPORTING` flags.
+    Repair(Slot),
+}
+
+impl SlotAssignment<'_> {
+    /// Runs the action. If a repair fails, makes the owner redirect clients to a node that still has keys of the slot.
+    pub(crate) async fn run(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
+        let result = self.retry_until_done(kind).await;
+        if let (Err(_), AssignmentKind::Repair(slot)) = (&result, kind) {
+            self.redirect_to_remaining_keys(slot).await;
+        }
+        result
+    }
+
+    /// Runs one step of the action at a time until it is done. A step returns a transient error if more steps are
+    /// needed.
+    async fn retry_until_done(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
+        let mut start = Instant::now();
+        let mut sent = 0;
+        loop {
+            self.job.lease.held().await;
+            if let Some(lost) = self.find_returned_node().await {
+                let reason =
+                    format!("{lost} was declared lost but is running again and holds the only copy of its keys");
+                let reason = Reason::new(
+                    reason,
+                    Hint::fix("run `node undrain` for that node; its shard keeps its remaining slots"),
+                );
+                self.resolve_failure(kind, DriverError::Abort(reason)).await?;
+            }
+            let result = match kind {
+                AssignmentKind::Assign(slots) => self.assign_once(slots).await,
+                AssignmentKind::Repair(slot) => self.repair_once(slot).await,
+            };
+            // Progress resets the timeout.
+            let now = self.sent.load(Ordering::Relaxed);
+            if std::mem::replace(&mut sent, now) != now {
+                start = Instant::now();
+            }
+            match result {
+                Ok(()) => return Ok(()),
+                Err(NodeError::Permanent(reason)) => {
+                    return self.resolve_failure(kind, DriverError::Pause(reason)).await;
+                }
+                Err(NodeError::Transient(reason)) if start.elapsed() > STALL_TIMEOUT => {
+                    if !self.job.ending {
+                        return Err(DriverError::Incomplete(reason));
+                    }
+                    // The rollout is being aborted or rolled back, so give up. This may leave the slots inconsistent,
+                    // but they already were before the action.
+                    return self.resolve_failure(kind, DriverError::Failed(reason)).await;
+                }
+                Err(NodeError::Transient(reason)) => {
+                    hints::report_wait(self.job, start, || reason);
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Decides the result of an assignment that hit `error`. An action may be reported as failed only if it changed
+    /// nothing. If the target has already claimed all slots, the action therefore succeeds. If the target has claimed
+    /// only some, the action stays in flight or needs an operator.
+    async fn resolve_failure(&self, kind: AssignmentKind<'_>, error: DriverError) -> Result<(), DriverError> {
+        let AssignmentKind::Assign(slots) = kind else { return Err(error) };
+        let count = self.count_claimed(slots).await;
+        if count == 0 {
+            return Err(error);
+        }
+        if count == slots.len() {
+            return Ok(());
+        }
+        let reason =
+            format!("{}; {} has claimed {count} of {} slots", error.reason().message, self.to.primary, slots.len());
+        Err(match error {
+            DriverError::Pause(_) => DriverError::Pause(Reason::new(reason, hints::abort_and_reimport())),
+            DriverError::Abort(_) => {
+                DriverError::Incomplete(Reason::new(reason, Hint::fix("stop the node that was declared lost")))
+            }
+            _ => DriverError::Incomplete(reason.into()),
+        })
+    }
+
+    /// Counts the slots that the target has claimed. Uses the other primaries' views if the target is unavailable.
+    async fn count_claimed(&self, slots: &[Slot]) -> usize {
+        let ids = member_ids(self.to);
+        let count_owned = |probe: &NodeProbe| {
+            let owned = |slot: &&Slot| probe.slot_state(**slot).owner.is_some_and(|owner| ids.contains(&owner));
+            slots.iter().filter(owned).count()
+        };
+        match probe_primary(self.pool, Some(&self.job.cluster), self.to, &self.to.primary.id, &[]).await {
+            Ok(target) if !target.has_left_cluster(&self.job.topology) => count_owned(&target),
+            _ => self.reachable_primaries(&[]).await.iter().map(count_owned).max().unwrap_or(0),
+        }
+    }
+
+    /// Checks whether a node of the shard that was declared lost is running again, and returns its address if so.
+    /// Claiming the slots would make that node delete its keys. Also looks in the target's `CLUSTER NODES` output, in
+    /// case the node has a new address.
+    async fn find_returned_node(&self) -> Option<String> {
+        let lost = self.lost?;
+        let is_running = join_all(members(lost).map(|node| timeout(LOST_NODE_TIMEOUT, self.is_running(node)))).await;
+        if let Some((node, _)) = members(lost).zip(is_running).find(|(_, is_running)| matches!(is_running, Ok(true))) {
+            return Some(node.to_string());
+        }
+        let target = probe_primary(self.pool, Some(&self.job.cluster), self.to, &self.to.primary.id, &[]).await.ok()?;
+        let find_entry = |node: &Node| target.view.node(&node.id).filter(|entry| target.is_in_contact(entry));
+        let (node, entry) = members(lost).find_map(|node| Some((node, find_entry(node)?)))?;
+        Some(entry.host.as_ref().map_or_else(|| node.to_string(), |host| format!("{host}:{}", entry.port)))
+    }
+
+    /// Returns whether the node replies with its registered id or is loading its data.
+    async fn is_running(&self, node: &Node) -> bool {
+        // Open a new connection, because a pooled one is dead if the node has restarted.
+        let Ok(conn) = self.pool.connect(&self.job.cluster, node).await else { return false };
+        match conn.request(&command(&["CLUSTER", "MYID"]), LOST_NODE_TIMEOUT).await {
+            Ok(Ok(id)) => text(&id) == Some(node.id.as_str()),
+            Ok(Err(error_reply)) => error_reply.is_loading(),
+            Err(_) => false,
+        }
+    }
+
+    async fn assign_once(&self, slots: &[Slot]) -> Result<(), NodeError> {
+        let mut others = self.reachable_primaries(slots).await;
+        let target = probe_primary(self.pool, Some(&self.job.cluster), self.to, &self.to.primary.id, slots).await?;
+        if target.has_left_cluster(&self.job.topology) {
+            let reason =
+                format!("{} does not know this cluster: it was reset or has joined another cluster", target.node);
+            let hint = Hint::alternative(format!("run `rollout abort`, then run `node remove {}`", target.node));
+            return Err(NodeError::Permanent(Reason::new(reason, hint)));
+        }
+        others.retain(|other| other.id != target.id);
+        self.check_not_replaced(&target, &others)?;
+        let lost = self.lost.map(member_ids).unwrap_or_default();
+        let mut unassigned = Vec::new();
+        let mut claims = Vec::new();
+        for slot in slots {
+            let state = target.slot_state(*slot);
+            match &state.owner {
+                Some(owner) if *owner == state.me && state.flag.is_none() => {}
+                Some(owner) if *owner == state.me => claims.push(vec![set_slot(*slot, SetSlot::Stable)]),
+                Some(owner) if lost.contains(owner) => claims.push(claim_commands(*slot, owner, &state.me)),
+                Some(owner) => {
+                    let reason = format!("{} reports that {owner} owns slot {slot}", target.node);
+                    return Err(NodeError::Permanent(reason.into()));
+                }
+                None => unassigned.push(*slot),
+            }
+        }
+        if unassigned.is_empty() && claims.is_empty() {
+            return self.check_propagated(&target, slots, others).await;
+        }
+        self.check_not_partitioned(&target)?;
+        let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
+        if !unassigned.is_empty() {
+            self.check_no_stray_keys(&unassigned, &target, &others).await?;
+            for chunk in unassigned.chunks(ADDSLOTS_MAX) {
+                let mut add = command(&["CLUSTER", "ADDSLOTS"]);
+                for slot in chunk {
+                    add.arg(slot.get());
+                }
+                commands.push(add);
+            }
+            // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
+            // remember.
+            commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
+        }
+        authorize_claim(self.pool, self.job, &target, &Vec::from_iter(&others), slots).await?;
+        self.execute(&target, commands).await?;
+        Err(NodeError::Transient(format!("waiting for {} to confirm its new slots", target.node).into()))
+    }
+
+    /// Fails if another primary has keys in the unassigned slots, because the assignment would hide them.
+    async fn check_no_stray_keys(
+        &self,
+        slots: &[Slot],
+        target: &NodeProbe,
+        others: &[NodeProbe],
+    ) -> Result<(), NodeError> {
+        let mut found = others.iter().find_map(|other| {
+            let slot = slots.iter().find(|slot| other.slot_state(**slot).keys > 0)?;
+            Some((other, *slot))
+        });
+        if found.is_none() {
+            found = self.find_uncounted_keys(others, slots, target).await?;
+        }
+        let Some((other, slot)) = found else { return Ok(()) };
+        let reason = format!("{} has keys in slot {slot}, which is unassigned", other.node);
+        let hint = if self.lost.is_some() {
+            "run `rollout abort`, then run CLUSTER ADDSLOTS on that server, then run `cluster import --replace \
+             --seed HOST:PORT`"
+        } else {
+            "run `rollout abort`, then run CLUSTER ADDSLOTS on that server, then run `plan create --repair`"
+        };
+        Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hint))))
+    }
+
+    /// Checks that the primaries in `others` see `target` as the owner of `slots` and no longer flag them as migrating
+    /// or importing. After [`GOSSIP_TIMEOUT`], sends `SETSLOT NODE` to those that have the wrong owner. If it were sent
+    /// sooner, old gossip messages still in transit could undo it.
+    async fn check_propagated(
+        &self,
+        target: &NodeProbe,
+        slots: &[Slot],
+        others: Vec<NodeProbe>,
+    ) -> Result<(), NodeError> {
+        let mut lagging = Vec::new();
+        for probe in others {
+            let stale = |slot: &&Slot| probe.slot_state(**slot).owner.as_ref() != Some(&target.id);
+            let stale: Vec<Slot> = slots.iter().filter(stale).take(NOTIFY_MAX).copied().collect();
+            if !stale.is_empty() {
+                lagging.push((probe, stale));
+            } else if let Some((slot, flag)) = slots.iter().find_map(|slot| Some((slot, probe.slot_state(*slot).flag?)))
+            {
+                return Err(NodeError::Transient(format!("{} has slot {slot} open: {flag}", probe.node).into()));
+            }
+        }
+        let Some((probe, stale)) = lagging.first() else { return Ok(()) };
+        let reason = format!("{} has not learned that {} owns slot {}", probe.node, target.node, stale[0]);
+        if self.propagation_started.get_or_init(Instant::now).elapsed() > GOSSIP_TIMEOUT {
+            join_all(lagging.iter().map(|(probe, stale)| self.notify_owner(probe, &target.id, stale))).await;
+        }
+        Err(NodeError::Transient(reason.into()))
+    }
+
+    /// Sends `commands` to `server`, which refuses them if they arrive after a deadline. An error reply is returned as
+    /// `NodeError::Transient`.
+    async fn execute(&self, server: &NodeProbe, commands: Vec<Cmd>) -> Result<(), NodeError> {
+        self.job.lease.held().await;
+        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
+        for reply in deadline::pipeline_with_deadline(&conn, server, deadline_ms(server), commands).await? {
+            reply.map_err(|error_reply| NodeError::Transient(conn.reply_error(error_reply).to_string().into()))?;
+        }
+        Ok(())
+    }
+
+    /// Notifies a primary of the owner of `slots`.
+    async fn notify_owner(&self, server: &NodeProbe, owner: &NodeId, slots: &[Slot]) -> Result<(), NodeError> {
+        self.execute(server, slots.iter().map(|slot| set_slot(*slot, SetSlot::Node(owner))).collect()).await
+    }
+
+    /// Returns all shards except the lost one.
+    fn shards(&self) -> impl Iterator<Item = &TopologyShard> {
+        let lost = self.lost.map(|shard| &shard.id);
+        self.job.topology.shards.iter().filter(move |shard| Some(&shard.id) != lost)
+    }
+}
+
+/// Returns the commands with which node `me` takes `slot` from node `from`. They mark the slot as importing first,
+/// because only then does `SETSLOT NODE` raise the node's config epoch.
+fn claim_commands(slot: Slot, from: &NodeId, me: &NodeId) -> Vec<Cmd> {
+    vec![set_slot(slot, SetSlot::Importing(from)), set_slot(slot, SetSlot::Node(me))]
+}
+
+impl SlotAssignment<'_> {
+    /// Probes all primaries and fails if one that may hold keys is unreachable. A shard needs no reachable primary if
+    /// it was declared lost, if all its nodes have become replicas (`cluster-allow-replica-migration`), or if it has no
+    /// slots and another server has taken its primary's address.
+    async fn required_primaries(&self, slots: &[Slot]) -> Result<Vec<NodeProbe>, NodeError> {
+        let mut reachable = Vec::new();
+        let mut failures = Vec::new();
+        for (shard, result) in self.probe_all(slots).await {
+            match result {
+                Ok(probe) => reachable.push(probe),
+                Err(error) => failures.push((shard, error)),
+            }
+        }
+        failures.retain(|(shard, _)| !members(shard).all(|node| node.state == NodeState::Lost));
+        failures.retain(|(shard, _)| !reachable.iter().all(|probe| probe.sees_as_replicas(shard)));
+        for (shard, error) in failures {
+            if !self.is_replaced(shard, &reachable).await {
+                return Err(error);
+            }
+        }
+        Ok(reachable)
+    }
+
+    /// Probes all primaries except the lost shard's, ignoring failures.
+    async fn reachable_primaries(&self, slots: &[Slot]) -> Vec<NodeProbe> {
+        self.probe_all(slots).await.into_iter().filter_map(|(_, result)| result.ok()).collect()
+    }
+
+    async fn probe_all(&self, slots: &[Slot]) -> Vec<(&TopologyShard, Result<NodeProbe, NodeError>)> {
+        let lost = self.lost.map(|shard| &shard.id);
+        probe_topology(self.pool, Some(&self.job.cluster), &self.job.topology, lost, slots).await
+    }
+
+    /// Fails if other nodes report that a failover has replaced `server`. If `server` claimed a slot now, its raised
+    /// config epoch would win back all of its former slots, which would discard every write since the failover.
+    fn check_not_replaced<'s>(
+        &self,
+        server: &NodeProbe,
+        others: impl IntoIterator<Item = &'s NodeProbe>,
+    ) -> Result<(), NodeError> {
+        let Some(shard) = self.shards().find(|shard| member_ids(shard).contains(&server.id)) else { return Ok(()) };
+        let mut others = others.into_iter().filter(|other| other.id != server.id);
+        others
+            .find_map(|other| server.disputed_by(other, shard))
+            .map_or(Ok(()), |reason| Err(NodeError::Transient(reason.into())))
+    }
+
+    /// Fails if `server` has lost contact with most primaries, because it may have been replaced without knowing. Nodes
+    /// that were declared lost are not counted.
+    fn check_not_partitioned(&self, server: &NodeProbe) -> Result<(), NodeError> {
+        let mut lost_ids = self.lost.map(member_ids).unwrap_or_default();
+        let nodes = self.job.topology.shards.iter().flat_map(members);
+        lost_ids.extend(nodes.filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
+        let mut server = server.clone();
+        for node in server.view.nodes.iter_mut().filter(|node| lost_ids.contains(&node.id)) {
+            node.health = Health::Failed;
+        }
+        server.partition_reason().map_or(Ok(()), |reason| Err(NodeError::Transient(reason.into())))
+    }
+
+    /// Returns whether `shard` is empty and its primary is gone: no node in `reachable` sees that primary running, and
+    /// a server with a different node id replies at its address.
+    async fn is_replaced(&self, shard: &TopologyShard, reachable: &[NodeProbe]) -> bool {
+        let primary = &shard.primary;
+        let has_slots = |probe: &NodeProbe| {
+            let mut entries = members(shard).filter_map(|node| probe.view.node(&node.id));
+            entries.any(|entry| !entry.ranges.is_empty())
+        };
+        if self.job.topology.table.count_of(&shard.id) > 0
+            || reachable.iter().any(|probe| has_slots(probe) || probe.sees_as_running(&primary.id))
+        {
+            return false;
+        }
+        let has_other_id = async {
+            let conn = self.pool.connect(&self.job.cluster, primary).await.ok()?;
+            let id = conn.request(&command(&["CLUSTER", "MYID"]), LOST_NODE_TIMEOUT).await.ok()?.ok()?;
+            text(&id).map(|id| id != primary.id.as_str())
+        };
+        matches!(timeout(LOST_NODE_TIMEOUT, has_other_id).await, Ok(Some(true)))
+    }
+
+    /// Finds a node that has keys in one of `slots` although it reports a count of zero, and leaves that slot
+    /// `IMPORTING` there. Redis 8.4 and later count keys only in slots that they own or import. Keys can remain in
+    /// other slots after a failover during a migration, or after a slot was closed manually.
+    async fn find_uncounted_keys<'s>(
+        &self,
+        others: &'s [NodeProbe],
+        slots: &[Slot],
+        target: &NodeProbe,
+    ) -> Result<Option<(&'s NodeProbe, Slot)>, NodeError> {
+        let found = join_all(others.iter().map(|other| self.open_and_count(other, slots, target))).await;
+        for (other, found) in others.iter().zip(found) {
+            if let Some(slot) = found? {
+                return Ok(Some((other, slot)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Marks `slots` as `IMPORTING` on `server` so that it reports their key counts, then clears the mark on the empty
+    /// ones. Returns the first slot that has keys.
+    async fn open_and_count(
+        &self,
+        server: &NodeProbe,
+        slots: &[Slot],
+        target: &NodeProbe,
+    ) -> Result<Option<Slot>, NodeError> {
+        let needs_check = |slot: &&Slot| {
+            let state = server.slot_state(**slot);
+            // Also accept a slot that is already importing from the target, as left behind by an interrupted attempt.
+            let can_open = state.flag.is_none_or(|flag| flag == Flag::Importing(target.id.clone()));
+            can_open && state.owner.as_ref() != Some(&server.id)
+        };
+        let unchecked: Vec<Slot> = slots.iter().filter(needs_check).copied().collect();
+        if !server.hides_unowned_keys() || unchecked.is_empty() {
+            return Ok(None);
+        }
+        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
+        // Skip a server that has no keys at all. Each `SETSLOT` rewrites `nodes.conf`, so opening every slot of a new
+        // cluster would take too long.
+        if !server.imports() && !has_keys(&conn).await? {
+            return Ok(None);
+        }
+        self.execute(server, unchecked.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&target.id))).collect())
+            .await?;
+        let open = NodeProbe::fetch(&conn, &server.node, &unchecked).await?;
+        let (found, empty): (Vec<Slot>, Vec<Slot>) =
+            unchecked.into_iter().partition(|slot| open.slot_state(*slot).keys > 0);
+        self.execute(&open, empty.iter().map(|slot| set_slot(*slot, SetSlot::Stable)).collect()).await?;
+        Ok(found.first().copied())
+    }
+
+    /// Finds a node outside the topology that may hold keys of the slot: most primaries report it as the owner, or it
+    /// is running and a `MIGRATING` or `IMPORTING` flag names it. The driver cannot count its keys, and claiming the
+    /// slot would make it delete them.
+    fn find_unknown_holder(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
+        let known = |node: &NodeId| self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(node));
+        let mut votes: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for probe in probes.iter().chain([target]) {
+            let state = probe.slot_state(slot);
+            if let Some(Flag::Migrating(other) | Flag::Importing(other)) = state.flag
+                && !known(&other)
+                && probe.sees_as_running(&other)
+            {
+                return Some(other);
+            }
+            if let Some(owner) = state.owner.filter(|owner| !known(owner)) {
+                *votes.entry(owner).or_default() += 1;
+            }
+        }
+        votes.into_iter().find(|(_, count)| count * 2 > probes.len()).map(|(owner, _)| owner)
+    }
+
+    /// Finds a running node of the topology that other nodes report as a primary and as the slot's owner, but that is
+    /// not in `probes`. This happens if a shard has two primaries, because only one node per shard is probed.
+    fn find_unprobed_owner(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
+        let all = || probes.iter().chain([target]);
+        all().find_map(|probe| {
+            let owner = probe.slot_state(slot).owner.filter(|owner| all().all(|probed| probed.id != *owner))?;
+            let is_primary = probe.view.node(&owner)?.role == Role::Master;
+            let known = self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(&owner));
+            (known && is_primary && probe.sees_as_running(&owner)).then_some(owner)
+        })
+    }
+}
+
+/// The state of one slot as reported by its intended owner (`target`) and by all other primaries.
+struct SlotSurvey {
+    slot: Slot,
+    target: NodeProbe,
+    others: Vec<NodeProbe>,
+}
+
+/// The next step of a repair.
+enum RepairStep<'a> {
+    /// Two nodes claim the slot. The first has the older config epoch and must give up its claim to the second.
+    Withdraw(&'a NodeProbe, &'a NodeProbe),
+    /// Move this node's keys to the target.
+    Fetch(&'a NodeProbe),
+    /// Set `MIGRATING` on this owner, so that it accepts no new keys.
+    Open(&'a NodeProbe),
+    /// The first node takes ownership of the slot from the second, its current owner, if there is one. The first node
+    /// is normally the target. If the slot has no owner, it may instead be a node that holds some of its keys.
+    Claim(&'a NodeProbe, Option<&'a NodeProbe>),
+    /// The target owns the slot. Clear any remaining flags.
+    Close,
+}
+
+impl SlotSurvey {
+    fn all(&self) -> impl Iterator<Item = &NodeProbe> {
+        self.others.iter().chain([&self.target])
+    }
+
+    /// Returns a node other than the target that has keys in the slot.
+    fn key_holder(&self) -> Option<&NodeProbe> {
+        self.others.iter().find(|other| other.slot_state(self.slot).keys > 0)
+    }
+
+    fn next_step(&self) -> RepairStep<'_> {
+        let slot = self.slot;
+        let target = &self.target;
+        let owners: Vec<&NodeProbe> =
+            self.all().filter(|probe| probe.slot_state(slot).owner.as_ref() == Some(&probe.id)).collect();
+        let newest = owners.iter().copied().max_by_key(|owner| owner.config_epoch());
+        let older = owners.iter().copied().find(|owner| newest.is_some_and(|newest| newest.id != owner.id));
+        if let (Some(older), Some(newest)) = (older, newest) {
+            return RepairStep::Withdraw(older, newest);
+        }
+        if let Some(other) = self.key_holder() {
+            // Keys in an unassigned slot cannot be migrated. If the slot has no owner, the node with the keys claims it
+            // first.
+            return if newest.is_some() { RepairStep::Fetch(other) } else { RepairStep::Claim(other, None) };
+        }
+        match newest {
+            Some(owner) if owner.id == target.id => RepairStep::Close,
+            Some(owner) if owner.slot_state(slot).flag != Some(Flag::Migrating(target.id.clone())) => {
+                RepairStep::Open(owner)
+            }
+            owner => RepairStep::Claim(target, owner),
+        }
+    }
+
+    /// Returns whether the target owns the slot and no node has it open.
+    fn is_closed(&self) -> bool {
+        matches!(self.next_step(), RepairStep::Close)
+            && self.all().all(|probe| probe.slot_state(self.slot).flag.is_none())
+    }
+
+    /// Finds a slot of `server` that another node claims with an equal or higher epoch, and returns it with that node.
+    fn find_superseded_claim(&self, server: &NodeProbe) -> Option<(Slot, &NodeProbe)> {
+        let claimed: SlotSet = server.owned().collect();
+        let mut newer =
+            self.all().filter(|other| other.id != server.id && other.config_epoch() >= server.config_epoch());
+        newer.find_map(|other| Some((other.owned().find(|slot| claimed.contains(*slot))?, other)))
+    }
+}
+
+impl SlotAssignment<'_> {
+    async fn repair_once(&self, slot: Slot) -> Result<(), NodeError> {
+        let survey = self.survey_slot(slot).await?;
+        let is_involved = |probe: &&NodeProbe| probe.id == survey.target.id || probe.slot_state(slot).keys > 0;
+        let nodes: Vec<_> = survey.all().filter(is_involved).map(|probe| &probe.node).collect();
+        self.loss_check.record(self.pool, self.job, &nodes, &[slot]).await?;
+        let target = &survey.target;
+        let next_step = survey.next_step();
+        if !matches!(next_step, RepairStep::Withdraw(..))
+            && survey.key_holder().is_none()
+            && !survey.is_closed()
+            && let Some((other, _)) = self.find_uncounted_keys(&survey.others, &[slot], target).await?
+        {
+            // `find_uncounted_keys` left the slot `IMPORTING` on that node, so the retry will see the keys and move
+            // them.
+            return Err(NodeError::Transient(format!("{} has keys in slot {slot}", other.node).into()));
+        }
+        match next_step {
+            RepairStep::Withdraw(older, newer) => self.withdraw(slot, older, newer).await,
+            RepairStep::Fetch(other) => {
+                self.fetch(slot, other, target).await?;
+                Err(NodeError::Transient(
+                    format!("waiting to confirm that {} has migrated its keys", other.node).into(),
+                ))
+            }
+            RepairStep::Open(owner) => {
+                // Stop the owner from accepting new keys first. It would delete them when it learns of the target's
+                // claim.
+                self.open(slot, owner, target).await?;
+                let reason = format!("waiting to confirm that {} accepts no new keys in slot {slot}", owner.node);
+                Err(NodeError::Transient(reason.into()))
+            }
+            RepairStep::Claim(..) => self.claim_exclusively(slot).await,
+            RepairStep::Close => {
+                for probe in survey.all().filter(|probe| probe.slot_state(slot).flag.is_some()) {
+                    self.execute(probe, vec![set_slot(slot, SetSlot::Stable)]).await?;
+                }
+                self.check_propagated(target, &[slot], self.reachable_primaries(&[slot]).await).await
+            }
+        }
+    }
+
+    /// Reads the slot's state from all primaries. Fails if a node that was not queried might hold keys of the slot.
+    async fn survey_slot(&self, slot: Slot) -> Result<SlotSurvey, NodeError> {
+        let mut others = self.required_primaries(&[slot]).await?;
+        let index = others.iter().position(|probe| member_ids(self.to).contains(&probe.id));
+        let target =
+            others.swap_remove(index.ok_or_else(|| NodeError::Transient("cannot probe the slot's owner".into()))?);
+        let survey = SlotSurvey { slot, target, others };
+        let others = &survey.others;
+        let target = &survey.target;
+        for probe in survey.all() {
+            probe.check_single_database(&*self.pool.shared(&self.job.cluster, &probe.node).await?).await?;
+        }
+        if let Some(owner) = self.find_unknown_holder(slot, others, target) {
+            let (down, hint) = if survey.all().any(|probe| probe.sees_as_running(&owner)) {
+                ("", Hint::fix(RESHARD_UNKNOWN_NODE))
+            } else {
+                (" and is down", Hint::alternative(format!("run `rollout abort`, then {START_UNKNOWN_NODE}")))
+            };
+            let reason = format!(
+                "node {owner} holds all or part of slot {slot} but is not in the topology{down}: its keys \
+             would be lost"
+            );
+            return Err(NodeError::Permanent(Reason::new(reason, hint)));
+        }
+        if let Some(owner) = self.find_unprobed_owner(slot, others, target) {
+            let reason =
+                format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
+            return Err(NodeError::Transient(Reason::new(reason, Hint::fix(RESHARD_UNKNOWN_NODE))));
+        }
+        for server in survey.all() {
+            let state = server.slot_state(slot);
+            if server.id == target.id || state.keys > 0 || state.owner.as_ref() == Some(&server.id) {
+                self.check_not_replaced(server, survey.all())?;
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Executes [`RepairStep::Claim`] while holding a lock that lets only one repair per cluster claim a slot at a
+    /// time.
+    ///
+    /// Claiming a slot raises the node's config epoch. If a concurrent repair had just taken another slot from that
+    /// node without it knowing, the node would win that slot back, and the rightful owner would delete its keys. The
+    /// lock is therefore held from probing the nodes until the previous owner has been notified.
+    async fn claim_exclusively(&self, slot: Slot) -> Result<(), NodeError> {
+        let lock = self.pool.claims(&self.job.cluster);
+        let since = Instant::now();
+        let mut claimed_at = lock.lock().await;
+        if *claimed_at > since {
+            // Another repair claimed a slot while this one waited for the lock. Count that as progress, so that the
+            // wait does not cause a timeout.
+            self.sent.fetch_add(1, Ordering::Relaxed);
+        }
+        let survey = self.survey_slot(slot).await?;
+        let RepairStep::Claim(claimant, owner) = survey.next_step() else {
+            return Err(NodeError::Transient(format!("slot {slot} has changed since the last probe").into()));
+        };
+        for server in owner.into_iter().chain([claimant]) {
+            if let Some((lost, newer)) = survey.find_superseded_claim(server) {
+                return self.withdraw(lost, server, newer).await;
+            }
+        }
+        self.check_not_partitioned(claimant)?;
+        let probes: Vec<&NodeProbe> = survey.all().collect();
+        authorize_claim(self.pool, self.job, claimant, &probes, &[slot]).await?;
+        // A claim raises the config epoch only if the slot is `IMPORTING`. Any other node can be named as the source of
+        // that import.
+        let from = owner.or_else(|| survey.all().find(|other| other.id != claimant.id));
+        let from = from.ok_or_else(|| NodeError::Permanent("cannot claim a slot in a single-node cluster".into()))?;
+        if let Some(other) = owner.filter(|other| !claimant.would_win_against(other)) {
+            // The claimant's new config epoch would not exceed the current owner's. A delayed gossip message from the
+            // owner could then take the slot back, and the claimant would delete the slot's keys.
+            let reason = format!("{} has not learned the config epoch of {} yet", claimant.node, other.node);
+            return Err(NodeError::Transient(reason.into()));
+        }
+        // A primary that loses its last slot through gossip becomes a replica and discards its keys, which repairs of
+        // other slots may still need. Prevent that by first removing the slot from it with `DELSLOTS`.
+        let is_last = owner.is_some_and(|owner| owner.owned().count() == 1);
+        if is_last {
+            self.execute(from, vec![del_slot(slot)]).await?;
+        }
+        self.execute(claimant, claim_commands(slot, &from.id, &claimant.id)).await?;
+        if let Some(owner) = owner.filter(|_| !is_last) {
+            let conn = self.pool.shared(&self.job.cluster, &owner.node).await?;
+            wait_for_gossip(&conn, &self.job.lease, slot, &claimant.id).await?;
+            drop(self.notify_owner(owner, &claimant.id, &[slot]).await);
+        }
+        *claimed_at = Instant::now();
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        Err(NodeError::Transient(format!("waiting to confirm that {} has claimed slot {slot}", claimant.node).into()))
+    }
+
+    /// Resolves two claims to one slot: `older` drops its claim and marks the slot as `IMPORTING`, which preserves its
+    /// keys. `newer` remains the owner and redirects clients to `older` for keys that it lacks.
+    async fn withdraw(&self, slot: Slot, older: &NodeProbe, newer: &NodeProbe) -> Result<(), NodeError> {
+        withdraw_claim(self.pool, self.job, older, newer, &[slot]).await?;
+        resolve_in_doubt(self.pool, self.job, newer, older, &[slot]).await?;
+        self.execute(newer, vec![set_slot(slot, SetSlot::Migrating(&older.id))]).await?;
+        Err(NodeError::Transient(
+            format!("waiting to confirm that {} has released slot {slot} to {}", older.node, newer.node).into(),
+        ))
+    }
+
+    /// After a failed repair, some of the slot's keys may remain on other nodes, where clients cannot find them. This
+    /// marks the slot on its owner as `MIGRATING` to the importing node with the most keys, so that clients get `ASK`
+    /// redirects to that node.
+    async fn redirect_to_remaining_keys(&self, slot: Slot) {
+        let probes = self.reachable_primaries(&[slot]).await;
+        let Some(target) = probes.iter().find(|probe| member_ids(self.to).contains(&probe.id)) else { return };
+        let state = target.slot_state(slot);
+        let serves = |other: &&NodeProbe| {
+            let other_state = other.slot_state(slot);
+            other_state.keys > 0 && matches!(other_state.flag, Some(Flag::Importing(_)))
+        };
+        if state.owner.as_ref() == Some(&state.me)
+            && state.flag.is_none()
+            && let Some(other) = probes.iter().filter(serves).max_by_key(|other| other.slot_state(slot).keys)
+        {
+            drop(self.execute(target, vec![set_slot(slot, SetSlot::Migrating(&other.id))]).await);
+        }
+    }
+
+    /// Sets the flags that let keys move from `from` to `to`, regardless of which node owns the slot.
+    async fn open(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
+        let reported_owner = from.slot_state(slot).owner;
+        let owns = reported_owner.as_ref() == Some(&from.id);
+        // A node accepts migrated keys (`RESTORE-ASKING`) only for a slot that it owns or is importing.
+        let target = to.slot_state(slot);
+        if target.owner.as_ref() != Some(&to.id) {
+            // Name the slot's actual owner in `SETSLOT IMPORTING`. If the named node does not own the slot, Valkey
+            // takes ownership automatically.
+            let owner = target.owner.as_ref().filter(|_| !owns).unwrap_or(&from.id);
+            let mut commands = vec![set_slot(slot, SetSlot::Importing(owner))];
+            if owns && target.owner.as_ref() != Some(owner) {
+                // Set the owner first, because a node ignores gossip about a slot while it imports that slot.
+                commands.insert(0, set_slot(slot, SetSlot::Node(owner)));
+            }
+            self.execute(to, commands).await?;
+        } else if target.flag.is_some() {
+            self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
+        }
+        resolve_in_doubt(self.pool, self.job, from, to, &[slot]).await?;
+        if !owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
+            // `from` has an outdated owner for the slot, so tell it that `to` is the owner. A node that is importing a
+            // slot misses a failover of its owner, and rejects `MIGRATE` while it believes that a failed node owns the
+            // slot.
+            let states = [SetSlot::Node(&to.id), SetSlot::Importing(&to.id)];
+            return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
+        }
+        let state = if owns {
+            SetSlot::Migrating(&to.id)
+        } else {
+            SetSlot::Importing(reported_owner.as_ref().unwrap_or(&to.id))
+        };
+        self.execute(from, vec![set_slot(slot, state)]).await
+    }
+
+    /// Moves the slot's keys from the primary `from` to the target `to`. If `from` does not own the slot, even keys
+    /// above the key size limit are moved, because clients may be unable to reach them where they are.
+    async fn fetch(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
+        self.open(slot, from, to).await?;
+        let returns_keys = from.slot_state(slot).owner.as_ref() != Some(&from.id);
+        let migrator = KeyMigrator {
+            pool: self.pool,
+            job: self.job,
+            source: from,
+            target: to,
+            limiter: &self.limiter,
+            trusted: &BTreeMap::new(),
+            returns_keys,
+            max_key_bytes: key_size_limit(self.pool, self.job, self.job.ending || returns_keys),
+            sent: &self.sent,
+        };
+        match migrator
+            .run(&[slot], &mut Listings::new(), &mut BatchSizer::new(self.pool.settings().max_block_time))
+            .await?
+            .remove(&slot)
+        {
+            Some(SlotOutcome::Blocked(reason)) => {
+                Err(NodeError::Permanent(reason.context(format_args!("slot {slot}"))))
+            }
+            Some(SlotOutcome::Retry(reason)) => Err(NodeError::Transient(reason)),
+            Some(SlotOutcome::Emptied) | None => Ok(()),
+        }
+    }
+}
+
+/// Returns the command that drops a node's claim without deleting its keys.
+fn del_slot(slot: Slot) -> Cmd {
+    let mut del_slot = command(&["CLUSTER", "DELSLOTS"]);
+    del_slot.arg(slot.get());
+    del_slot
+}

@@ -1,0 +1,144 @@
+//! Cancels atomic slot migrations that are running on the servers, so that an abandoned action's slots do not move
+//! later.
+
+use std::slice;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Node, Slot};
+use tokio::time::{Instant, sleep};
+
+use super::protocol::{Dialect, Task};
+use super::{POLL_INTERVAL, status};
+use crate::Job;
+use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, number};
+use crate::redis::deadline::{deadline_check, deadline_ms};
+use crate::redis::probe::{NodeError, NodeProbe};
+
+/// How long to wait for a Redis source to mark its slot export as failed after the target has cancelled the import.
+const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A Lua script that cancels all outgoing slot migrations on a Valkey server, unless one is already handing ownership
+/// over to its target. `ARGV[1]` is the time after which the script refuses to run.
+///
+/// Without the hand-over check, Valkey would cancel a migration even after allowing the target to take ownership. The
+/// source would then accept writes and lose them when it learns of the new owner (`clusterCommandCancelSlotMigrations`
+/// in Valkey 9.1).
+const CANCEL_EXPORTS: &str = concat!(
+    deadline_check!("1"),
+    "\
+for _, fields in ipairs(redis.call('CLUSTER', 'GETSLOTMIGRATIONS')) do
+  local task = {}
+  for at = 1, #fields, 2 do task[fields[at]] = fields[at + 1] end
+  local hands_over = task.state == 'failover-paused' or task.state == 'failover-granted'
+  if task.operation == 'EXPORT' and hands_over then
+    return redis.error_reply('TRYAGAIN slots are being handed over')
+  end
+end
+return redis.pcall('CLUSTER', 'CANCELSLOTMIGRATIONS')"
+);
+
+/// Cancels all outgoing atomic slot migrations on a Valkey server. Valkey has no command to cancel only one.
+pub(super) async fn cancel_all_exports(
+    pool: &Arc<ConnectionPool>,
+    job: &Job,
+    source: &NodeProbe,
+) -> Result<Reply, ConnectionError> {
+    // The script blocks while the server pauses writes, so do not share the connection.
+    let conn = pool.exclusive(&job.cluster, &source.node).await?;
+    let mut eval = command(&["EVAL", CANCEL_EXPORTS, "0"]);
+    eval.arg(deadline_ms(source));
+    job.lease.held().await;
+    let reply = conn.request(&eval, conn.timeout()).await?;
+    if reply.as_ref().is_err_and(ErrorReply::is_script_rejection) {
+        return conn.request(&command(&["CLUSTER", "CANCELSLOTMIGRATIONS"]), conn.timeout()).await;
+    }
+    Ok(reply)
+}
+
+/// Cancels the atomic migration task `id` on a Redis node. Returns whether the task was still active.
+pub(super) async fn cancel_task(pool: &ConnectionPool, job: &Job, node: &Node, id: &str) -> Result<bool, NodeError> {
+    let conn = pool.shared(&job.cluster, node).await?;
+    let mut cancel_task = command(&["CLUSTER", "MIGRATION", "CANCEL", "ID"]);
+    cancel_task.arg(id);
+    job.lease.held().await;
+    Ok(number(&conn.call(&cancel_task).await?) != Some(0))
+}
+
+/// Cancels the failed outgoing migrations of `slots` on a Redis server. Redis keeps a failed task in order to retry it,
+/// and rejects `SETSLOT` for its slots in the meantime (`isSlotInAsmTask` in Redis 8.4).
+pub(super) async fn cancel_failed_exports(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &Node,
+    slots: &[Slot],
+) -> Result<(), NodeError> {
+    let started = Instant::now();
+    loop {
+        let mut exports = status::tasks(Dialect::Redis, pool, job, source).await?.others;
+        exports.retain(|task| is_active(Dialect::Redis, task, slots));
+        for task in exports.iter().filter(|task| task.state == "failed") {
+            cancel_task(pool, job, source, &task.id).await?;
+        }
+        if exports.iter().all(|task| task.state == "failed") || started.elapsed() >= EXPORT_FAILURE_TIMEOUT {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL.0).await;
+    }
+}
+
+pub(super) async fn cancel_export(
+    pool: &Arc<ConnectionPool>,
+    job: &Job,
+    source: &NodeProbe,
+    slots: &[Slot],
+) -> Result<(), String> {
+    let unknown = |reason: &str| unknown_status(&source.node, reason);
+    let listing = status::tasks(Dialect::Valkey, pool, job, &source.node).await;
+    let exports = listing.map_err(|error| unknown(&error.reason().message))?.tasks;
+    if !exports.iter().any(|task| is_active(Dialect::Valkey, task, slots)) {
+        return Ok(());
+    }
+    // Cancelling while ownership is being handed to the target can lose writes. The `CANCEL_EXPORTS` script checks for
+    // this too, but the controller's ACL user may not be allowed to run scripts.
+    if Dialect::Valkey.hands_over(&exports) {
+        return Err(format!("{} is handing over slots", source.node));
+    }
+    let result = cancel_all_exports(pool, job, source).await.map_err(|error| unknown(&error.to_string()))?;
+    result.map(drop).map_err(|error_reply| unknown(&error_reply.to_string()))
+}
+
+pub(super) async fn cancel_import(
+    pool: &ConnectionPool,
+    job: &Job,
+    dialect: Dialect,
+    node: &Node,
+    slots: &[Slot],
+) -> Result<(), String> {
+    let unknown = |error: NodeError| unknown_status(node, &error.reason().message);
+    let listing = status::tasks(dialect, pool, job, node).await.map_err(unknown)?;
+    let imports = if dialect == Dialect::Redis { listing.tasks } else { listing.others };
+    for task in imports.iter().filter(|task| is_active(dialect, task, slots)) {
+        if dialect == Dialect::Valkey {
+            // Only the source can cancel a Valkey task.
+            return Err(format!("{node} is still importing the slots: {}", task.state));
+        }
+        if dialect.hands_over(slice::from_ref(task)) {
+            return Err(format!("{node} is taking over the slots: {}", task.state));
+        }
+        if !cancel_task(pool, job, node, &task.id).await.map_err(unknown)? {
+            return Err(format!("the import on {node} ended before it could be cancelled"));
+        }
+    }
+    Ok(())
+}
+
+fn is_active(dialect: Dialect, task: &Task, slots: &[Slot]) -> bool {
+    !dialect.has_ended(task) && slots.iter().any(|slot| task.slots.contains(*slot))
+}
+
+pub(super) fn unknown_status(node: &Node, reason: &str) -> String {
+    format!("cannot determine whether {node} is still migrating the slots: {reason}")
+}

@@ -1,0 +1,149 @@
+//! Detects which atomic migration protocol two shards have in common.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use slotkeeper_core::domain::{Slot, TopologyShard};
+use tokio::time::sleep;
+
+use super::cancel::cancel_failed_exports;
+use super::protocol::Dialect;
+use super::{POLL_INTERVAL, STALL_TIMEOUT};
+use crate::Job;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::command;
+use crate::redis::hints;
+use crate::redis::method::parse_dialect;
+use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
+
+const CACHE_CAPACITY: usize = 4096;
+
+/// Caches which atomic migration protocol a server supports, if any.
+///
+/// Entries keyed by `run_id` avoid repeating `CLUSTER HELP`. Entries keyed by node id provide the last known value
+/// while a node is unreachable.
+#[derive(Debug, Default)]
+pub(crate) struct DialectCache(Mutex<BTreeMap<String, Option<Dialect>>>);
+
+impl DialectCache {
+    /// Returns the atomic migration protocol (Redis or Valkey) that both shards support. Retries for a limited time if
+    /// a primary is unreachable.
+    ///
+    /// Returns `None` if they have no protocol in common, if the retries time out, or if one of `slots` is already
+    /// marked as migrating or importing. The caller then falls back to classic migration with `MIGRATE`.
+    pub(crate) async fn dialect(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        shards: (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+    ) -> Option<Dialect> {
+        let since = pool.unreachable_since(&shards.0.primary).min(pool.unreachable_since(&shards.1.primary));
+        loop {
+            job.lease.held().await;
+            match self.common(pool, job, shards, slots).await {
+                Ok(dialect) => {
+                    job.progress.set_waiting(job.action.id, None);
+                    return dialect;
+                }
+                Err(NodeError::Transient(reason)) if since.elapsed() < STALL_TIMEOUT => {
+                    hints::report_wait(job, since, || reason);
+                }
+                Err(_) => return None,
+            }
+            sleep((since.elapsed() / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+        }
+    }
+
+    /// Makes one attempt to determine the common protocol.
+    async fn common(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+    ) -> Result<Option<Dialect>, NodeError> {
+        let probes = futures::join!(
+            probe_primary(pool, Some(&job.cluster), from, &from.primary.id, &[]),
+            probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[])
+        );
+        if let (Ok(source), Ok(target)) = &probes
+            && !source.knows(to)
+            && !target.knows(from)
+        {
+            // The two primaries do not know each other, so one was removed from the cluster. Fall back to classic
+            // migration, which reports that error.
+            return Ok(None);
+        }
+        let is_open = |probe: &NodeProbe| {
+            probe
+                .view
+                .myself()
+                .is_some_and(|myself| myself.open.iter().any(|open| slots.binary_search(&open.slot).is_ok()))
+        };
+        if [&probes.0, &probes.1].into_iter().flatten().any(is_open) {
+            if let Ok(source) = &probes.0
+                && self.query(pool, job, source).await? == Some(Dialect::Redis)
+            {
+                // Classic migration needs `SETSLOT`, which Redis rejects while it keeps a failed atomic migration of
+                // the slot.
+                cancel_failed_exports(pool, job, &source.node, slots).await?;
+            }
+            return Ok(None);
+        }
+        let dialects = futures::join!(
+            self.query_or_cached(pool, job, from, probes.0),
+            self.query_or_cached(pool, job, to, probes.1)
+        );
+        if [&dialects.0, &dialects.1].into_iter().any(|dialect| *dialect == Ok(None)) {
+            return Ok(None);
+        }
+        let on_source = dialects.0?;
+        let on_target = dialects.1?;
+        Ok(on_source.filter(|_| on_source == on_target))
+    }
+
+    /// Returns the atomic migration protocol that the shard's primary supports, or the cached answer if it is
+    /// unreachable.
+    pub(crate) async fn query_or_cached(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        shard: &TopologyShard,
+        probe_result: Result<NodeProbe, NodeError>,
+    ) -> Result<Option<Dialect>, NodeError> {
+        let node = shard.primary.id.as_str();
+        let result = match probe_result {
+            Ok(probe) => self.query(pool, job, &probe).await,
+            Err(error) => Err(error),
+        };
+        if let Ok(dialect) = result {
+            self.store(node, dialect);
+        }
+        result.or_else(|error| self.locked().get(node).copied().ok_or(error))
+    }
+
+    /// Detects the protocol from `CLUSTER HELP`.
+    async fn query(&self, pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<Option<Dialect>, NodeError> {
+        if let Some(known) = self.locked().get(&server.run_id) {
+            return Ok(*known);
+        }
+        let conn = pool.shared(&job.cluster, &server.node).await?;
+        let Ok(help) = conn.request(&command(&["CLUSTER", "HELP"]), conn.timeout()).await? else { return Ok(None) };
+        let dialect = parse_dialect(&help);
+        self.store(&server.run_id, dialect);
+        Ok(dialect)
+    }
+
+    fn store(&self, key: &str, dialect: Option<Dialect>) {
+        let mut dialects = self.locked();
+        if dialects.len() >= CACHE_CAPACITY {
+            dialects.clear();
+        }
+        dialects.insert(key.to_owned(), dialect);
+    }
+
+    fn locked(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Option<Dialect>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

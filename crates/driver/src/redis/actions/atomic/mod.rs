@@ -1,0 +1,800 @@
+//! Atomic slot migration, in which the servers transfer the data. The driver starts a task and polls until the
+//! ownership changes. [`protocol`] selects each step.
+//!
+//! The servers have no rate limit, so the driver enforces the plan's byte rate by delaying later tasks.
+
+mod cancel;
+pub(crate) mod capability;
+pub(crate) mod protocol;
+mod status;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ClusterName, MigrationMethod, Node, NodeId, ShardId, Slot, SlotSet, TopologyShard};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::debug;
+
+use self::cancel::{
+    cancel_all_exports, cancel_export, cancel_failed_exports, cancel_import, cancel_task, unknown_status,
+};
+use self::capability::DialectCache;
+use self::protocol::{Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task};
+use self::status::TaskList;
+use super::loss_check::LossCheck;
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, number};
+use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::hints::{self, REPORT_AFTER};
+use crate::redis::keys::listing::{list_first_keys, list_keys};
+use crate::redis::method;
+use crate::redis::ownership::authorize_claim;
+use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::throttle::ByteRateLimiter;
+use crate::{Direction, DriverError, Job, Reason, Transfer};
+
+/// The attempt fails if a node is unreachable for this long, or if only one of the two nodes reports the new owner for
+/// this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
+/// How long a server's migration task may stay in one state that is normally brief before the attempt fails. This
+/// exceeds the servers' own `repl-timeout` of one minute.
+const TASK_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 90 });
+/// How long a task may continue after the rollout starts to abort or roll back.
+const ABORT_GRACE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+/// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
+/// step.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The delay before a retry, multiplied by the number of failures.
+const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 500 });
+/// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
+const SAMPLE_SLOTS: usize = 16;
+const SAMPLE_KEYS_PER_SLOT: usize = 4;
+const HAND_OVER_PENDING: &str = "the source and the target disagree on which of them owns the slots";
+const OTHER_TASK_RUNNING: &str = "the source or target has another task, and Redis runs only one at a time";
+const ROLLOUT_ENDED: &str = "the rollout ended before the migration started";
+
+/// The result of an atomic migration that did not fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The target owns every slot.
+    Migrated,
+    /// The caller must fall back to classic migration.
+    Classic,
+}
+
+/// One attempt to migrate an action's slots atomically.
+pub(crate) struct AtomicMigration<'a> {
+    pub(crate) pool: &'a Arc<ConnectionPool>,
+    pub(crate) job: &'a Job,
+    pub(crate) from: &'a TopologyShard,
+    pub(crate) to: &'a TopologyShard,
+    pub(crate) dialect: Dialect,
+    pub(crate) limiter: Arc<ByteRateLimiter>,
+    pub(crate) busy: &'a Arc<BusyShards>,
+    pub(crate) loss_check: &'a LossCheck,
+    /// When this attempt first started a task.
+    pub(crate) started_at: OnceLock<Instant>,
+}
+
+/// The result of polling the source and the target.
+struct Observation {
+    source: NodeProbe,
+    target: NodeProbe,
+    pending: PendingSlots,
+    tasks: Vec<Task>,
+    /// Whether the target cannot accept another task now.
+    busy: bool,
+}
+
+impl Observation {
+    /// Returns whether moving all remaining slots at once would turn the source into a replica. Redis does that if an
+    /// empty node takes a primary's last slots, regardless of `cluster-allow-replica-migration`.
+    fn would_demote_source(&self) -> bool {
+        let slots = |probe: &NodeProbe| -> SlotSet {
+            let mut slots = SlotSet::default();
+            probe.view.myself().iter().flat_map(|myself| &myself.ranges).for_each(|range| slots.insert_range(*range));
+            slots
+        };
+        slots(&self.target).is_empty() && slots(&self.source) == self.pending.remaining
+    }
+}
+
+/// State that is kept between polls.
+struct PollState {
+    failures: Failures,
+    /// The number of consecutive rejected start commands.
+    rejections: u64,
+    /// Why the last attempt to start a migration task was rejected or postponed.
+    rejection: String,
+    /// The number of pending slots at the last poll.
+    remaining: usize,
+    last_progress: Instant,
+    /// Whether the target is known to hold no keys that an import would delete.
+    target_is_empty: bool,
+    /// When the rate limit allows the next task to start.
+    start_at: Option<Instant>,
+    /// Whether the current task's bytes were charged to the rate limiter.
+    is_charged: bool,
+    /// The reservation of the source and target shards. Only Redis needs one, because it runs one task at a time.
+    permit: Option<ShardPermit>,
+    /// The failure to report once the cancelled task has ended.
+    failure: Option<String>,
+    ending_since: Option<Instant>,
+    /// The previous step, and when it was first selected.
+    last: Option<(Next, Instant)>,
+    /// The source and target primaries at the last poll.
+    last_primaries: (NodeId, NodeId),
+    /// The node that runs and lists the tasks.
+    task_holder: Node,
+    /// The target's `NodeProbe::history` at the last probe. A change means that the target restarted or failed over.
+    target_history: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NextPoll {
+    /// After the poll interval.
+    Later,
+    /// Poll immediately, because the driver has just waited and its last observation of the nodes is stale.
+    Now,
+}
+
+/// An event that interrupts polling.
+enum Interrupt {
+    Finished(Outcome),
+    Driver(DriverError),
+    Node(NodeError),
+}
+
+impl From<NodeError> for Interrupt {
+    fn from(error: NodeError) -> Self {
+        Self::Node(error)
+    }
+}
+
+impl AtomicMigration<'_> {
+    /// Migrates the slots, or determines that classic migration is needed.
+    pub(crate) async fn run(&self, slots: &[Slot]) -> Result<Outcome, DriverError> {
+        let slots: SlotSet = slots.iter().copied().collect();
+        let task_holder = if self.dialect == Dialect::Valkey { &self.from.primary } else { &self.to.primary };
+        let mut state = PollState {
+            failures: Failures::default(),
+            rejections: 0,
+            rejection: String::new(),
+            remaining: slots.len(),
+            last_progress: Instant::now(),
+            target_is_empty: false,
+            start_at: None,
+            is_charged: false,
+            permit: None,
+            failure: None,
+            ending_since: None,
+            last: None,
+            last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
+            task_holder: task_holder.clone(),
+            target_history: None,
+        };
+        let started = Instant::now();
+        let mut last_contact = [self.from, self.to]
+            .map(|shard| self.pool.unreachable_since(&shard.primary))
+            .into_iter()
+            .fold(started, Instant::min);
+        loop {
+            self.job.lease.held().await;
+            let result = match self.observe(&slots, &mut state).await {
+                Ok(Some(observed)) => {
+                    last_contact = Instant::now();
+                    let result = self.advance(&observed, &slots, &mut state).await;
+                    if matches!(result, Err(Interrupt::Finished(Outcome::Classic))) {
+                        self.prepare_fallback(&observed, &slots).await;
+                    }
+                    result
+                }
+                Ok(None) => return Ok(Outcome::Migrated),
+                Err(error) => Err(Interrupt::Node(error)),
+            };
+            match result {
+                Ok(NextPoll::Now) => continue,
+                Ok(NextPoll::Later) => {}
+                Err(Interrupt::Finished(outcome)) => return Ok(outcome),
+                Err(Interrupt::Driver(error)) => return Err(error),
+                Err(Interrupt::Node(error)) => {
+                    if matches!(error, NodeError::Permanent(_)) || last_contact.elapsed() >= STALL_TIMEOUT {
+                        if state.last.is_none() {
+                            // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
+                            // classic migration.
+                            return Ok(Outcome::Classic);
+                        }
+                        return Err(DriverError::Incomplete(self.with_context(&slots, error.reason())));
+                    }
+                    hints::report_wait(self.job, last_contact, || self.with_context(&slots, error.reason()));
+                }
+            }
+            let since = state.last.as_ref().map_or(started, |(_, since)| *since);
+            sleep((since.elapsed() / 16).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+        }
+    }
+
+    /// Reports the size and duration of a finished migration. The servers do not report the size of a task, so the
+    /// bytes are extrapolated from a sample.
+    pub(crate) async fn record_migrated(&self) {
+        let duration = self.started_at.get().map(Instant::elapsed);
+        let keys = self.loss_check.key_counts().map(|(_, keys)| keys).fold(0, u64::saturating_add);
+        let bytes = if keys == 0 { 0 } else { keys.saturating_mul(self.mean_key_bytes().await.unwrap_or(0)) };
+        self.job.progress.record_migrated(keys, bytes);
+        if let Some(duration) = duration {
+            let route = (self.from.id.clone(), self.to.id.clone());
+            self.job.progress.record_transfer(self.job.action.id, Transfer { route, bytes, duration });
+        }
+    }
+
+    async fn mean_key_bytes(&self) -> Option<u64> {
+        let slots: Vec<Slot> =
+            self.loss_check.key_counts().filter(|(_, keys)| *keys > 0).map(|(slot, _)| slot).collect();
+        let slots: Vec<Slot> = slots.iter().copied().step_by(slots.len() / SAMPLE_SLOTS + 1).collect();
+        self.job.lease.held().await;
+        let conn = self.pool.shared(&self.job.cluster, &self.to.primary).await.ok()?;
+        let max_block_time = self.pool.settings().max_block_time;
+        let listings = list_first_keys(&conn, &slots, SAMPLE_KEYS_PER_SLOT, max_block_time, false).await.ok()?;
+        let sample = listings.values().flat_map(|listing| &listing.keys);
+        sample.clone().map(|key| key.bytes).fold(0, u64::saturating_add).checked_div(sample.count() as u64)
+    }
+
+    /// Executes the next step.
+    async fn advance(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
+        // Do not retry failed tasks once the rollout is aborting or rolling back, unless this job is itself a rollback
+        // or some of its slots have already moved.
+        let is_ending = self.job.is_ending() && observed.pending.remaining == *slots;
+        state.ending_since = state.ending_since.filter(|_| is_ending).or_else(|| is_ending.then(Instant::now));
+        let request = MigrationRequest {
+            dialect: self.dialect,
+            slots,
+            target: &observed.target.id,
+            members: &member_ids(self.to),
+            failures_max: if is_ending { 1 } else { FAILURES_MAX },
+        };
+        let next = match request.next(&observed.pending, &observed.tasks, &mut state.failures) {
+            Ok(next) => next,
+            Err(reason) if is_about_open_slots(&reason) => return Err(Interrupt::Finished(Outcome::Classic)),
+            Err(reason) => {
+                let mut reason = state.failure.take().unwrap_or(reason);
+                if self.dialect == Dialect::Valkey
+                    && reason.contains("Connection lost")
+                    && let Some(status) = status::target_error(self.pool, self.job, &observed.target.node, slots).await
+                {
+                    reason = format!("{reason}; {} reports: {}", observed.target.node, status.escape_debug());
+                }
+                return Err(abandon(observed, slots, reason));
+            }
+        };
+        let since = match &state.last {
+            Some((last, since)) if *last == next => *since,
+            _ => Instant::now(),
+        };
+        state.last = Some((next.clone(), since));
+        self.report_wait(&next, observed, slots, state);
+        match next {
+            Next::Done => {
+                self.reach("after-task").await;
+                return Err(Interrupt::Finished(Outcome::Migrated));
+            }
+            Next::Settle => {
+                if since.elapsed() >= STALL_TIMEOUT {
+                    return Err(Interrupt::Driver(DriverError::Incomplete(
+                        self.with_context(slots, &HAND_OVER_PENDING.into()),
+                    )));
+                }
+            }
+            Next::Wait(status) => {
+                self.reach("in-task").await;
+                self.charge_inherited_task(observed, state).await;
+                let is_overdue = state.ending_since.is_some_and(|since| since.elapsed() >= ABORT_GRACE);
+                if is_overdue && !self.dialect.hands_over(&observed.tasks) {
+                    self.cancel(observed).await?;
+                } else if !self.dialect.may_last(&status)
+                    && !protocol::is_task_conflict(&status)
+                    && since.elapsed() >= TASK_STALL_TIMEOUT
+                {
+                    let reason = Reason::from(format!("the task is not progressing: {status}"));
+                    return Err(Interrupt::Driver(DriverError::Incomplete(self.with_context(slots, &reason))));
+                }
+            }
+            Next::Redirect => self.cancel(observed).await?,
+            Next::Start => return self.try_start(observed, slots, state).await,
+            Next::Cancel(id, reason) => {
+                cancel_task(self.pool, self.job, &observed.target.node, &id).await?;
+                if is_about_open_slots(&reason) {
+                    return Err(Interrupt::Finished(Outcome::Classic));
+                }
+                state.failure = Some(reason);
+            }
+        }
+        Ok(NextPoll::Later)
+    }
+
+    /// Starts a task for the remaining slots if all preconditions hold.
+    async fn try_start(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
+        if let Some(reason) = state.failure.take() {
+            return Err(abandon(observed, slots, reason));
+        }
+        if [&observed.source, &observed.target].into_iter().any(has_open_slots) {
+            // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
+            // the target lost its `IMPORTING` flags in a failover, an atomic import would delete the keys that it
+            // already has.
+            return Err(Interrupt::Finished(Outcome::Classic));
+        }
+        // Release the reservation of both shards while waiting, so that other actions can use them.
+        state.permit = None;
+        if !state.target_is_empty && self.target_has_keys(observed).await? {
+            return Err(Interrupt::Finished(Outcome::Classic));
+        }
+        state.target_is_empty = true;
+        if self.job.is_ending() && observed.pending.remaining == *slots {
+            return Err(abandon(observed, slots, ROLLOUT_ENDED.to_owned()));
+        }
+        // Select the migration method again before every task, because settings and primaries can change during a
+        // rollout.
+        let choice =
+            method::select_for_action(self.pool, &self.job.cluster, &observed.source.node, &observed.target.node);
+        let choice = choice.await.map_err(NodeError::from)?.map_err(|reason| abandon(observed, slots, reason))?;
+        if choice.method == MigrationMethod::Classic {
+            tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
+            return Err(Interrupt::Finished(Outcome::Classic));
+        }
+        if !self.wait_for_rate_limit(observed, slots, state).await? {
+            return Ok(NextPoll::Now);
+        }
+        if !self.acquire_shards(state).await {
+            // `acquire_shards` does not wait if the rollout is aborting or rolling back. Delay the next poll in that
+            // case, to avoid a busy loop.
+            return Ok(if self.job.is_ending() { NextPoll::Later } else { NextPoll::Now });
+        }
+        if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
+            // Another client started a task, or the source has not noticed that the previous one ended.
+            OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
+            state.permit = None;
+            return Ok(NextPoll::Later);
+        }
+        let attempts = state.failures.count.max(state.rejections);
+        sleep(RETRY_DELAY * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
+        self.reach("before-ask").await;
+        let sent = Instant::now();
+        match self.start(observed).await? {
+            Ok(()) => {
+                self.started_at.get_or_init(|| sent);
+                state.rejections = 0;
+                state.rejection = String::new();
+                state.start_at = None;
+                state.failures.requested = true;
+            }
+            Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
+            // Another task started after the poll, or the command missed its deadline.
+            Err(rejection) if protocol::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
+                state.rejection = rejection;
+            }
+            Err(rejection) => {
+                state.rejections += 1;
+                state.rejection.clone_from(&rejection);
+                if state.rejections >= FAILURES_MAX {
+                    return Err(abandon(observed, slots, rejection));
+                }
+            }
+        }
+        self.reach("after-ask").await;
+        Ok(NextPoll::Later)
+    }
+
+    /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
+    fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
+        let remaining = observed.pending.remaining.len() + observed.pending.unconfirmed.len();
+        let sends = matches!(next, Next::Wait(status) if self.dialect.sends(status));
+        if remaining != state.remaining || sends {
+            state.remaining = remaining;
+            state.last_progress = Instant::now();
+            return self.job.progress.set_waiting(self.job.action.id, None);
+        }
+        let reason = match next {
+            Next::Wait(status) => format!("the task is not progressing: {status}"),
+            Next::Settle => HAND_OVER_PENDING.to_owned(),
+            Next::Start if !state.rejection.is_empty() => state.rejection.clone(),
+            Next::Start if state.failures.count > 0 => format!("the last task failed: {}", state.failures.message),
+            Next::Start | Next::Redirect | Next::Cancel(..) | Next::Done => return,
+        };
+        hints::report_wait(self.job, state.last_progress, || self.with_context(slots, &reason.into()));
+    }
+
+    /// Polls both nodes. Returns `None` if the slots have moved and the emptied source has become a replica.
+    async fn observe(&self, slots: &SlotSet, state: &mut PollState) -> Result<Option<Observation>, NodeError> {
+        let pool = self.pool;
+        let cluster = Some(&self.job.cluster);
+        // Read tasks before ownership, so that a task that ends in between appears to be running and is polled again.
+        let task_list = self.tasks(&state.task_holder).await;
+        let (source, target) = futures::join!(
+            probe_primary(pool, cluster, self.from, &state.last_primaries.0, &[]),
+            probe_primary(pool, cluster, self.to, &state.last_primaries.1, &[])
+        );
+        let (source, target) = match (source, target) {
+            (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => return Ok(None),
+            (source, target) => (source?, target?),
+        };
+        for (probe, other, shard) in [(&source, &target, self.from), (&target, &source, self.to)] {
+            if let Some(reason) = probe.disputed_by(other, shard) {
+                return Err(NodeError::Transient(reason.into()));
+            }
+        }
+        let nodes = [&source.node, &target.node];
+        let numbers: Vec<Slot> = slots.iter().collect();
+        self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
+        let previous = state.target_history.replace(target.history.clone());
+        if previous.is_some_and(|history| history != target.history) || self.job.failed_over.contains(&self.to.id) {
+            self.job.warn(&format!(
+                "slots {slots}: the target shard {} restarted or failed over during atomic migration; writes that \
+                 were acknowledged between the hand-over and the return of its former primary may be lost",
+                self.to.id
+            ));
+        }
+        state.last_primaries = (source.id.clone(), target.id.clone());
+        let holder = if self.dialect == Dialect::Valkey { &source } else { &target };
+        if holder.node != state.task_holder {
+            state.task_holder = holder.node.clone();
+            return Err(NodeError::Transient(format!("{} has become primary", holder.node).into()));
+        }
+        let mut pending = PendingSlots::default();
+        for slot in slots.iter() {
+            let owner = |probe: &NodeProbe| probe.view.owner(slot).map(|owner| owner.id.clone());
+            let on_source = owner(&source);
+            let on_target = owner(&target);
+            if let Some(other) =
+                on_target.iter().chain(&on_source).find(|owner| ![&source.id, &target.id].contains(owner))
+            {
+                if member_ids(self.to).contains(other) {
+                    // If an unreachable former primary owns the slots, `authorize_claim` fails with instructions for
+                    // the operator.
+                    let contested: Vec<Slot> = slots.iter().filter(|slot| !source.owns(*slot)).collect();
+                    authorize_claim(self.pool, self.job, &target, &[&source], &contested).await?;
+                }
+                // If a failover caused the unexpected owner, gossip corrects it. If another tool moved the slot, this
+                // error repeats until the attempt times out.
+                return Err(NodeError::Transient(
+                    format!("slot {slot} is owned by node {other}, not by the source or target").into(),
+                ));
+            }
+            match [on_source, on_target].iter().flatten().filter(|owner| **owner == target.id).count() {
+                0 => pending.remaining.insert(slot),
+                1 => pending.unconfirmed.insert(slot),
+                _ => false,
+            };
+        }
+        let TaskList { tasks, busy, .. } = task_list?;
+        Ok(Some(Observation { source, target, pending, tasks, busy }))
+    }
+
+    async fn tasks(&self, server: &Node) -> Result<TaskList, NodeError> {
+        status::tasks(self.dialect, self.pool, self.job, server).await
+    }
+
+    /// Sends the start command. The inner error is the server's rejection.
+    async fn start(&self, observed: &Observation) -> Result<Result<(), String>, NodeError> {
+        let (server, mut start) = match self.dialect {
+            Dialect::Valkey => (&observed.source, command(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE"])),
+            Dialect::Redis => (&observed.target, command(&["CLUSTER", "MIGRATION", "IMPORT"])),
+        };
+        let mut slots = observed.pending.remaining.clone();
+        if self.dialect == Dialect::Redis && observed.would_demote_source() {
+            slots = slots.iter().take(1).collect();
+        }
+        for (first, last) in protocol::pairs(&slots) {
+            start.arg(first).arg(last);
+        }
+        if self.dialect == Dialect::Valkey {
+            start.arg("NODE").arg(observed.target.id.as_str());
+        }
+        // The start command runs in a Lua script, which blocks while the server pauses writes. Use an exclusive
+        // connection so that other commands are not delayed.
+        let conn = self.pool.exclusive(&self.job.cluster, &server.node).await?;
+        self.job.lease.held().await;
+        let reply = deadline::pipeline_in_scripts(&conn, deadline_ms(server), vec![start]).await?.remove(0);
+        match reply {
+            Ok(_) => Ok(Ok(())),
+            Err(error_reply) if error_reply.is_denied() => Err(conn.reply_error(error_reply).into()),
+            Err(error_reply) => Ok(Err(format!("{} rejected the migration: {error_reply}", server.node))),
+        }
+    }
+
+    async fn reach(&self, name: &'static str) {
+        self.pool.settings().failpoints.reach(name).await;
+    }
+
+    fn with_context(&self, slots: &SlotSet, reason: &Reason) -> Reason {
+        let from = &self.from.id;
+        let to = &self.to.id;
+        reason.context(format_args!("atomic migration of slots {slots} from shard {from} to {to}"))
+    }
+}
+
+/// Returns the error that stops this attempt: `Failed` if no slot has moved yet, and `Incomplete` otherwise.
+fn abandon(observed: &Observation, slots: &SlotSet, reason: String) -> Interrupt {
+    Interrupt::Driver(if observed.pending.remaining == *slots {
+        DriverError::Failed(reason.into())
+    } else {
+        DriverError::Incomplete(reason.into())
+    })
+}
+
+fn has_open_slots(probe: &NodeProbe) -> bool {
+    probe.view.myself().is_some_and(|myself| !myself.open.is_empty())
+}
+
+/// Returns whether a server error reports an open (`MIGRATING` or `IMPORTING`) slot. An open slot rules out atomic
+/// migration on both Valkey and Redis.
+fn is_about_open_slots(reason: &str) -> bool {
+    ["being manually", "must be STABLE"].iter().any(|phrase| reason.contains(phrase))
+}
+
+/// The shards on which this controller is running a task. Redis rejects or fails a second task.
+#[derive(Debug, Default)]
+pub(crate) struct BusyShards {
+    shards: Mutex<BTreeSet<(ClusterName, ShardId)>>,
+    freed: Notify,
+}
+
+/// Reserves two shards until it is dropped.
+#[derive(Debug)]
+struct ShardPermit {
+    busy: Arc<BusyShards>,
+    pair: [(ClusterName, ShardId); 2],
+}
+
+impl BusyShards {
+    fn locked(&self) -> std::sync::MutexGuard<'_, BTreeSet<(ClusterName, ShardId)>> {
+        self.shards.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn try_acquire(self: &Arc<Self>, pair: [(ClusterName, ShardId); 2]) -> Option<ShardPermit> {
+        let mut shards = self.locked();
+        if pair.iter().any(|shard| shards.contains(shard)) {
+            return None;
+        }
+        shards.extend(pair.iter().cloned());
+        Some(ShardPermit { busy: Arc::clone(self), pair })
+    }
+}
+
+impl Drop for ShardPermit {
+    fn drop(&mut self) {
+        let mut shards = self.busy.locked();
+        shards.retain(|shard| !self.pair.contains(shard));
+        drop(shards);
+        self.busy.freed.notify_waiters();
+    }
+}
+
+impl AtomicMigration<'_> {
+    /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
+    /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
+    ///
+    /// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the
+    /// target may hold the only copy of some keys. An atomic import would delete those keys. Redis deletes them before
+    /// the import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
+    async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
+        if self.job.failed_over.is_empty() {
+            return Ok(false);
+        }
+        // Redis counts keys only in slots that it owns or imports.
+        let must_open = self.dialect == Dialect::Redis;
+        if must_open {
+            self.set_remaining(observed, SetSlot::Importing(&observed.source.id)).await?;
+        }
+        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
+        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
+        let target = NodeProbe::fetch(&conn, &observed.target.node, &slots).await?;
+        let has_keys = slots.iter().any(|slot| target.slot_state(*slot).keys > 0);
+        if must_open && !has_keys {
+            self.set_remaining(observed, SetSlot::Stable).await?;
+        }
+        Ok(has_keys)
+    }
+
+    /// Sends `SETSLOT` for the remaining slots to the target. The target rejects the command for a slot that it is
+    /// importing atomically, or whose leftover keys it is deleting (trimming). Those errors are ignored, because the
+    /// keys in such slots need not be preserved.
+    async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
+        let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
+        self.job.lease.held().await;
+        for reply in
+            deadline::pipeline_with_deadline(&conn, &observed.target, deadline_ms(&observed.target), commands).await?
+        {
+            if let Err(error_reply) = reply
+                && (error_reply.is_denied() || error_reply.is_transient())
+            {
+                return Err(conn.reply_error(error_reply).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
+    /// and returns `false`, so that the caller polls again.
+    async fn acquire_shards(&self, state: &mut PollState) -> bool {
+        if self.dialect == Dialect::Valkey {
+            return true;
+        }
+        let freed = self.busy.freed.notified();
+        let pair = [self.from, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
+        state.permit = self.busy.try_acquire(pair);
+        if state.permit.is_none() {
+            OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
+            // Wait at most `REPORT_AFTER`, so that the caller can report why the action is waiting.
+            let freed = timeout(REPORT_AFTER, freed);
+            let forward = self.job.direction == Direction::Forward;
+            tokio::select! {
+                _ = freed => {}
+                () = self.job.progress.wait_until_ending(), if forward => {}
+            }
+        }
+        state.permit.is_some()
+    }
+
+    /// Returns `true` if the rate limit allows the task now. Otherwise waits and returns `false`, so that the caller
+    /// polls again.
+    async fn wait_for_rate_limit(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<bool, Interrupt> {
+        let Some(per_second) = self.job.limits.bytes_per_second else { return Ok(true) };
+        if state.start_at.is_none() {
+            let bytes = self.remaining_bytes(observed).await?;
+            state.start_at = self.limiter.reserve(bytes, Some(per_second));
+            state.is_charged = true;
+        }
+        let now = Instant::now();
+        let Some(start_at) = state.start_at.filter(|start_at| *start_at > now) else { return Ok(true) };
+        if start_at - now >= REPORT_AFTER {
+            let seconds = (start_at - now).as_secs();
+            let reason =
+                format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
+            self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
+        }
+        // An abort or rollback request interrupts this wait only for a forward move. A move that is part of a rollback
+        // always waits for the rate limit.
+        let forward = self.job.direction == Direction::Forward;
+        tokio::select! {
+            () = sleep_until(start_at) => {}
+            () = self.job.progress.wait_until_ending(), if forward => {
+                if observed.pending.remaining == *slots {
+                    return Err(abandon(observed, slots, format!("{ROLLOUT_ENDED} (bytes_per_second)")));
+                }
+                state.start_at = Some(Instant::now());
+            }
+        }
+        self.job.progress.set_waiting(self.job.action.id, None);
+        state.last_progress = Instant::now();
+        Ok(false)
+    }
+
+    /// Counts the bytes of a running task against the rate limit if an earlier leader started that task.
+    async fn charge_inherited_task(&self, observed: &Observation, state: &mut PollState) {
+        let limit = self.job.limits.bytes_per_second;
+        if state.is_charged || limit.is_none() {
+            return;
+        }
+        // The task is already running, so a failed estimate is not retried.
+        state.is_charged = true;
+        if let Ok(bytes) = self.remaining_bytes(observed).await {
+            self.limiter.reserve(bytes, limit);
+        }
+    }
+
+    async fn remaining_bytes(&self, observed: &Observation) -> Result<u64, NodeError> {
+        let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
+        let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
+        let listings = list_keys(&conn, &slots, self.pool.settings().max_block_time, false).await?;
+        let mut bytes = 0_u64;
+        for (slot, listing) in listings {
+            let listed: u64 = listing.keys.iter().map(|key| key.bytes).sum();
+            let total =
+                if listing.complete { listed } else { estimate_bytes(&conn, slot, listed, listing.keys.len()).await? };
+            bytes = bytes.saturating_add(total);
+        }
+        Ok(bytes)
+    }
+}
+
+/// Extrapolates a slot's size from `listed` keys that total `bytes`.
+async fn estimate_bytes(conn: &Connection, slot: Slot, bytes: u64, listed: usize) -> Result<u64, NodeError> {
+    let mut count = command(&["CLUSTER", "COUNTKEYSINSLOT"]);
+    count.arg(slot.get());
+    let keys = number(&conn.call(&count).await?).ok_or_else(|| conn.unexpected("a key count"))?;
+    let total = u128::from(bytes) * u128::from(keys) / (listed.max(1) as u128);
+    Ok(u64::try_from(total).unwrap_or(u64::MAX))
+}
+
+impl AtomicMigration<'_> {
+    /// Cancels the running tasks. On Valkey, this affects every export of the source.
+    async fn cancel(&self, observed: &Observation) -> Result<(), NodeError> {
+        if self.dialect == Dialect::Redis {
+            let active = observed.tasks.iter().filter(|task| !self.dialect.has_ended(task));
+            for task in active.filter(|task| task.target == observed.target.id.as_str()) {
+                cancel_task(self.pool, self.job, &observed.target.node, &task.id).await?;
+            }
+            return Ok(());
+        }
+        let source = &observed.source.node;
+        debug!(cluster = %self.job.cluster, action = %self.job.action.id, %source, "cancelling slot exports");
+        // Ignore an error reply. It means that no export is running, or that slot ownership is already being handed
+        // over.
+        drop(cancel_all_exports(self.pool, self.job, &observed.source).await?);
+        Ok(())
+    }
+
+    /// Cancels the failed exports on a Redis source, because they would block classic migration. Errors are ignored: if
+    /// an export remains, the source rejects `SETSLOT`, the action fails, and its cleanup tries the cancellation again.
+    async fn prepare_fallback(&self, observed: &Observation, slots: &SlotSet) {
+        if self.dialect == Dialect::Redis {
+            let slots: Vec<Slot> = slots.iter().collect();
+            drop(cancel_failed_exports(self.pool, self.job, &observed.source.node, &slots).await);
+        }
+    }
+}
+
+impl DialectCache {
+    /// Cancels all tasks for `slots`. A Redis target would otherwise retry indefinitely and could move the slots much
+    /// later.
+    ///
+    /// # Errors
+    /// Returns the reason why the slots may still move.
+    pub(crate) async fn cancel_tasks(
+        &self,
+        pool: &Arc<ConnectionPool>,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+    ) -> Result<(), String> {
+        let (source, target) = futures::join!(
+            probe_primary(pool, Some(&job.cluster), from, &from.primary.id, &[]),
+            probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[])
+        );
+        if let Ok(source) = &source
+            && !source.knows(to)
+        {
+            // A target that was removed from the cluster cannot receive slots.
+            return Ok(());
+        }
+        let node = target.as_ref().map_or(&to.primary, |probe| &probe.node).clone();
+        let dialect = match self.query_or_cached(pool, job, to, target).await {
+            Ok(dialect) => dialect,
+            // The target's protocol is unknown, but an earlier leader may have started a task there. Assume that the
+            // target uses the same protocol as the source.
+            Err(_) => self
+                .query_or_cached(pool, job, from, source.clone())
+                .await
+                .map_err(|error| unknown_status(&node, &error.reason().message))?,
+        };
+        match (dialect, source) {
+            (None, _) => Ok(()),
+            (Some(Dialect::Valkey), Ok(source)) => cancel_export(pool, job, &source, slots).await,
+            (Some(dialect), source) => {
+                cancel_import(pool, job, dialect, &node, slots).await?;
+                let Some(source) = source.ok().filter(|_| dialect == Dialect::Redis) else { return Ok(()) };
+                let result = cancel_failed_exports(pool, job, &source.node, slots).await;
+                result.map_err(|error| unknown_status(&source.node, &error.reason().message))
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Reads the servers' lists of atomic migration tasks.
+
+use redis::Value;
+use slotkeeper_core::domain::{Node, SlotSet};
+
+use super::protocol::{self, Dialect, Task};
+use crate::Job;
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, fields, list, number, text};
+use crate::redis::probe::NodeError;
+
+/// The tasks on one server.
+pub(super) struct TaskList {
+    /// Tasks that this server drives: exports on Valkey, imports on Redis.
+    pub(super) tasks: Vec<Task>,
+    /// Tasks that the other server of the migration drives: imports on Valkey, exports on Redis.
+    pub(super) others: Vec<Task>,
+    /// Whether the server cannot accept another task. Redis runs one at a time.
+    pub(super) busy: bool,
+}
+
+/// Returns a server's tasks, newest first.
+pub(super) async fn tasks(
+    dialect: Dialect,
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &Node,
+) -> Result<TaskList, NodeError> {
+    let conn = pool.shared(&job.cluster, node).await?;
+    let (query, side) = match dialect {
+        Dialect::Valkey => (command(&["CLUSTER", "GETSLOTMIGRATIONS"]), "EXPORT"),
+        Dialect::Redis => (command(&["CLUSTER", "MIGRATION", "STATUS", "ALL"]), "import"),
+    };
+    let reply = conn.call(&query).await?;
+    let entries = list(&reply).ok_or_else(|| NodeError::from(conn.unexpected("list of tasks")))?;
+    let mut listing = TaskList { tasks: Vec::new(), others: Vec::new(), busy: false };
+    for entry in entries {
+        let (operation, task) = task(dialect, entry, &conn)?;
+        listing.busy |= dialect == Dialect::Redis && dialect.keeps_busy(&task, operation == side);
+        if operation == side { &mut listing.tasks } else { &mut listing.others }.push(task);
+    }
+    Ok(listing)
+}
+
+/// Returns a Valkey target's error for the latest failed import of `slots`. The source reports only a lost connection,
+/// even if the target ran out of memory.
+pub(super) async fn target_error(pool: &ConnectionPool, job: &Job, target: &Node, slots: &SlotSet) -> Option<String> {
+    let mut imports = tasks(Dialect::Valkey, pool, job, target).await.ok()?.others.into_iter();
+    let newest = imports.find(|task| task.state == "failed" && task.slots.iter().any(|slot| slots.contains(slot)));
+    newest.map(|task| task.message).filter(|message| !message.is_empty())
+}
+
+/// Parses a list entry into its operation (import or export) and task.
+fn task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(String, Task), NodeError> {
+    let fields = fields(entry);
+    let string = |name: &str| fields.get(name).and_then(|value| text(value)).unwrap_or_default().to_owned();
+    let (id, slots, source, target, message) = match dialect {
+        Dialect::Valkey => ("name", "slot_ranges", "source_node", "target_node", "message"),
+        Dialect::Redis => ("id", "slots", "source", "dest", "last_error"),
+    };
+    let slots = protocol::slots(&string(slots))
+        .map_err(|reason| NodeError::Permanent(format!("{}: {reason}", conn.address()).into()))?;
+    let task = Task {
+        id: string(id),
+        slots,
+        source: string(source),
+        target: string(target),
+        state: string("state"),
+        message: string(message).trim_end().to_owned(),
+        retries: fields.get("retries").and_then(|value| number(value)).unwrap_or(0),
+    };
+    Ok((string("operation"), task))
+}

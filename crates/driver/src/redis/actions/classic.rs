@@ -1,0 +1,979 @@
+//! Classic, key-by-key slot migration.
+//!
+//! The migration loop probes the source and the target, gets each slot's next step from [`protocol`], and executes the
+//! steps. It ends when every slot has moved or has been rolled back. A slot is *open* on a node while it is `MIGRATING`
+//! or `IMPORTING` there, and *closed* otherwise. A node *claims* a slot by assigning it to itself with `SETSLOT NODE`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use slotkeeper_cluster_nodes::{Flag, Open};
+use slotkeeper_core::domain::{NodeId, Slot, SlotSet, TopologyShard};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::loss_check::LossCheck;
+use crate::redis::conn::error::{ConnectionError, Reply};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::command;
+use crate::redis::keys::in_doubt::{self, resolve_in_doubt};
+use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
+use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::ownership::{authorize_claim, withdraw_claim};
+use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, members, probe_primary};
+use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
+use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
+use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
+use crate::redis::{deadline, hints};
+use crate::{DriverError, Hint, Job, Reason};
+
+/// How long a migration may make no progress before the attempt fails. The value is chosen so that operators see the
+/// failure within 30 s.
+const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
+/// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
+/// The initial and maximum delay between probes that show no progress.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+/// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
+/// gossip.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum number of keys whose sizes are checked in advance, before any slot is set to `IMPORTING` or `MIGRATING`.
+const PRELISTED_KEYS_MAX: u64 = 20_000;
+/// A node may take ownership of slots only if its last probe is at most this old. A failover takes far longer than
+/// this, so it cannot have invalidated such a recent probe.
+const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
+/// The maximum number of keys that a rollback makes unreachable for clients at one time, unless a single slot has more.
+/// Moving this many keys back to the source takes a few milliseconds.
+const HIDDEN_KEYS_MAX: u64 = 200;
+/// The estimated time for which a server blocks to write `nodes.conf` after a `SETSLOT` pipeline.
+const CONFIG_SAVE_COST: Duration = Duration::from_micros(80);
+
+/// The shard on which the slots should end up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Destination {
+    Target,
+    Source,
+}
+
+/// Slots grouped by their next step.
+type StepGroups = BTreeMap<(Mode, Step), Vec<Slot>>;
+
+/// Concurrent probes of the source and the target.
+struct ProbePair {
+    source: NodeProbe,
+    target: NodeProbe,
+}
+
+/// An unexpected slot state that gossip may still resolve.
+struct PendingObstacle {
+    since: Instant,
+    reason: Reason,
+    /// Whether neither the source nor the target owns the slot.
+    foreign: bool,
+}
+
+type PendingObstacles = BTreeMap<Slot, PendingObstacle>;
+
+/// A migration that cannot continue.
+struct Stall {
+    reason: Reason,
+    /// Whether every slot is in its original state: it is neither `MIGRATING` nor `IMPORTING`, and all its keys are on
+    /// the source.
+    clean: bool,
+}
+
+/// State that is kept between attempts of an incomplete action.
+#[derive(Debug, Default)]
+pub(crate) struct RetryState {
+    /// Why the migration failed. Set once its rollback has begun.
+    rollback_reason: Option<String>,
+    /// The slots in which the target had keys at the last probe.
+    keys_on_target: BTreeSet<Slot>,
+    /// Records, per slot, whether the owner's copy is the newer one if a key exists on both nodes. `Some` holds the
+    /// owner's `NodeProbe::history` from a probe in which the other node had no keys in the slot. The owner's copy is
+    /// newer as long as that history is unchanged. `None` means that the owner stopped redirecting clients while the
+    /// other node had keys, so either copy may be newer.
+    trusted: BTreeMap<Slot, Option<String>>,
+}
+
+/// One attempt to migrate an action's slots.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub(crate) struct ClassicMigration<'a> {
+    pool: &'a Arc<ConnectionPool>,
+    job: &'a Job,
+    from: &'a TopologyShard,
+    to: &'a TopologyShard,
+    limiter: Arc<ByteRateLimiter>,
+    /// The source and target primaries at the last probe.
+    last_primaries: (NodeId, NodeId),
+    retry_state: &'a mut RetryState,
+    loss_check: &'a LossCheck,
+    listings: Listings,
+    /// The latest transient failure of each slot.
+    rejections: BTreeMap<Slot, Reason>,
+    /// Slots that cannot move until an operator intervenes, each with the reason.
+    blocked: BTreeMap<Slot, Reason>,
+    /// Whether this attempt may have set a slot to `IMPORTING` or `MIGRATING`.
+    opened: bool,
+    probed_both: bool,
+    /// Whether both nodes are known to have only one database. Classic migration covers only database 0.
+    one_database: bool,
+    /// Slots that are not known to be in their original state.
+    unclean: BTreeSet<Slot>,
+    /// Slots that stayed unassigned or owned by a third node for [`OBSTACLE_TIMEOUT`].
+    foreign: BTreeSet<Slot>,
+    /// Whether a rollback found that the migration had irreversibly completed.
+    arrived: bool,
+    /// Slots that are redirected to a third node because a `MIGRATE` had an unknown outcome. See the `in_doubt` module.
+    redirected: BTreeSet<Slot>,
+    /// The number of key batches migrated so far. An increase counts as progress.
+    sent: AtomicU64,
+}
+
+impl<'a> ClassicMigration<'a> {
+    pub(crate) fn new(
+        pool: &'a Arc<ConnectionPool>,
+        job: &'a Job,
+        (from, to): (&'a TopologyShard, &'a TopologyShard),
+        limiter: Arc<ByteRateLimiter>,
+        retry_state: &'a mut RetryState,
+        loss_check: &'a LossCheck,
+    ) -> Self {
+        // Forget for which slots the owner was known to have the newer copy of a duplicate key. Since the last attempt,
+        // another leader may have cleared their `MIGRATING` state, after which either copy may be newer.
+        retry_state.trusted.retain(|_, history| history.is_none());
+        Self {
+            pool,
+            job,
+            from,
+            to,
+            limiter,
+            last_primaries: (from.primary.id.clone(), to.primary.id.clone()),
+            retry_state,
+            loss_check,
+            listings: Listings::new(),
+            rejections: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+            opened: false,
+            probed_both: false,
+            one_database: false,
+            unclean: BTreeSet::new(),
+            foreign: BTreeSet::new(),
+            arrived: false,
+            redirected: BTreeSet::new(),
+            sent: AtomicU64::new(0),
+        }
+    }
+
+    /// Migrates the slots. If they cannot be migrated and the rollout is aborting or rolling back, returns them to the
+    /// source.
+    pub(crate) async fn run(mut self, slots: &[Slot]) -> Result<(), DriverError> {
+        self.unclean = slots.iter().copied().collect();
+        // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
+        if self.retry_state.rollback_reason.is_none() {
+            let Err(stall) = self.drive(slots, Destination::Target).await else { return Ok(()) };
+            if stall.clean {
+                return Err(self.fail_cleanly(stall.reason));
+            }
+            if !self.job.ending {
+                return Err(DriverError::Incomplete(stall.reason));
+            }
+            debug!(cluster = %self.job.cluster, action = %self.job.action.id, reason = %stall.reason, "rolling back");
+            self.blocked.clear();
+            self.rejections.clear();
+            self.listings.clear();
+            self.retry_state.rollback_reason = Some(stall.reason.message);
+        }
+        let result = self.drive(slots, Destination::Source).await;
+        let reason = self.retry_state.rollback_reason.as_deref().unwrap_or_default();
+        match result {
+            Ok(()) if self.arrived => Ok(()),
+            Ok(()) => {
+                let hint =
+                    if self.foreign.is_empty() { Hint::default() } else { Hint::fix("run `plan create --repair`") };
+                Err(DriverError::Failed(Reason::new(reason, hint)))
+            }
+            Err(stall) if stall.clean => Err(self.fail_cleanly(reason.into())),
+            Err(stall) => {
+                Err(DriverError::Incomplete(stall.reason.context(format_args!("{reason}; cannot roll back"))))
+            }
+        }
+    }
+
+    /// Returns the final error for an action whose slots are not `MIGRATING` or `IMPORTING` on any reachable node. The
+    /// action can thus end even if the target never returns. Warns if the target may still hold keys.
+    fn fail_cleanly(&self, reason: Reason) -> DriverError {
+        if !self.retry_state.keys_on_target.is_empty() {
+            let slots: Vec<Slot> = self.retry_state.keys_on_target.iter().copied().collect();
+            self.job.warn(&format!(
+                "{}: {} is unreachable and may hold keys; when it returns, recover them with `plan create --repair`",
+                hints::format_slots(&slots),
+                self.to.primary
+            ));
+        }
+        DriverError::Failed(reason)
+    }
+
+    async fn drive(&mut self, slots: &[Slot], destination: Destination) -> Result<(), Stall> {
+        let mut remaining: Vec<Slot> = slots.to_vec();
+        let mut obstacles = PendingObstacles::new();
+        // If the source or target is already unreachable, measure `STALL_TIMEOUT` from the start of that outage.
+        let outages = [self.from, self.to].map(|shard| self.pool.unreachable_since(&shard.primary));
+        let mut since = outages[0].min(outages[1]);
+        let mut delay = BACKOFF.0;
+        let mut previous = None;
+        loop {
+            remaining.retain(|slot| !self.blocked.contains_key(slot));
+            if remaining.is_empty() {
+                break;
+            }
+            self.job.lease.held().await;
+            let mut last_error = None;
+            match self.probe_pair(&remaining, destination).await {
+                Ok(None) => break,
+                Ok(Some(pair)) => {
+                    let steps = self.decide(&mut remaining, &pair, destination, &mut obstacles);
+                    if remaining.is_empty() {
+                        continue;
+                    }
+                    if let Some(reason) = self.precheck_keys(&pair, &steps).await {
+                        return Err(Stall { reason, clean: self.unclean.is_empty() });
+                    }
+                    // Progress means that the steps have changed or keys have moved.
+                    let current = (steps.clone(), self.sent.load(Ordering::Relaxed));
+                    let has_progress = previous.as_ref() != Some(&current);
+                    if has_progress {
+                        since = Instant::now();
+                        delay = BACKOFF.0;
+                        previous = Some(current);
+                        self.job.progress.set_waiting(self.job.action.id, None);
+                    }
+                    match self.advance(&pair, &steps).await {
+                        // The migration made progress, so restart the stall timer and probe again without a delay.
+                        Ok(()) if has_progress && !steps.is_empty() => {
+                            since = Instant::now();
+                            continue;
+                        }
+                        Ok(()) => {}
+                        Err(error) => last_error = Some(error),
+                    }
+                }
+                Err(error) => last_error = Some(error),
+            }
+            let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
+            if since.elapsed() >= STALL_TIMEOUT || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
+                return Err(self.stall(&remaining, last_error.as_ref(), &obstacles));
+            }
+            hints::report_wait(self.job, since, || self.stall(&remaining, last_error.as_ref(), &obstacles).reason);
+            self.expire_obstacles(&mut obstacles, destination);
+            sleep(delay).await;
+            delay = (delay * 2).min(BACKOFF.1);
+        }
+        if self.blocked.is_empty() { Ok(()) } else { Err(self.stall(&[], None, &obstacles)) }
+    }
+
+    /// Records that `slots` may now be `IMPORTING` or `MIGRATING`. The next probe of both nodes shows their real state.
+    fn mark_opened(&mut self, slots: &[Slot]) {
+        self.opened |= !slots.is_empty();
+        self.unclean.extend(slots);
+    }
+
+    /// Computes each slot's next step and removes finished slots from `remaining`.
+    fn decide(
+        &mut self,
+        remaining: &mut Vec<Slot>,
+        pair: &ProbePair,
+        destination: Destination,
+        obstacles: &mut PendingObstacles,
+    ) -> StepGroups {
+        let from = member_ids(self.from);
+        let to = member_ids(self.to);
+        let address_of = |id: &NodeId| self.address_of(id);
+        let mut steps = StepGroups::new();
+        remaining.retain(|slot| {
+            let mut source = pair.source.slot_state(*slot);
+            let mut target = pair.target.slot_state(*slot);
+            let handed_over = target.owner.as_ref() == Some(&target.me);
+            if self.redirected.contains(slot) && (handed_over || destination == Destination::Target) {
+                // After a `MIGRATE` with an unknown outcome, the driver marked this slot as migrating to a third node
+                // (see `in_doubt`). Ignore that flag, so that the next steps remove stale copies of keys and start the
+                // migration again.
+                let owner = if handed_over { &mut target } else { &mut source };
+                owner.flag = None;
+            } else if self.redirected.contains(slot) {
+                // After a `MIGRATE` with an unknown outcome, the driver marked this slot as migrating to a third node.
+                // Treat it as migrating to the target, so that the rollback may clear the flag.
+                source.flag = Some(Flag::Migrating(target.me.clone()));
+            }
+            let states = SlotPair { source: &source, target: &target, from: &from, to: &to };
+            let mode = if destination == Destination::Target { Mode::Forward } else { states.rollback_mode() };
+            let next = match mode {
+                Mode::Forward => protocol::forward(&states),
+                Mode::Reverse => {
+                    protocol::forward(&SlotPair { source: &target, target: &source, from: &to, to: &from })
+                }
+                Mode::ReturnKeys => match protocol::back(&states) {
+                    // Neither node owns the slot. Only clear its `MIGRATING` and `IMPORTING` flags, so that the rollout
+                    // can end. A repair plan can fix the ownership later.
+                    Err(Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. }) if self.foreign.contains(slot) => {
+                        protocol::abandon(&states)
+                    }
+                    next => next,
+                },
+            };
+            match next {
+                Ok(Step::Done) => {
+                    obstacles.remove(slot);
+                    return false;
+                }
+                Ok(step) => {
+                    obstacles.remove(slot);
+                    steps.entry((mode, step)).or_default().push(*slot);
+                }
+                Err(obstacle) => {
+                    let since = obstacles.get(slot).map_or_else(Instant::now, |entry| entry.since);
+                    let hint = hints::for_obstacle(&obstacle, *slot, address_of, &self.from.primary);
+                    let reason = Reason::new(obstacle.map_nodes(address_of).to_string(), hint);
+                    let foreign = matches!(obstacle, Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. });
+                    obstacles.insert(*slot, PendingObstacle { since, reason, foreign });
+                }
+            }
+            true
+        });
+        steps
+    }
+
+    /// Marks slots as blocked if their unexpected state has lasted too long to be explained by delayed gossip.
+    fn expire_obstacles(&mut self, obstacles: &mut PendingObstacles, destination: Destination) {
+        obstacles.retain(|slot, entry| {
+            if entry.since.elapsed() < OBSTACLE_TIMEOUT {
+                return true;
+            }
+            let is_new = entry.foreign && self.foreign.insert(*slot);
+            // Block the slot, unless a rollback has just found that neither the source nor the target owns it. The
+            // next iteration then clears `MIGRATING` and `IMPORTING`, so that the rollback can finish.
+            if !is_new || destination == Destination::Target {
+                self.blocked.insert(*slot, std::mem::take(&mut entry.reason));
+            }
+            false
+        });
+    }
+
+    /// Returns the node's address, or its id if it is not in the topology.
+    fn address_of(&self, id: &NodeId) -> String {
+        let mut nodes = self.job.topology.shards.iter().flat_map(members);
+        nodes.find(|node| node.id == *id).map_or_else(|| id.to_string(), ToString::to_string)
+    }
+
+    fn stall(&self, remaining: &[Slot], last_error: Option<&NodeError>, obstacles: &PendingObstacles) -> Stall {
+        const REASONS_MAX: usize = 3;
+        let clean = self.unclean.is_empty();
+        let no_progress = Reason::from("no progress");
+        let pending = remaining.iter().filter(|slot| !self.blocked.contains_key(slot)).map(|slot| {
+            let obstacle = obstacles.get(slot).map(|entry| &entry.reason);
+            (slot, last_error.map(NodeError::reason).or(obstacle).or(self.rejections.get(slot)).unwrap_or(&no_progress))
+        });
+        // Slots with the same message share the hint of the first one.
+        let mut groups: BTreeMap<&str, (&Hint, Vec<Slot>)> = BTreeMap::new();
+        for (slot, reason) in self.blocked.iter().chain(pending) {
+            groups.entry(&reason.message).or_insert_with(|| (&reason.hint, Vec::new())).1.push(*slot);
+        }
+        let omitted = groups.len().saturating_sub(REASONS_MAX);
+        let mut messages = Vec::new();
+        let mut group_hints = Vec::new();
+        for (message, (hint, slots)) in groups.into_iter().take(REASONS_MAX) {
+            messages.push(format!("{}: {message}", hints::format_slots(&slots)));
+            group_hints.push(hint.for_slot_count(slots.len()));
+        }
+        if omitted > 0 {
+            messages.push(format!("and {omitted} more reasons"));
+        }
+        Stall { reason: Reason::new(messages.join("; "), Hint::merge(&group_hints)), clean }
+    }
+
+    fn record_outcomes(&mut self, outcomes: BTreeMap<Slot, SlotOutcome>) {
+        for (slot, outcome) in outcomes {
+            match outcome {
+                SlotOutcome::Emptied => {}
+                SlotOutcome::Retry(reason) => drop(self.rejections.insert(slot, reason)),
+                SlotOutcome::Blocked(reason) => drop(self.blocked.insert(slot, reason)),
+            }
+        }
+    }
+
+    /// Probes both primaries and checks that each still regards the other as its shard's primary. Returns `None` if the
+    /// slots have moved and the emptied node has become a replica (`cluster-allow-replica-migration`).
+    async fn probe_pair(&mut self, slots: &[Slot], destination: Destination) -> Result<Option<ProbePair>, NodeError> {
+        let pool = self.pool;
+        let cluster = Some(&self.job.cluster);
+        let (source, target) = futures::join!(
+            probe_primary(pool, cluster, self.from, &self.last_primaries.0, slots),
+            probe_primary(pool, cluster, self.to, &self.last_primaries.1, slots),
+        );
+        let (source, target) = match (source, target) {
+            (Ok(source), Ok(target)) => (source, target),
+            (source, target) => {
+                if self.is_finished(slots, destination, [source.as_ref().ok(), target.as_ref().ok()]) {
+                    return Ok(None);
+                }
+                return Err(source.err().or_else(|| target.err()).expect("the source or target probe failed"));
+            }
+        };
+        if source.id == target.id {
+            return Err(NodeError::Permanent(format!("{} is the primary of both shards", source.node).into()));
+        }
+        // One of the two nodes was removed from the cluster. It may still be running, but each node rejects commands
+        // that name the other.
+        if !source.knows(self.to) && !target.knows(self.from) {
+            self.mark_clean(slots, |slot| {
+                source.slot_state(slot).flag.is_none() && target.slot_state(slot).flag.is_none()
+            });
+            return Err(source.separation_error(&target, self.job.ending));
+        }
+        for (probe, other, shard) in [(&source, &target, self.from), (&target, &source, self.to)] {
+            if let Some(reason) = probe.disputed_by(other, shard) {
+                return Err(NodeError::Transient(reason.into()));
+            }
+        }
+        self.loss_check.record(pool, self.job, &[&source.node, &target.node], slots).await?;
+        self.probed_both = true;
+        self.warn_of_failover(slots, &source, &target);
+        if destination == Destination::Target {
+            self.warn_of_hidden_keys(slots, &source, &target);
+        }
+        self.last_primaries = (source.id.clone(), target.id.clone());
+        self.record_target_keys(slots, &target);
+        for slot in slots {
+            let on_source = source.slot_state(*slot);
+            let on_target = target.slot_state(*slot);
+            if on_source.is_stable_owner() && on_target.is_untouched() {
+                self.unclean.remove(slot);
+            } else {
+                self.unclean.insert(*slot);
+            }
+            let owns = |state: &SlotState<NodeId>| state.owner.as_ref() == Some(&state.me);
+            // After a failover, trust a key count of zero only if the slot is `IMPORTING` or `MIGRATING`. A failover
+            // can leave keys in a slot that the node neither owns nor imports, and Redis 8.4 does not count those keys.
+            let has_none = |state: &SlotState<NodeId>| {
+                state.keys == 0 && (state.flag.is_some() || self.job.failed_over.is_empty())
+            };
+            for (owner, own_state, other) in [(&source, &on_source, &on_target), (&target, &on_target, &on_source)] {
+                if owns(own_state) && !owns(other) && has_none(other) {
+                    self.retry_state.trusted.insert(*slot, Some(owner.history.clone()));
+                } else if owns(own_state) && own_state.flag.is_none() && other.keys > 0 {
+                    self.retry_state.trusted.insert(*slot, None);
+                }
+            }
+        }
+        if !self.one_database {
+            for probe in [&source, &target] {
+                probe.check_single_database(&*pool.shared(&self.job.cluster, &probe.node).await?).await?;
+            }
+            self.one_database = true;
+        }
+        let from = member_ids(self.from);
+        let to = member_ids(self.to);
+        self.redirected.clear();
+        for (owner, other) in [(&source, &target), (&target, &source)] {
+            self.redirected.extend(in_doubt::find_redirected(pool, self.job, owner, other, [&from, &to], slots).await);
+        }
+        Ok(Some(ProbePair { source, target }))
+    }
+
+    /// Handles a probe in which the source or target shard has no reachable primary. Returns `true` if that shard has
+    /// handed over the slots and its nodes have become replicas. Also records which slots are known to be in their
+    /// original state.
+    fn is_finished(
+        &mut self,
+        slots: &[Slot],
+        destination: Destination,
+        [source, target]: [Option<&NodeProbe>; 2],
+    ) -> bool {
+        if let Some(source) = source {
+            // The rollback is complete if the target has returned all its slots and has become a replica.
+            if destination == Destination::Source && has_absorbed(source, self.to, slots.iter().copied()) {
+                return true;
+            }
+            self.mark_clean(slots, |slot| source.slot_state(slot).is_stable_owner());
+        }
+        if let Some(target) = target {
+            if has_absorbed(target, self.from, slots.iter().copied()) {
+                self.arrived = destination == Destination::Source;
+                return true;
+            }
+            self.record_target_keys(slots, target);
+            self.mark_clean(slots, |slot| target.slot_state(slot).is_untouched());
+        }
+        // After a controller backup is restored, one of the two shards may no longer exist. In that case, treat a slot
+        // as unchanged if it is neither `MIGRATING` nor `IMPORTING` on the remaining shard.
+        for (probe, peer_shard) in [(source, self.to), (target, self.from)] {
+            if let Some(probe) = probe
+                && !probe.knows(peer_shard)
+            {
+                self.mark_clean(slots, |slot| probe.slot_state(slot).flag.is_none());
+            }
+        }
+        false
+    }
+
+    fn record_target_keys(&mut self, slots: &[Slot], target: &NodeProbe) {
+        for slot in slots {
+            if target.slot_state(*slot).keys > 0 {
+                self.retry_state.keys_on_target.insert(*slot);
+            } else {
+                self.retry_state.keys_on_target.remove(slot);
+            }
+        }
+    }
+
+    /// Warns if the target failed over while slots were open, including slots that an earlier leader opened.
+    fn warn_of_failover(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
+        // If the topology has already recorded the failover, only the source's `MIGRATING` flags still name the former
+        // primary.
+        let flagged = slots.iter().find_map(|slot| match source.view.flag(*slot) {
+            Some(Flag::Migrating(to)) if *to != target.id && member_ids(self.to).contains(to) => Some(to),
+            _ => None,
+        });
+        let previous = flagged.unwrap_or(&self.last_primaries.1);
+        // After a failover of the target, a Valkey source updates its `MIGRATING` flag to name the new primary.
+        let is_previous = |to: &NodeId| to == previous || target.is_valkey && *to == target.id;
+        let is_open = |slot: &Slot| matches!(source.view.flag(*slot), Some(Flag::Migrating(to)) if is_previous(to));
+        if *previous != target.id && (self.opened || slots.iter().any(is_open)) {
+            let slots = hints::format_slots(slots);
+            let previous = self.address_of(previous);
+            let current = &target.node;
+            self.job.warn(&format!(
+                "{slots}: the target {previous} failed over to {current} during the migration; keys that had \
+             not reached its replica are lost"
+            ));
+        }
+    }
+
+    /// Warns about partly migrated slots that the source no longer redirects. Redis does not replicate the `MIGRATING`
+    /// state, so a promoted replica reports the keys that have already moved as missing.
+    fn warn_of_hidden_keys(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
+        let is_hidden = |slot: &Slot| source.slot_state(*slot).is_stable_owner() && target.slot_state(*slot).keys > 0;
+        let hidden: SlotSet = slots.iter().copied().filter(is_hidden).collect();
+        if !hidden.is_empty() {
+            self.job.warn(&format!(
+                "slots {hidden}: the source {} stopped redirecting clients during the migration, for example after a \
+                 failover; keys that had moved to {} read as missing, and deleting them had no effect",
+                source.node, target.node
+            ));
+        }
+    }
+
+    /// Marks the slots that satisfy `is_clean` as being in their original state. Callers use this when they cannot get
+    /// a usable probe of both nodes. Such evidence is weak, so it is ignored once this attempt has changed a slot's
+    /// state or has probed both nodes.
+    fn mark_clean(&mut self, slots: &[Slot], is_clean: impl Fn(Slot) -> bool) {
+        if !self.opened && !self.probed_both {
+            for slot in slots.iter().filter(|slot| is_clean(**slot)) {
+                self.unclean.remove(slot);
+            }
+        }
+    }
+
+    /// Lists the keys of slots whose migration is about to start. Returns a reason if a key is too large, so that the
+    /// action fails before it sets any slot to `IMPORTING`.
+    async fn precheck_keys(&mut self, pair: &ProbePair, steps: &StepGroups) -> Option<Reason> {
+        if self.opened {
+            return None;
+        }
+        let mut budget = PRELISTED_KEYS_MAX;
+        let mut slots = Vec::new();
+        for slot in steps.get(&(Mode::Forward, Step::Import)).into_iter().flatten() {
+            let keys = pair.source.slot_state(*slot).keys;
+            // Skip the size check for a partly migrated slot. Even if the slot has an oversized key, its `Import` step
+            // must run, because that step tells the target who the current owner is.
+            if pair.target.slot_state(*slot).is_untouched() && keys > 0 && keys <= budget {
+                budget -= keys;
+                slots.push(*slot);
+            }
+        }
+        if slots.is_empty() {
+            return None;
+        }
+        let listing = async {
+            let conn = self.pool.exclusive(&self.job.cluster, &pair.source.node).await?;
+            list_keys(&conn, &slots, self.pool.settings().max_block_time, false).await
+        };
+        // Ignore a listing error here. If it persists, it is reported when the keys are migrated.
+        let listings: Listings = listing.await.ok()?;
+        if let Some(limit) = key_size_limit(self.pool, self.job, false) {
+            let big = listings.iter().find_map(|(slot, listing)| Some((slot, find_big_key(listing, limit)?)));
+            if let Some((slot, reason)) = big {
+                return Some(reason.context(format_args!("slot {slot}")));
+            }
+        }
+        self.listings = listings;
+        None
+    }
+
+    /// Executes as many steps as are safe without another probe. Each step is pipelined across its slots.
+    async fn advance(&mut self, pair: &ProbePair, steps: &StepGroups) -> Result<(), NodeError> {
+        // Claiming slots changes the config epochs that the probe read, so only one node may claim before the next
+        // probe.
+        let mut claimed = false;
+        for mode in [Mode::Forward, Mode::Reverse, Mode::ReturnKeys] {
+            let (source, target) = match mode {
+                Mode::Forward | Mode::ReturnKeys => (&pair.source, &pair.target),
+                Mode::Reverse => (&pair.target, &pair.source),
+            };
+            let slots_at = |step: Step| steps.get(&(mode, step)).cloned().unwrap_or_default();
+            if self
+                .withdraw_losing_claims(source, target, &[slots_at(Step::Migrate), slots_at(Step::MoveKeys)].concat())
+                .await?
+            {
+                return Ok(());
+            }
+            // Assign slots to the target before the other steps, because this requires a recent probe
+            // (`MAX_PROBE_AGE`).
+            let own =
+                if claimed { Vec::new() } else { self.require_winning_epoch(source, target, slots_at(Step::Own)) };
+            let own = if mode == Mode::Reverse { self.require_no_opposite_moves(source, target, own) } else { own };
+            let own = self.retain_last_slot(mode, source, own);
+            claimed |= !own.is_empty();
+            let release = slots_at(Step::Release);
+            authorize_claim(self.pool, self.job, target, &[source], &[&own[..], &release].concat()).await?;
+            let owned = self.set(target, own, SetSlot::Node(&target.id), "own").await?;
+            let mut unannounced = Vec::new();
+            if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
+                // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
+                // epoch, or other nodes would still see the source as the owner.
+                self.bump_epoch(target).await?;
+                unannounced.clone_from(&release);
+            }
+            let release = [release, owned].concat();
+            if !target.broadcasts_claims {
+                unannounced.clone_from(&release);
+            }
+            if !release.is_empty() {
+                let announcements = self.announce(&unannounced, pair, &target.id);
+                let (released, ()) =
+                    futures::join!(self.send(source, &release, SetSlot::Node(&target.id), "release"), announcements);
+                self.record_rejections(&release, released)?;
+            }
+            if mode != Mode::ReturnKeys {
+                resolve_in_doubt(self.pool, self.job, source, target, &slots_at(Step::CloseSource)).await?;
+                self.set(source, slots_at(Step::CloseSource), SetSlot::Stable, "close-source").await?;
+            }
+            self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, "close-target").await?;
+
+            let importing = slots_at(Step::Import);
+            // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it.
+            // Importing such a slot therefore needs the same safety check as an explicit claim.
+            let implicit: Vec<Slot> = importing.iter().copied().filter(|slot| !source.owns(*slot)).collect();
+            authorize_claim(self.pool, self.job, target, &[source], &implicit).await?;
+            // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
+            // failover of the source, it would keep the failed primary as the owner and report the cluster as down.
+            let stale = importing.iter().filter(|slot| target.slot_state(**slot).owner.as_ref() != Some(&source.id));
+            self.set(target, stale.copied().collect(), SetSlot::Node(&source.id), "import").await?;
+            self.mark_opened(&importing);
+            let imported = self.set(target, importing, SetSlot::Importing(&source.id), "import").await?;
+            if mode == Mode::ReturnKeys {
+                // The source still owns these slots, so the keys move from the target to the source.
+                let returning = [imported, slots_at(Step::MoveKeys)].concat();
+                let closed =
+                    self.close_for_return(source, target, slots_at(Step::CloseSource), returning.is_empty()).await?;
+                self.move_keys(target, source, &[returning, closed].concat(), mode).await?;
+                continue;
+            }
+            let migrating = [imported, slots_at(Step::Migrate)].concat();
+            self.mark_opened(&migrating);
+            resolve_in_doubt(self.pool, self.job, source, target, &migrating).await?;
+            let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
+            // Move keys only for slots that had keys at the last probe. The other slots are probed again before the
+            // target takes ownership, so keys written since then are not missed.
+            let non_empty = opened.into_iter().filter(|slot| source.slot_state(*slot).keys > 0).collect();
+            self.move_keys(source, target, &[non_empty, slots_at(Step::MoveKeys)].concat(), mode).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the target give up and import the slots that both nodes claim, unless its config epoch is higher than the
+    /// source's. Otherwise the source's claim would win through gossip, and the target would delete the migrated keys.
+    /// Returns whether any claim was withdrawn.
+    async fn withdraw_losing_claims(
+        &mut self,
+        source: &NodeProbe,
+        target: &NodeProbe,
+        slots: &[Slot],
+    ) -> Result<bool, NodeError> {
+        let contested: Vec<Slot> =
+            slots.iter().copied().filter(|slot| source.owns(*slot) && target.owns(*slot)).collect();
+        if contested.is_empty() || target.config_epoch() > source.config_epoch() {
+            return Ok(false);
+        }
+        self.mark_opened(&contested);
+        withdraw_claim(self.pool, self.job, target, source, &contested).await?;
+        Ok(true)
+    }
+
+    /// Clears the source's `MIGRATING` flag for a few of `slots` during a rollback. Returns the slots whose keys can
+    /// now move back from the target.
+    ///
+    /// The source accepts returned keys only after the flag is cleared, but clients then cannot reach the keys that are
+    /// still on the target. To limit that outage, the other slots wait. `is_idle` means that no other keys are being
+    /// returned.
+    async fn close_for_return(
+        &mut self,
+        source: &NodeProbe,
+        target: &NodeProbe,
+        slots: Vec<Slot>,
+        is_idle: bool,
+    ) -> Result<Vec<Slot>, NodeError> {
+        let mut hidden = 0;
+        let mut selected = Vec::new();
+        for slot in slots {
+            let keys = target.slot_state(slot).keys;
+            if keys == 0 || is_idle && (hidden == 0 || hidden + keys <= HIDDEN_KEYS_MAX) {
+                hidden += keys;
+                selected.push(slot);
+            } else {
+                self.rejections.insert(slot, "waiting for other slots to roll back".into());
+            }
+        }
+        resolve_in_doubt(self.pool, self.job, source, target, &selected).await?;
+        let closed = self.set(source, selected, SetSlot::Stable, "close-source").await?;
+        let can_return = |slot: &Slot| {
+            let on_source = source.slot_state(*slot);
+            let on_target = target.slot_state(*slot);
+            let source_owns = on_source.owner.as_ref() == Some(&on_source.me);
+            source_owns && on_target.keys > 0 && matches!(on_target.flag, Some(Flag::Importing(_)))
+        };
+        Ok(closed.into_iter().filter(can_return).collect())
+    }
+
+    /// Returns `slots` if the target can claim them with a higher config epoch than the source's. Otherwise records why
+    /// they must wait and returns no slots.
+    ///
+    /// The target must know the source's epoch, or delayed gossip from the source would make it delete the keys. It
+    /// must not be partitioned either, because its replica could be promoted with an equal epoch.
+    fn require_winning_epoch(&mut self, source: &NodeProbe, target: &NodeProbe, slots: Vec<Slot>) -> Vec<Slot> {
+        let unknown_epoch = || format!("{} has not learned the config epoch of {} yet", target.node, source.node);
+        let reason = target.partition_reason().or_else(|| (!target.would_win_against(source)).then(unknown_epoch));
+        let Some(reason) = reason else { return slots };
+        self.rejections.extend(slots.into_iter().map(|slot| (slot, reason.as_str().into())));
+        Vec::new()
+    }
+
+    /// Defers a reverse migration while either node has another action's slot open in the opposite direction.
+    ///
+    /// Claiming a slot raises the node's config epoch, which applies to every slot that the node thinks it owns. The
+    /// node could thus win back a slot that another action has just moved away, and that slot's new owner would delete
+    /// its keys. Plans never make a node import and export at the same time, but a rollback can.
+    fn require_no_opposite_moves(&mut self, source: &NodeProbe, target: &NodeProbe, slots: Vec<Slot>) -> Vec<Slot> {
+        let job = self.job;
+        let find_opposite = |probe: &NodeProbe, is_importing: bool| {
+            let is_other = |open: &&Open| {
+                matches!(open.flag, Flag::Importing(_)) == is_importing && !job.action.kind.affects_slot(open.slot)
+            };
+            let slot = probe.view.myself()?.open.iter().find(is_other)?.slot;
+            let reason = format!("{} has slot {slot} open in the opposite direction", probe.node);
+            Some(Reason::new(reason, hints::for_open_slot(job, &probe.node, slot)))
+        };
+        let Some(reason) = find_opposite(source, true).or_else(|| find_opposite(target, false)) else { return slots };
+        self.rejections.extend(slots.into_iter().map(|slot| (slot, reason.clone())));
+        Vec::new()
+    }
+
+    /// Holds back one of `slots` if the source is importing other slots and could otherwise be left without any. Slots
+    /// that concurrent rollbacks take from the source are taken into account.
+    ///
+    /// A primary without slots becomes a replica (`cluster-allow-replica-migration`) and discards imported keys. A slot
+    /// is held back only if the source could run out of slots. Waiting whenever the source imports would deadlock two
+    /// nodes that import from each other.
+    fn retain_last_slot(&mut self, mode: Mode, source: &NodeProbe, mut slots: Vec<Slot>) -> Vec<Slot> {
+        let Some(me) = source.view.myself() else { return slots };
+        let owned_count: usize = me.ranges.iter().map(|range| range.count()).sum();
+        let imports = me.open.iter().find(|open| matches!(open.flag, Flag::Importing(_)));
+        let limits = &self.job.limits;
+        let concurrency = limits.moves_per_source.saturating_add(limits.moves_per_target);
+        let others = if mode == Mode::Reverse { concurrency.saturating_mul(limits.slots_per_move) as usize } else { 0 };
+        if let Some(open) = imports.filter(|_| owned_count <= slots.len() + others)
+            && let Some(last) = slots.pop()
+        {
+            let reason = format!(
+                "{} has slot {} open and would become a replica if it lost its last slot",
+                source.node, open.slot
+            );
+            self.rejections.insert(last, Reason::new(reason, hints::for_open_slot(self.job, &source.node, open.slot)));
+        }
+        slots
+    }
+
+    async fn move_keys(
+        &mut self,
+        source: &NodeProbe,
+        target: &NodeProbe,
+        slots: &[Slot],
+        mode: Mode,
+    ) -> Result<(), NodeError> {
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let failpoints = self.pool.settings().failpoints.clone();
+        failpoints.reach("before-drain").await;
+        let mut listings = std::mem::take(&mut self.listings);
+        let mut sizer = self.pool.sizer(&source.id);
+        let migrator = KeyMigrator {
+            pool: self.pool,
+            job: self.job,
+            source,
+            target,
+            limiter: &self.limiter,
+            trusted: &self.retry_state.trusted,
+            returns_keys: mode == Mode::ReturnKeys,
+            max_key_bytes: key_size_limit(self.pool, self.job, mode != Mode::Forward),
+            sent: &self.sent,
+        };
+        let outcomes = migrator.run(slots, &mut listings, &mut sizer).await;
+        self.pool.store_sizer(&source.id, sizer);
+        self.record_outcomes(outcomes?);
+        failpoints.reach("after-drain").await;
+        Ok(())
+    }
+
+    /// Sends `SETSLOT` for `slots` and returns those that the server accepted.
+    async fn set(
+        &mut self,
+        server: &NodeProbe,
+        slots: Vec<Slot>,
+        state: SetSlot<'_>,
+        step: &'static str,
+    ) -> Result<Vec<Slot>, NodeError> {
+        if slots.is_empty() {
+            return Ok(slots);
+        }
+        let results = self.send(server, &slots, state, step).await;
+        self.record_rejections(&slots, results)
+    }
+
+    async fn bump_epoch(&self, server: &NodeProbe) -> Result<(), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
+        self.job.lease.held().await;
+        Ok(deadline::exec_with_deadline(&conn, server, command(&["CLUSTER", "BUMPEPOCH"])).await?)
+    }
+
+    fn record_rejections(
+        &mut self,
+        slots: &[Slot],
+        results: Result<Vec<Option<String>>, NodeError>,
+    ) -> Result<Vec<Slot>, NodeError> {
+        let mut accepted = Vec::with_capacity(slots.len());
+        for (slot, rejection) in slots.iter().zip(results?) {
+            match rejection {
+                None => accepted.push(*slot),
+                // A rejected `SETSLOT` is not fatal. Keep the reason for reporting; the next probe selects the slot's
+                // next step.
+                Some(reason) => drop(self.rejections.insert(*slot, reason.into())),
+            }
+        }
+        Ok(accepted)
+    }
+
+    /// Sends `SETSLOT` for `slots` and returns the error message, if any, for each. `step` selects the failpoints.
+    async fn send(
+        &self,
+        server: &NodeProbe,
+        slots: &[Slot],
+        state: SetSlot<'_>,
+        step: &'static str,
+    ) -> Result<Vec<Option<String>>, NodeError> {
+        let failpoints = &self.pool.settings().failpoints;
+        failpoints.reach(failpoint_before(step)).await;
+        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
+        self.job.lease.held().await;
+        if step == "own" && server.probed_at.elapsed() > MAX_PROBE_AGE {
+            return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
+        }
+        let mut replies = Vec::with_capacity(slots.len());
+        let max_block_time = self.pool.settings().max_block_time.saturating_sub(CONFIG_SAVE_COST);
+        if let SetSlot::Node(owner) = state
+            && *owner == server.id
+        {
+            replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
+        } else {
+            // Normally, wait for the node to learn the new owner through gossip. Skip the wait if it is importing for
+            // another action, because its next config epoch bump could reclaim these slots.
+            let is_in_action = |open: &Open| self.job.action.kind.affects_slot(open.slot);
+            let is_importing =
+                server.imports() && !server.view.myself().is_some_and(|me| me.open.iter().all(is_in_action));
+            if server.broadcasts_claims
+                && !is_importing
+                && let (SetSlot::Node(owner), Some(last)) = (state, slots.last())
+            {
+                setslot::wait_for_gossip(&conn, &self.job.lease, *last, owner).await?;
+            }
+            // These `SETSLOT` commands do not assign a slot to the server itself, so they trigger no cluster bus
+            // broadcast. They are cheap enough to send in ordinary pipelines.
+            for chunk in slots.chunks(pipeline_size(max_block_time, SETSLOT_COST)) {
+                let commands = chunk.iter().map(|slot| set_slot(*slot, state)).collect();
+                replies.extend(conn.pipeline(commands, conn.timeout()).await?);
+            }
+        }
+        let mut rejections = Vec::with_capacity(slots.len());
+        for reply in replies {
+            match reply {
+                Ok(_) => rejections.push(None),
+                Err(error_reply) if error_reply.is_denied() => return Err(conn.reply_error(error_reply).into()),
+                Err(error_reply) => rejections.push(Some(format!("SETSLOT failed on {}: {error_reply}", server.node))),
+            }
+        }
+        failpoints.reach(failpoint_after(step)).await;
+        Ok(rejections)
+    }
+
+    /// Notifies the other primaries of the new owner, which is faster than gossip.
+    async fn announce(&self, slots: &[Slot], pair: &ProbePair, owner: &NodeId) {
+        let failpoints = &self.pool.settings().failpoints;
+        failpoints.reach("before-announce").await;
+        let participants = [&pair.source.id, &pair.target.id];
+        let others = self
+            .job
+            .topology
+            .shards
+            .iter()
+            .map(|shard| &shard.primary)
+            .filter(|node| !participants.contains(&&node.id));
+        if slots.is_empty() || !self.job.lease.holds() {
+            return;
+        }
+        let mut announcements: Vec<BoxFuture<'_, Result<Vec<Reply>, ConnectionError>>> = Vec::new();
+        for node in others {
+            let commands = slots.iter().map(|slot| set_slot(*slot, SetSlot::Node(owner))).collect();
+            announcements.push(Box::pin(async move {
+                let conn = self.pool.shared(&self.job.cluster, node).await?;
+                conn.pipeline(commands, ANNOUNCE_TIMEOUT).await
+            }));
+        }
+        drop(timeout(ANNOUNCE_TIMEOUT, join_all(announcements)).await);
+        failpoints.reach("after-announce").await;
+    }
+}
+
+fn failpoint_before(step: &str) -> &'static str {
+    match step {
+        "import" => "before-import",
+        "migrate" => "before-migrate",
+        "own" => "before-own",
+        "release" => "before-release",
+        "close-source" => "before-close-source",
+        _ => "before-close-target",
+    }
+}
+
+fn failpoint_after(step: &str) -> &'static str {
+    match step {
+        "import" => "after-import",
+        "migrate" => "after-migrate",
+        "own" => "after-own",
+        "release" => "after-release",
+        "close-source" => "after-close-source",
+        _ => "after-close-target",
+    }
+}

@@ -1,0 +1,105 @@
+//! Recovery of slots that a former primary still owns.
+//!
+//! A primary can save a new slot to `nodes.conf` and fail before announcing it. Its replica then takes over every other
+//! slot, and the former primary restarts as a second primary of the shard, with the only copy of the new slot. The
+//! driver recovers such slots with an ordinary migration whose source is the former primary.
+
+use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
+
+use crate::Job;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::command;
+use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::ownership::probe_reported_owners;
+use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
+use crate::redis::setslot::{SetSlot, set_slot};
+
+/// A migration from a former primary of the source or target shard to the current primary of the target shard.
+pub(crate) struct Recovery {
+    /// The former primary, as a shard of its own.
+    pub(crate) from: TopologyShard,
+    /// The target shard without the former primary.
+    pub(crate) to: TopologyShard,
+    pub(crate) slots: Vec<Slot>,
+    target: NodeProbe,
+    /// The node that replaced the former primary.
+    successor: NodeId,
+}
+
+impl Recovery {
+    /// Finds a former primary that owns some of `slots`. Returns `None` if there is none or a node is unreachable. An
+    /// unreachable owner's keys stay safe, because `authorize_claim` refuses to take its slots.
+    pub(crate) async fn find(
+        pool: &ConnectionPool,
+        job: &Job,
+        from: &TopologyShard,
+        to: &TopologyShard,
+        slots: &[Slot],
+    ) -> Option<Self> {
+        if from.replicas.is_empty() && to.replicas.is_empty() {
+            return None;
+        }
+        let (source, target) = futures::join!(
+            probe_primary(pool, Some(&job.cluster), from, &from.primary.id, &[]),
+            probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[]),
+        );
+        let source = source.ok();
+        let target = target.ok()?;
+        // Continue without a source primary only if all nodes of the source shard have become replicas, which can
+        // happen when a shard loses its last slot.
+        if source.is_none() && !target.sees_as_replicas(from) {
+            return None;
+        }
+        let probes: Vec<&NodeProbe> = source.iter().chain([&target]).collect();
+        probe_reported_owners(pool, job, &probes, slots).await.into_iter().find_map(|owner| {
+            let includes_owner = |shard: &TopologyShard| members(shard).any(|node| node.id == owner.id);
+            let (shard, successor) = if includes_owner(to) { (to, &target) } else { (from, source.as_ref()?) };
+            let slots: Vec<Slot> = slots.iter().copied().filter(|slot| owner.owns(*slot)).collect();
+            // During a failover, the former primary and its successor briefly claim the same slots. The servers resolve
+            // that themselves, so start a recovery only if the two nodes have no slot in common.
+            let is_settled = !owner.owned().any(|slot| successor.owns(slot));
+            let is_replica = |node: &&Node| node.id != owner.id && node.id != target.id;
+            (includes_owner(shard) && is_settled && !slots.is_empty()).then(|| Self {
+                from: TopologyShard { primary: owner.node.clone(), replicas: Vec::new(), ..shard.clone() },
+                to: TopologyShard {
+                    primary: target.node.clone(),
+                    replicas: members(to).filter(is_replica).cloned().collect(),
+                    ..to.clone()
+                },
+                slots,
+                target: target.clone(),
+                successor: successor.id.clone(),
+            })
+        })
+    }
+
+    /// Tells the target that the former primary owns the slots that an earlier attempt left `IMPORTING`. An importing
+    /// node ignores gossip about the slot, so it does not learn the owner in any other way.
+    pub(crate) async fn redirect_imports(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
+        let owner = &self.from.primary.id;
+        let mut commands = Vec::new();
+        for &slot in &self.slots {
+            if matches!(self.target.view.flag(slot), Some(Flag::Importing(_))) {
+                commands.extend([set_slot(slot, SetSlot::Node(owner)), set_slot(slot, SetSlot::Importing(owner))]);
+            }
+        }
+        if commands.is_empty() {
+            return Ok(());
+        }
+        let conn = pool.shared(&job.cluster, &self.target.node).await?;
+        job.lease.held().await;
+        for reply in deadline::pipeline_with_deadline(&conn, &self.target, deadline_ms(&self.target), commands).await? {
+            reply.map_err(|error| conn.reply_error(error))?;
+        }
+        Ok(())
+    }
+
+    /// Makes the former primary a replica of its successor. The server refuses while it still has slots or keys.
+    pub(crate) async fn reattach(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
+        let conn = pool.shared(&job.cluster, &self.from.primary).await?;
+        job.lease.held().await;
+        conn.call(&command(&["CLUSTER", "REPLICATE", self.successor.as_str()])).await?;
+        Ok(())
+    }
+}

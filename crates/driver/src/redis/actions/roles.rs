@@ -1,0 +1,424 @@
+//! Executes `Promote` and `SetReplicaOf`.
+
+use std::time::Duration;
+
+use slotkeeper_cluster_nodes::{Health, NodeEntry, Role};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, TopologyShard};
+use tokio::time::{Instant, sleep};
+
+use crate::nodes::missed_s;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, field, text};
+use crate::redis::nodes::link_lost_ms;
+use crate::redis::probe::{NodeError, NodeProbe, has_keys, member_ids, members, probe_primaries, probe_primary};
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::{deadline, hints};
+use crate::{DriverError, Hint, Job, Reason};
+
+/// How long a role change may stall before the attempt fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
+const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A replica is promoted only if its replication lag is at most this many bytes, because `CLUSTER FAILOVER` pauses
+/// clients until the replica has caught up.
+const LAG_MAX_BYTES: u64 = 16 << 20;
+
+/// Promotes a replica to primary.
+///
+/// With a running primary, this is a manual failover and loses no writes. If all other primaries report it as failed,
+/// the failover is forced, provided that `to` is the most up-to-date replica. Unreplicated writes are then lost.
+pub(crate) async fn promote(
+    pool: &ConnectionPool,
+    job: &Job,
+    shard: &TopologyShard,
+    to: &NodeId,
+) -> Result<(), DriverError> {
+    let Some(node) = members(shard).find(|node| node.id == *to) else {
+        return Err(DriverError::Failed(format!("node {to} is not in shard {}", shard.id).into()));
+    };
+    let start = Instant::now();
+    let mut requested_at = None::<Instant>;
+    loop {
+        job.lease.held().await;
+        let reason = match advance_promotion(pool, job, shard, node, requested_at.is_none()).await {
+            Ok(Promotion::Done) => return Ok(()),
+            Ok(Promotion::Requested) => {
+                requested_at = Some(Instant::now());
+                continue;
+            }
+            Ok(Promotion::Wait(reason)) | Err(NodeError::Transient(reason)) => reason,
+            Err(NodeError::Permanent(reason)) => return Err(DriverError::Failed(reason)),
+        };
+        // The server abandons a manual failover after five seconds, so allow a new `CLUSTER FAILOVER` after that.
+        if requested_at.is_some_and(|at| at.elapsed() > Duration::from_secs(6)) {
+            requested_at = None;
+        }
+        if start.elapsed() > STALL_TIMEOUT {
+            let reason = reason.context(format_args!("{node} did not become the primary of shard {}", shard.id));
+            return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
+        }
+        hints::report_wait(job, start, || reason);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+enum Promotion {
+    Done,
+    Requested,
+    Wait(Reason),
+}
+
+async fn advance_promotion(
+    pool: &ConnectionPool,
+    job: &Job,
+    shard: &TopologyShard,
+    to: &Node,
+    may_request: bool,
+) -> Result<Promotion, NodeError> {
+    let conn = pool.shared(&job.cluster, to).await?;
+    let replica = NodeProbe::fetch(&conn, to, &[]).await?;
+    if replica.is_primary {
+        if replica.view.myself().is_some_and(|me| me.ranges.is_empty())
+            && let Some(owner) = replica.view.nodes.iter().find(|node| owns_for(shard, node))
+        {
+            let reason =
+                format!("{to} is a primary without slots, and {} owns the slots of shard {}", owner.id, shard.id);
+            return Err(NodeError::Permanent(Reason::new(
+                reason,
+                Hint::fix(format!("run CLUSTER REPLICATE {} on {to}", owner.id)),
+            )));
+        }
+        return Ok(match find_unaware_primary(pool, job, shard, &replica).await? {
+            None => Promotion::Done,
+            Some(other) => Promotion::Wait(format!("{other} has not learned of the promotion").into()),
+        });
+    }
+    if !may_request {
+        return Ok(Promotion::Wait("waiting for CLUSTER FAILOVER to complete".into()));
+    }
+    let state = replication(pool, job, to).await?;
+    let force = match probe_primary(pool, Some(&job.cluster), shard, &shard.primary.id, &[]).await {
+        Ok(current) => {
+            if replica.view.myself().map(|entry| &entry.role) != Some(&Role::ReplicaOf(current.id.clone())) {
+                return Ok(Promotion::Wait(format!("the node is not a replica of {}", current.node).into()));
+            }
+            let primary_offset = replication(pool, job, &current.node).await?.offset;
+            let lag = primary_offset.saturating_sub(state.offset);
+            if !state.link_up || lag > LAG_MAX_BYTES {
+                return Ok(Promotion::Wait(format!("the replica is {lag} bytes behind {}", current.node).into()));
+            }
+            false
+        }
+        Err(error) => {
+            if !is_marked_failed(pool, job, shard).await {
+                return Err(error);
+            }
+            if !replicates(&replica, shard) {
+                // The node does not replicate this shard, so a forced failover would replace another shard's primary.
+                return Ok(Promotion::Wait(format!("the node is not a replica of {}", shard.primary).into()));
+            }
+            if let Some(missed_s) = missed_s(&replica.view, &shard.primary.id, state.link_lost_ms)
+                && !job.acks.contains("stale-replica")
+            {
+                return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
+            }
+            for other in members(shard).filter(|other| other.id != to.id) {
+                if let Ok(other_state) = replication(pool, job, other).await
+                    && other_state.offset > state.offset
+                {
+                    return Err(NodeError::Permanent(
+                        format!("the primary failed, and {other} is more up to date than {to}").into(),
+                    ));
+                }
+            }
+            true
+        }
+    };
+    let mut failover = command(&["CLUSTER", "FAILOVER"]);
+    if force {
+        failover.arg("FORCE");
+    }
+    // The primary may have recovered during the checks above.
+    let replica = NodeProbe::fetch(&conn, to, &[]).await?;
+    if force && replica.view.node(&shard.primary.id).is_some_and(|primary| primary.health < Health::Failed) {
+        return Ok(Promotion::Wait(format!("the primary {} is reachable again", shard.primary).into()));
+    }
+    job.lease.held().await;
+    deadline::exec_with_deadline(&conn, &replica, failover).await?;
+    Ok(Promotion::Requested)
+}
+
+/// Returns the node that the server reports as its primary.
+fn primary_of(probe: &NodeProbe) -> Option<&NodeId> {
+    match &probe.view.myself()?.role {
+        Role::ReplicaOf(primary) => Some(primary),
+        _ => None,
+    }
+}
+
+/// Returns whether the server replicates a node of `shard`.
+fn replicates(probe: &NodeProbe, shard: &TopologyShard) -> bool {
+    primary_of(probe).is_some_and(|primary| members(shard).any(|member| member.id == *primary))
+}
+
+/// Returns whether `node` belongs to `shard` and owns slots.
+fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
+    !node.ranges.is_empty() && members(shard).any(|member| member.id == node.id)
+}
+
+/// Explains why a forced failover needs the `stale-replica` acknowledgement.
+fn stale_replica_reason(primary: &Node, to: &Node, missed_s: u64) -> Reason {
+    let copy = match missed_s {
+        u64::MAX => "the age of the replica's data is unknown".to_owned(),
+        seconds => format!("the replica missed the last {seconds} s of writes"),
+    };
+    let reason = format!("cannot force a failover from {primary} to {to}: {copy}");
+    let hint = Hint::fix(format!("restart {primary} if its data is intact")).or(format!(
+        "run `rollout abort`, then run `node drain --lost {}` and acknowledge the loss in the new plan",
+        primary.id
+    ));
+    Reason::new(reason, hint)
+}
+
+/// A node's replication state from `INFO`.
+struct Replication {
+    link_up: bool,
+    in_progress: bool,
+    offset: u64,
+    link_lost_ms: Option<u64>,
+    /// The current replication id, followed by the one from before a promotion.
+    ids: Vec<String>,
+}
+
+async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Replication, NodeError> {
+    let conn = pool.shared(&job.cluster, node).await?;
+    let value = conn.call(&command(&["INFO"])).await?;
+    let info = text(&value).ok_or_else(|| conn.unexpected("INFO"))?;
+    let offset = field(info, "slave_repl_offset").or_else(|| field(info, "master_repl_offset"));
+    let ids = ["master_replid", "master_replid2"].into_iter().filter_map(|name| field(info, name));
+    Ok(Replication {
+        link_up: field(info, "master_link_status") == Some("up"),
+        in_progress: field(info, "master_sync_in_progress") == Some("1"),
+        offset: offset.and_then(|text| text.parse().ok()).ok_or_else(|| conn.unexpected("replication offset"))?,
+        link_lost_ms: link_lost_ms(info),
+        ids: ids.map(str::to_owned).collect(),
+    })
+}
+
+/// Finds another primary that does not see `new` as a primary yet.
+async fn find_unaware_primary(
+    pool: &ConnectionPool,
+    job: &Job,
+    shard: &TopologyShard,
+    new: &NodeProbe,
+) -> Result<Option<Node>, NodeError> {
+    for other in other_primaries(pool, job, shard).await {
+        let entry = other.view.node(&new.id);
+        if entry.is_none_or(|entry| entry.role != Role::Master) {
+            return Ok(Some(other.node));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether all other reachable primaries mark the shard's primary as `fail` or `noaddr`.
+async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> bool {
+    let ids = member_ids(shard);
+    let probes = other_primaries(pool, job, shard).await;
+    let reports_failure = |probe: &NodeProbe| {
+        let primaries = probe.view.nodes.iter().filter(|node| ids.contains(&node.id) && node.role == Role::Master);
+        primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.health >= Health::Failed))
+    };
+    !probes.is_empty() && probes.iter().all(|probe| reports_failure(probe) == Some(true))
+}
+
+async fn other_primaries(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> Vec<NodeProbe> {
+    let other_primaries: Vec<&TopologyShard> =
+        job.topology.shards.iter().filter(|other| other.id != shard.id).collect();
+    probe_primaries(pool, Some(&job.cluster), other_primaries, &[]).await.into_iter().filter_map(Result::ok).collect()
+}
+
+/// Makes a node a replica of `shard` and waits for the initial sync. If the action is abandoned, the node returns to
+/// its original shard.
+pub(crate) async fn set_replica_of(
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &NodeId,
+    shard: &TopologyShard,
+) -> Result<(), DriverError> {
+    let known = job.topology.shards.iter().flat_map(members).find(|known| known.id == *node);
+    let Some(node) = known else {
+        return Err(DriverError::Failed(format!("the cluster has no node {node}").into()));
+    };
+    let mut since = Instant::now();
+    let mut sync_started = None::<Instant>;
+    loop {
+        job.lease.held().await;
+        let reason = match advance_replication(pool, job, node, shard).await {
+            Ok(SyncState::InSync) => return Ok(()),
+            Ok(SyncState::Syncing) => {
+                // A full sync has no timeout unless the rollout is aborting or rolling back.
+                if !job.is_ending() {
+                    since = Instant::now();
+                }
+                let started = *sync_started.get_or_insert_with(Instant::now);
+                let reason = Reason::from(format!(
+                    "{node} has been syncing from shard {} for {} s",
+                    shard.id,
+                    started.elapsed().as_secs()
+                ));
+                hints::report_wait(job, started, || reason.clone());
+                reason
+            }
+            Ok(SyncState::Waiting(reason)) | Err(NodeError::Transient(reason)) => {
+                hints::report_wait(job, since, || reason.clone());
+                reason
+            }
+            Err(NodeError::Permanent(reason)) => return Err(abandon(pool, job, node, shard, reason).await),
+        };
+        if since.elapsed() > STALL_TIMEOUT {
+            let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
+            let is_ending = job.ending || job.is_ending();
+            return Err(if is_ending {
+                abandon(pool, job, node, shard, reason).await
+            } else {
+                DriverError::Incomplete(reason)
+            });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Abandons a replica move by making the node replicate its original shard again. Returns `Failed`, which ends the
+/// action, or `Incomplete` if the node has not moved back yet and the action must be retried.
+async fn abandon(
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &Node,
+    destination: &TopologyShard,
+    reason: Reason,
+) -> DriverError {
+    let original = job.topology.shards.iter().find(|shard| members(shard).any(|member| member.id == node.id));
+    match original.filter(|original| original.id != destination.id && original.primary.id != node.id) {
+        Some(original) if !revert_replica(pool, job, node, original).await => DriverError::Incomplete(reason),
+        _ => DriverError::Failed(reason),
+    }
+}
+
+/// Makes the node replicate its original shard and returns whether the action may end. It may also end if the node has
+/// become a primary or is unreachable, because the monitor handles those cases.
+async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original: &TopologyShard) -> bool {
+    let start = Instant::now();
+    let probe_node = async || -> Result<NodeProbe, NodeError> {
+        let conn = pool.shared(&job.cluster, node).await?;
+        NodeProbe::fetch(&conn, node, &[]).await
+    };
+    loop {
+        job.lease.held().await;
+        let result = advance_replication(pool, job, node, original).await;
+        let current = probe_node().await;
+        if matches!(result, Err(NodeError::Permanent(_)))
+            || current.as_ref().is_ok_and(|current| replicates(current, original))
+        {
+            return true;
+        }
+        if start.elapsed() > REVERT_TIMEOUT {
+            return current.is_err();
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+enum SyncState {
+    InSync,
+    Syncing,
+    Waiting(Reason),
+}
+
+async fn advance_replication(
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &Node,
+    shard: &TopologyShard,
+) -> Result<SyncState, NodeError> {
+    let primary = probe_primary(pool, Some(&job.cluster), shard, &shard.primary.id, &[]).await?;
+    if primary.id == node.id {
+        return Err(NodeError::Permanent(format!("{node} is the primary of shard {}", shard.id).into()));
+    }
+    let conn = pool.shared(&job.cluster, node).await?;
+    let current = NodeProbe::fetch(&conn, node, &[]).await?;
+    if current.view.myself().is_some_and(|myself| myself.role == Role::ReplicaOf(primary.id.clone())) {
+        let state = replication(pool, job, node).await?;
+        return Ok(match state {
+            Replication { link_up: true, .. } => SyncState::InSync,
+            Replication { in_progress: true, .. } => SyncState::Syncing,
+            _ => SyncState::Waiting(format!("the replication link to {} is down", primary.node).into()),
+        });
+    }
+    if current.is_primary && current.view.myself().is_some_and(|myself| !myself.ranges.is_empty()) {
+        return Err(NodeError::Permanent(
+            format!("{node} owns slots; making it a replica would delete their keys").into(),
+        ));
+    }
+    if current.view.node(&primary.id).is_none() {
+        return Ok(SyncState::Waiting(format!("the node does not know {} yet", primary.node).into()));
+    }
+    if let Some(reason) = last_copy_risk(pool, job, &current, &primary).await? {
+        return Ok(SyncState::Waiting(reason));
+    }
+    if current.is_primary {
+        prepare_demotion(pool, job, &current).await?;
+    }
+    let mut replicate = command(&["CLUSTER", "REPLICATE"]);
+    replicate.arg(primary.id.as_str());
+    job.lease.held().await;
+    conn.call(&replicate).await?;
+    Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
+}
+
+/// Prepares a primary without slots to become a replica. Fails if it holds keys. Clears any `MIGRATING` or `IMPORTING`
+/// flags that remain from before a failover.
+async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
+    let node = &server.node;
+    let conn = pool.shared(&job.cluster, node).await?;
+    if has_keys(&conn).await? {
+        let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
+        let host = &node.host;
+        let port = node.port;
+        let hint = format!("back up the keys that you need and run `redis-cli -h {host} -p {port} FLUSHALL`");
+        return Err(NodeError::Permanent(Reason::new(reason, Hint::fix(hint))));
+    }
+    for open in server.view.myself().map_or(&[][..], |me| &me.open) {
+        job.lease.held().await;
+        deadline::exec_with_deadline(&conn, server, set_slot(open.slot, SetSlot::Stable)).await?;
+    }
+    Ok(())
+}
+
+/// Returns a reason not to reassign `replica` yet if its current shard has no working primary. The replica may then
+/// hold the last copy of that shard's data, which `CLUSTER REPLICATE` would discard without warning.
+async fn last_copy_risk(
+    pool: &ConnectionPool,
+    job: &Job,
+    replica: &NodeProbe,
+    new: &NodeProbe,
+) -> Result<Option<Reason>, NodeError> {
+    let Some(shard) = job.topology.shards.iter().find(|shard| replicates(replica, shard)) else { return Ok(None) };
+    let is_lost = members(shard).all(|node| node.state == NodeState::Lost);
+    if is_lost || !new.view.nodes.iter().any(|node| owns_for(shard, node)) {
+        return Ok(None);
+    }
+    let first = primary_of(replica).unwrap_or(&shard.primary.id);
+    let reason = match probe_primary(pool, Some(&job.cluster), shard, first, &[]).await {
+        Ok(current) => current.disputed_by(new, shard).map(Reason::from),
+        Err(error) => Some(error.reason().clone()),
+    };
+    let Some(reason) = reason else { return Ok(None) };
+    // If the replica shares a replication id with its future primary, `new`, it holds a copy of that node's data and
+    // never completed a sync with its current shard. Reassigning it then loses nothing.
+    let replica_state = replication(pool, job, &replica.node).await?;
+    let primary_state = replication(pool, job, &new.node).await?;
+    let has_nothing = replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id));
+    Ok((!has_nothing).then(|| reason.context(format_args!("{} may have the last copy of its shard", replica.node))))
+}

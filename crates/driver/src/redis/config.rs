@@ -1,0 +1,424 @@
+//! Driver configuration: credentials, TLS, per-server overrides and the address allowlist.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::str::FromStr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use secrecy::{ExposeSecret as _, SecretString};
+use slotkeeper_core::domain::Host;
+
+use super::failpoints::Failpoints;
+
+/// A string that is redacted in debug output and zeroed on drop.
+#[derive(Clone, Debug)]
+pub struct Secret(SecretString);
+
+impl Secret {
+    /// Copies `text` into a secret.
+    #[must_use]
+    pub fn new(text: &str) -> Self {
+        Self(text.into())
+    }
+
+    /// Returns the plain text.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        self.0.expose_secret()
+    }
+}
+
+/// Lets configurations be compared. Do not use it for authentication: the comparison does not run in constant time.
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.expose() == other.expose()
+    }
+}
+
+impl Eq for Secret {}
+
+/// The credentials with which the driver authenticates to a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credentials {
+    /// The ACL user, or `None` for servers that use `requirepass`.
+    pub username: Option<String>,
+    /// The password.
+    pub password: Secret,
+}
+
+/// TLS settings. Certificates and keys are PEM-encoded.
+#[derive(Clone)]
+pub struct Tls {
+    /// The CA certificates that verify the servers.
+    pub ca: Vec<u8>,
+    /// The client certificate and key for mutual TLS.
+    pub identity: Option<(Vec<u8>, Secret)>,
+    /// The expected name in server certificates. Defaults to the node's host.
+    pub server_name: Option<String>,
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls").field("server_name", &self.server_name).finish_non_exhaustive()
+    }
+}
+
+/// The migration methods that the driver may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MethodSetting {
+    /// Atomic migration where it is safe, otherwise key by key.
+    #[default]
+    Auto,
+    /// Refuse moves for which atomic migration is unsafe or unavailable. Slots that are already `MIGRATING` or
+    /// `IMPORTING` are still moved key by key.
+    Atomic,
+    /// Never start an atomic migration.
+    Classic,
+}
+
+/// Settings of the driver.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The credentials, or `None` for the default user without a password.
+    pub credentials: Option<Credentials>,
+    /// The TLS settings, or `None` for plain TCP.
+    pub tls: Option<Tls>,
+    /// Per-server overrides. The first match replaces both `credentials` and `tls`.
+    pub overrides: Vec<Access>,
+    /// The addresses that the driver may connect to.
+    pub networks: Networks,
+    /// The permitted migration methods.
+    pub migration_method: MethodSetting,
+    /// The key size in bytes above which a migration needs the `big-key` acknowledgement, because moving such a key
+    /// blocks both servers.
+    pub big_key_bytes: u64,
+    /// The driver sizes its batches of commands so that each one blocks a server for about this long at most.
+    pub max_block_time: Duration,
+    /// Whether each Raft leader creates its own ACL user and deletes those of former leaders, so that the servers
+    /// reject their commands. [`Self::credentials`] must be allowed to manage ACL users, and no other tool may
+    /// overwrite the servers' users.
+    pub fence_with_acl: bool,
+    /// The default size limit of a reply, in bytes.
+    pub reply_bytes: u64,
+    /// The timeout for connecting and authenticating.
+    pub connect_timeout: Duration,
+    /// The default timeout for a reply.
+    pub call_timeout: Duration,
+    /// Test hooks between migration steps.
+    pub failpoints: Failpoints,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            credentials: None,
+            tls: None,
+            overrides: Vec::new(),
+            networks: Networks::default(),
+            migration_method: MethodSetting::Auto,
+            big_key_bytes: 64 << 20,
+            max_block_time: Duration::from_micros(500),
+            fence_with_acl: false,
+            reply_bytes: 32 << 20,
+            connect_timeout: Duration::from_secs(2),
+            call_timeout: Duration::from_secs(5),
+            failpoints: Failpoints::default(),
+        }
+    }
+}
+
+impl Settings {
+    /// Returns the credentials and TLS settings for a server.
+    #[must_use]
+    pub fn access(&self, host: &Host, port: u16) -> (Option<&Credentials>, Option<&Tls>) {
+        match self.access_of(host, port) {
+            Some(access) => (access.credentials.as_ref(), access.tls.as_ref()),
+            None => (self.credentials.as_ref(), self.tls.as_ref()),
+        }
+    }
+
+    /// Returns the name of the TOML table that configures access to a server, such as `[redis]`, for use in error
+    /// messages.
+    #[must_use]
+    pub fn table(&self, host: &Host, port: u16) -> String {
+        self.access_of(host, port).map_or_else(|| "[redis]".to_owned(), |access| Access::table(&access.servers))
+    }
+
+    fn access_of(&self, host: &Host, port: u16) -> Option<&Access> {
+        self.overrides.iter().find(|access| access.servers.iter().any(|servers| servers.contains(host, port)))
+    }
+}
+
+/// A network in CIDR notation, such as `10.0.0.0/8`, or a single address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Network(IpNet);
+
+impl Network {
+    /// Returns whether the network contains `address`. IPv4-mapped addresses are treated as IPv4.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains(&address.to_canonical())
+    }
+}
+
+impl FromStr for Network {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        network.map(Self).map_err(|_| format!("{text:?} is not a network such as 10.0.0.0/8 or fd00::/8"))
+    }
+}
+
+/// Restricts the addresses that the driver connects to. API clients supply node addresses, so unrestricted connections
+/// would permit server-side request forgery.
+#[derive(Clone, Debug, Default)]
+pub struct Networks {
+    /// The allowed networks. If empty, only the built-in rules of [`Self::check`] apply.
+    pub allowed: Vec<Network>,
+    /// The controller's own listen addresses.
+    pub own: Vec<SocketAddr>,
+}
+
+impl Networks {
+    /// Checks that the driver may connect to `address`.
+    ///
+    /// # Errors
+    /// Returns a message that names the violated rule.
+    pub fn check(&self, address: SocketAddr) -> Result<(), String> {
+        let ip = address.ip().to_canonical();
+        let reason = match ip {
+            _ if ip.is_unspecified() => "is an unspecified address",
+            _ if ip.is_multicast() => "is a multicast address",
+            IpAddr::V4(ip) if ip.is_link_local() || ip == Ipv4Addr::BROADCAST => "is link-local",
+            // Cloud metadata services expose instance credentials.
+            IpAddr::V4(ip) if ip == Ipv4Addr::new(100, 100, 100, 200) => "is a metadata service",
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => "is link-local",
+            IpAddr::V6(ip) if ip == Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254) => "is a metadata service",
+            _ if self.is_own(SocketAddr::new(ip, address.port())) => "is the controller itself",
+            _ if !self.allowed.is_empty() && !self.allowed.iter().any(|network| network.contains(ip)) => {
+                "is outside the allowed networks"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("{address} {reason}"))
+    }
+
+    fn is_own(&self, address: SocketAddr) -> bool {
+        self.own.iter().any(|own| {
+            let ip = own.ip().to_canonical();
+            own.port() == address.port()
+                && (ip == address.ip()
+                    || ip.is_unspecified() && address.ip().is_loopback()
+                    || ip.is_loopback() && address.ip().is_loopback())
+        })
+    }
+}
+
+/// Credentials and TLS settings for a subset of the servers.
+#[derive(Clone, Debug)]
+pub struct Access {
+    /// The servers to which the override applies.
+    pub servers: Vec<Addresses>,
+    /// The credentials, or `None` for the default user without a password.
+    pub credentials: Option<Credentials>,
+    /// The TLS settings, or `None` for plain TCP.
+    pub tls: Option<Tls>,
+}
+
+impl Access {
+    /// Returns the text by which error messages identify the `[[redis.access]]` TOML table that lists `servers`.
+    #[must_use]
+    pub fn table(servers: &[impl fmt::Display]) -> String {
+        match servers {
+            [] => "[[redis.access]]".to_owned(),
+            [one] => format!("[[redis.access]] of {one}"),
+            [first, rest @ ..] => format!("[[redis.access]] of {first} and {} more", rest.len()),
+        }
+    }
+}
+
+/// A pattern for registered node addresses: `10.2.0.0/16`, `10.2.0.7`, `cache-1.example.com` or `*.example.com`. A port
+/// is optional, as in `10.2.0.7:6380` or `[fd00::7]:6380`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    /// The pattern as configured.
+    text: String,
+    hosts: Hosts,
+    port: Option<u16>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Hosts {
+    Network(Network),
+    Exact(String),
+    /// A domain suffix, including the leading dot.
+    Suffix(String),
+}
+
+impl Addresses {
+    /// Returns whether the pattern matches a server. Host names are not resolved.
+    #[must_use]
+    pub fn contains(&self, host: &Host, port: u16) -> bool {
+        let name = normalize_host(host.as_str());
+        let is_host = match (&self.hosts, name.parse::<IpAddr>()) {
+            (Hosts::Network(network), Ok(address)) => network.contains(address),
+            (Hosts::Exact(expected), Err(_)) => *expected == name,
+            (Hosts::Suffix(suffix), Err(_)) => name.ends_with(suffix),
+            _ => false,
+        };
+        is_host && self.port.is_none_or(|expected| expected == port)
+    }
+}
+
+impl fmt::Display for Addresses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// Lowercases a host name and removes a trailing dot.
+fn normalize_host(name: &str) -> String {
+    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+}
+
+impl FromStr for Addresses {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = || {
+            format!(
+                "invalid server pattern {text:?}: expected a form such as 10.2.0.0/16, 10.2.0.7:6380, \
+             cache-1.example.com or *.example.com"
+            )
+        };
+        let (hosts, port) = match text.strip_prefix('[').map(|rest| rest.split_once(']')) {
+            Some(Some((hosts, ""))) => (hosts, None),
+            Some(Some((hosts, rest))) => (hosts, Some(rest.strip_prefix(':').ok_or_else(invalid)?)),
+            Some(None) => return Err(invalid()),
+            // Several colons indicate an IPv6 address without a port.
+            None if text.matches(':').count() == 1 => {
+                text.split_once(':').map(|(hosts, port)| (hosts, Some(port))).ok_or_else(invalid)?
+            }
+            None => (text, None),
+        };
+        let port = port.map(|port| port.parse().map_err(|_| invalid())).transpose()?;
+        // Malformed addresses such as `10.2.0.300` and `10.2.0` must not pass as host names.
+        let is_number =
+            |name: &str| name.rsplit('.').next().is_some_and(|suffix| suffix.bytes().all(|b| b.is_ascii_digit()));
+        let parse_host = |name: &str| {
+            let host = Host::new(name).ok().filter(|host| !is_number(host.as_str()));
+            host.map(|host| normalize_host(host.as_str())).ok_or_else(invalid)
+        };
+        let hosts = match (hosts.parse(), hosts.strip_prefix("*.")) {
+            (Ok(network), _) => Hosts::Network(network),
+            (_, Some(suffix)) => Hosts::Suffix(format!(".{}", parse_host(suffix)?)),
+            _ => Hosts::Exact(parse_host(hosts)?),
+        };
+        Ok(Self { text: text.to_owned(), hosts, port })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn special_addresses_are_always_rejected() {
+        let networks = Networks { allowed: Vec::new(), own: vec!["127.0.0.1:7373".parse().unwrap()] };
+        let refused = [
+            ("169.254.169.254:80", "link-local"),
+            ("[fe80::1]:6379", "link-local"),
+            ("[::ffff:169.254.169.254]:80", "link-local"),
+            ("0.0.0.0:6379", "unspecified"),
+            ("[::]:6379", "unspecified"),
+            ("224.0.0.1:6379", "multicast"),
+            ("[ff02::1]:6379", "multicast"),
+            ("[fd00:ec2::254]:80", "metadata"),
+            ("100.100.100.200:80", "metadata"),
+            ("127.0.0.1:7373", "itself"),
+            ("[::ffff:127.0.0.1]:7373", "itself"),
+            ("127.0.0.2:7373", "itself"),
+        ];
+        for (address, reason) in refused {
+            let message = networks.check(address.parse().unwrap()).unwrap_err();
+            assert!(message.contains(reason), "{address}: {message}");
+        }
+        for address in ["127.0.0.1:6379", "10.1.2.3:7373", "[fd00::1]:6379"] {
+            assert_eq!(networks.check(address.parse().unwrap()), Ok(()));
+        }
+    }
+
+    #[test]
+    fn only_allowed_networks_are_accepted() {
+        let networks =
+            Networks { allowed: vec!["10.0.0.0/8".parse().unwrap(), "fd00::/16".parse().unwrap()], own: vec![] };
+        for (address, allowed) in [
+            ("10.255.0.1:1", true),
+            ("11.0.0.1:1", false),
+            ("[::ffff:10.0.0.1]:1", true),
+            ("[fd00::9]:1", true),
+            ("[fd01::9]:1", false),
+            ("127.0.0.1:1", false),
+        ] {
+            assert_eq!(networks.check(address.parse().unwrap()).is_ok(), allowed, "{address}");
+        }
+        assert!("0.0.0.0/0".parse::<Network>().unwrap().contains("1.2.3.4".parse().unwrap()));
+        for bad in ["10.0.0.0/33", "10.0.0/8", "", "::/129", "10.0.0.0/-1"] {
+            assert!(bad.parse::<Network>().unwrap_err().contains("network"), "{bad}");
+        }
+    }
+
+    #[test]
+    fn secrets_are_not_printed() {
+        let credentials = Credentials { username: Some("mover".into()), password: Secret::new("canary") };
+        let tls = Tls { ca: b"canary".to_vec(), identity: Some((vec![], Secret::new("canary"))), server_name: None };
+        let settings = Settings { credentials: Some(credentials), tls: Some(tls), ..Settings::default() };
+        let debug = format!("{settings:?}");
+        assert!(!debug.contains("canary") && debug.contains("mover"), "{debug}");
+    }
+
+    #[test]
+    fn patterns_match_by_network_name_and_port() {
+        for (servers, host, port, expected) in [
+            ("10.2.0.0/16", "10.2.9.1", 6379, true),
+            ("10.2.0.0/16", "10.3.0.1", 6379, false),
+            ("10.2.0.0/16", "cache-1", 6379, false),
+            ("10.2.0.7", "10.2.0.7", 1, true),
+            ("10.2.0.7:6380", "10.2.0.7", 6380, true),
+            ("10.2.0.7:6380", "10.2.0.7", 6379, false),
+            ("10.2.0.0/16:6380", "10.2.0.7", 6380, true),
+            ("fd00::/8", "fd00::7", 6379, true),
+            ("[fd00::7]:6380", "fd00::7", 6380, true),
+            ("[fd00::7]:6380", "fd00::7", 6379, false),
+            ("[fd00::7]", "fd00::8", 6379, false),
+            ("Cache-1.example.com", "cache-1.Example.com.", 6379, true),
+            ("cache-1.example.com:1", "cache-1.example.com", 2, false),
+            ("*.example.com", "a.b.example.com", 6379, true),
+            ("*.example.com", "example.com", 6379, false),
+            ("*.example.com", "badexample.com", 6379, false),
+        ] {
+            let found = servers.parse::<Addresses>().unwrap().contains(&Host::new(host).unwrap(), port);
+            assert_eq!(found, expected, "{servers} {host}:{port}");
+        }
+        for bad in [
+            "10.2.0.300",
+            "10.2.0",
+            "",
+            "*",
+            "10.2.0.0/33",
+            "a b",
+            "host:port",
+            "host:70000",
+            "[::1",
+            "[::1]6379",
+            "*.",
+            "a:1:2",
+            ":6379",
+        ] {
+            assert!(bad.parse::<Addresses>().unwrap_err().contains("invalid server pattern"), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,424 @@
+//! A connection to one server.
+//!
+//! This wraps the `redis` crate. It checks the resolved address against the allowlist, limits reply sizes, and returns
+//! a separate result for each pipelined command. It never retries. A timeout closes the connection, because the server
+//! may still execute the command.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Cmd, ErrorKind, Pipeline, RedisConnectionInfo, RedisError, Value};
+use slotkeeper_core::domain::{Host, NodeId};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::error::{ConnectionError, ErrorReply, Reply};
+use super::reply::{command, text};
+use super::stream::{Budget, Stream, detect_tls_mismatch};
+use crate::nodes::NodesError;
+use crate::redis::config::{Credentials, Settings};
+
+/// The timeout for checking whether a server accepts TCP connections.
+const ACCEPT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A multiplexed connection to one server. Concurrent calls are executed in order.
+pub struct Connection {
+    address: String,
+    /// The TOML table that configures access to this server, such as `[redis]`. Error messages name it.
+    table: String,
+    inner: MultiplexedConnection,
+    /// The task that reads replies. It is aborted on drop.
+    reader: AbortHandle,
+    budget: Arc<Budget>,
+    socket_addr: SocketAddr,
+    tls: bool,
+    timeout: Duration,
+    /// The shortest observed round trip.
+    min_rtt_ns: AtomicU64,
+    term_ended: watch::Receiver<bool>,
+    broken: AtomicBool,
+    has_replied: AtomicBool,
+    /// If a timeout closed the connection, the length of that timeout in milliseconds.
+    timed_out_ms: OnceLock<u128>,
+    waiting: AtomicUsize,
+    /// The node ID that the server has confirmed on this connection.
+    node_id: OnceLock<NodeId>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.reader.abort();
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+impl Connection {
+    /// Connects to the first allowed address of `host` and authenticates. All calls fail once `term_ended` is true.
+    ///
+    /// # Errors
+    /// Fails if the address is not allowed, the server is unreachable or rejects the credentials, or the term ends.
+    pub async fn dial(
+        settings: &Settings,
+        credentials: Option<&Credentials>,
+        (host, port): (&Host, u16),
+        term_ended: watch::Receiver<bool>,
+    ) -> Result<Self, ConnectionError> {
+        let address = format_address(host, port);
+        let mut receiver = term_ended.clone();
+        tokio::select! {
+            _ = receiver.wait_for(|term_ended| *term_ended) => Err(ConnectionError::SteppedDown),
+            result = Self::connect(settings, credentials, (host, port), address, term_ended) => result,
+        }
+    }
+
+    async fn connect(
+        settings: &Settings,
+        credentials: Option<&Credentials>,
+        (host, port): (&Host, u16),
+        address: String,
+        term_ended: watch::Receiver<bool>,
+    ) -> Result<Self, ConnectionError> {
+        let time_limit = settings.connect_timeout;
+        let deadline = Instant::now() + time_limit;
+        let unreachable = |reason: String| ConnectionError::Unreachable { address: address.clone(), reason };
+        let timeout_message = || format!("no connection within {} ms", time_limit.as_millis());
+        let resolved = timeout_at(deadline, resolve(settings, host, port, &address)).await;
+        let socket_addr = resolved.map_err(|_| unreachable(timeout_message()))??;
+        let tcp =
+            timeout_at(deadline, TcpStream::connect(socket_addr)).await.map_err(|_| unreachable(timeout_message()))?;
+        let tcp = tcp.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
+        let tcp = tcp.map_err(|error| unreachable(error.to_string()))?;
+        let (_, tls) = settings.access(host, port);
+        let table = settings.table(host, port);
+        let name = tls.and_then(|tls| tls.server_name.as_deref()).unwrap_or(host.as_str());
+        let budget = Budget::new(settings.reply_bytes);
+        let handshake = async {
+            let stream = Stream::new(tcp, tls, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
+            // Disable the timeouts of the `redis` crate. Each call applies its own.
+            let session = session(credentials);
+            let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+            match MultiplexedConnection::new_with_config(&session, stream, config).await {
+                Ok((connection, reader)) => Ok((connection, tokio::spawn(reader).abort_handle())),
+                Err(error) => Err(error),
+            }
+            .map_err(|error| match error.kind() {
+                ErrorKind::AuthenticationFailed => {
+                    let user = credentials.and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
+                    let reason = format!("user {user:?}: {}", escape_error(&error));
+                    ConnectionError::Denied { address: address.clone(), reason, table: table.clone() }
+                }
+                _ => unreachable(escape_error(&error)),
+            })
+        };
+        let on_timeout = |_| Err(unreachable(describe_timeout(time_limit.as_millis())));
+        let handshake = timeout_at(deadline, handshake).await.unwrap_or_else(on_timeout);
+        let (connection, reader) = match handshake {
+            Ok(handshake) => handshake,
+            Err(ConnectionError::Unreachable { reason, .. }) => {
+                let mismatch = detect_tls_mismatch(socket_addr, tls.is_some(), &table).await;
+                let message = budget.error().or(mismatch.map(|detail| format!("{reason}; {detail}"))).unwrap_or(reason);
+                return Err(ConnectionError::Unreachable { address, reason: message });
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(Self {
+            inner: connection,
+            reader,
+            budget,
+            socket_addr,
+            tls: tls.is_some(),
+            timeout: settings.call_timeout,
+            min_rtt_ns: AtomicU64::new(u64::MAX),
+            term_ended,
+            broken: AtomicBool::new(false),
+            has_replied: AtomicBool::new(credentials.is_some()),
+            timed_out_ms: OnceLock::new(),
+            waiting: AtomicUsize::new(0),
+            node_id: OnceLock::new(),
+            address,
+            table,
+        })
+    }
+
+    /// Fails unless the server has the node ID `expected`. Only the first successful check sends a command.
+    pub(super) async fn check_node_id(&self, expected: &NodeId) -> Result<(), ConnectionError> {
+        if self.node_id.get() == Some(expected) {
+            return Ok(());
+        }
+        let reply = self.call(&command(&["CLUSTER", "MYID"])).await?;
+        let found = text(&reply).and_then(|id| NodeId::new(id).ok()).ok_or_else(|| self.unexpected("a node ID"))?;
+        if found != *expected {
+            return Err(ConnectionError::OtherNode {
+                address: self.address.clone(),
+                expected: expected.clone(),
+                found,
+            });
+        }
+        self.node_id.get_or_init(|| found);
+        Ok(())
+    }
+
+    pub(crate) const fn ip(&self) -> std::net::IpAddr {
+        self.socket_addr.ip()
+    }
+
+    /// Returns the server's `host:port`.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Returns whether the connection has failed or the Raft leader term that opened it has ended. If so, all further
+    /// calls fail.
+    #[must_use]
+    pub fn is_broken(&self) -> bool {
+        self.broken.load(Ordering::Acquire) || *self.term_ended.borrow()
+    }
+
+    /// Returns whether a reply is outstanding, including for a cancelled call.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.waiting.load(Ordering::Acquire) > 0
+    }
+
+    /// Sends one command with the default timeout.
+    ///
+    /// # Errors
+    /// Fails if the connection fails or the server returns an error reply.
+    pub async fn call(&self, command: &Cmd) -> Result<Value, ConnectionError> {
+        self.request(command, self.timeout).await?.map_err(|reply| self.reply_error(reply))
+    }
+
+    /// Sends one command and returns its reply, which may be an error reply.
+    ///
+    /// # Errors
+    /// Fails if no reply arrives. The server may still have executed the command.
+    pub async fn request(&self, command: &Cmd, time_limit: Duration) -> Result<Reply, ConnectionError> {
+        let mut connection = self.inner.clone();
+        let value = self.await_reply(time_limit, connection.send_packed_command(command)).await?;
+        Ok(reply(value))
+    }
+
+    /// Sends a pipeline and returns one reply per command. An error reply does not stop later commands.
+    ///
+    /// # Errors
+    /// Fails if a reply is missing. The server may have executed any number of the commands.
+    pub async fn pipeline(&self, commands: Vec<Cmd>, time_limit: Duration) -> Result<Vec<Reply>, ConnectionError> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let count = commands.len();
+        let mut pipeline = Pipeline::with_capacity(count);
+        for command in commands {
+            pipeline.add_command(command);
+        }
+        let mut connection = self.inner.clone();
+        let values = self.await_reply(time_limit, connection.send_packed_commands(&pipeline, 0, count)).await?;
+        if values.len() != count {
+            self.broken.store(true, Ordering::Release);
+            let reason = format!("expected {count} replies to a pipeline, but received {}", values.len());
+            return Err(ConnectionError::Lost { address: self.address.clone(), reason });
+        }
+        Ok(values.into_iter().map(reply).collect())
+    }
+
+    /// Returns the default reply timeout.
+    #[must_use]
+    pub const fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns the shortest observed round-trip time, or zero before the first reply.
+    pub(crate) fn rtt(&self) -> Duration {
+        match self.min_rtt_ns.load(Ordering::Relaxed) {
+            u64::MAX => Duration::ZERO,
+            rtt => Duration::from_nanos(rtt),
+        }
+    }
+
+    /// Converts an error reply to an error that names this server.
+    #[must_use]
+    pub fn reply_error(&self, reply: ErrorReply) -> ConnectionError {
+        if reply.is_denied() {
+            return ConnectionError::Denied {
+                address: self.address.clone(),
+                reason: reply.to_string(),
+                table: self.table.clone(),
+            };
+        }
+        ConnectionError::Server { address: self.address.clone(), reply }
+    }
+
+    /// Returns the error for a malformed reply.
+    #[must_use]
+    pub fn unexpected(&self, expected: &str) -> ConnectionError {
+        ConnectionError::Lost { address: self.address.clone(), reason: format!("malformed reply: expected {expected}") }
+    }
+
+    async fn await_reply<T>(
+        &self,
+        time_limit: Duration,
+        call: impl Future<Output = Result<T, RedisError>>,
+    ) -> Result<T, ConnectionError> {
+        let mut term_ended = self.term_ended.clone();
+        if *term_ended.borrow() {
+            return Err(ConnectionError::SteppedDown);
+        }
+        if self.is_broken() {
+            let reason = self
+                .timed_out_ms
+                .get()
+                .map_or_else(|| "an earlier command on this connection failed".to_owned(), |ms| describe_timeout(*ms));
+            return Err(ConnectionError::Lost { address: self.address.clone(), reason });
+        }
+        self.waiting.fetch_add(1, Ordering::AcqRel);
+        let started = Instant::now();
+        let result = tokio::select! {
+            biased;
+            _ = term_ended.wait_for(|term_ended| *term_ended) => None,
+            result = timeout(time_limit, call) => Some(result),
+        };
+        let error = match result {
+            None => ConnectionError::SteppedDown,
+            Some(result) => match result {
+                Ok(Ok(value)) => {
+                    self.waiting.fetch_sub(1, Ordering::AcqRel);
+                    self.has_replied.store(true, Ordering::Relaxed);
+                    self.budget.renew();
+                    self.min_rtt_ns.fetch_min(nanoseconds(started.elapsed()), Ordering::Relaxed);
+                    return Ok(value);
+                }
+                Ok(Err(error)) => ConnectionError::Lost {
+                    address: self.address.clone(),
+                    reason: self.describe_disconnect(&error).await,
+                },
+                Err(_) => {
+                    let timeout_ms = *self.timed_out_ms.get_or_init(|| time_limit.as_millis());
+                    ConnectionError::Timeout { address: self.address.clone(), timeout_ms }
+                }
+            },
+        };
+        self.broken.store(true, Ordering::Release);
+        // Stop the reader task, so that a late reply to the failed call is never read.
+        self.reader.abort();
+        Err(error)
+    }
+
+    async fn describe_disconnect(&self, error: &RedisError) -> String {
+        if let Some(error) = self.budget.error() {
+            return error;
+        }
+        // A concurrent call timed out and closed the connection.
+        if let Some(ms) = self.timed_out_ms.get() {
+            return describe_timeout(*ms);
+        }
+        let reason = escape_error(error);
+        if self.has_replied.load(Ordering::Relaxed) {
+            return reason;
+        }
+        let mismatch = detect_tls_mismatch(self.socket_addr, self.tls, &self.table).await;
+        let detail = mismatch.as_deref().unwrap_or("check that it is a Redis server and that the TLS settings match");
+        format!("{reason}; {detail}")
+    }
+
+    /// Allows replies of up to `bytes` from now on.
+    pub(crate) fn raise_reply_limit(&self, bytes: u64) {
+        self.budget.raise(bytes);
+    }
+
+    /// Whether a timeout closed this connection.
+    pub(in crate::redis) fn has_timed_out(&self) -> bool {
+        self.timed_out_ms.get().is_some()
+    }
+}
+
+/// Explains why a server did not reply within `time_limit`. Returns `None` if it does not accept connections either.
+pub(crate) async fn diagnose_timeout(
+    settings: &Settings,
+    (host, port): (&Host, u16),
+    time_limit: Duration,
+) -> Option<NodesError> {
+    let accepted = async {
+        let socket_addr = resolve(settings, host, port, "").await.ok()?;
+        TcpStream::connect(socket_addr).await.ok().map(|_| socket_addr)
+    };
+    let socket_addr = timeout(ACCEPT_TIMEOUT, accepted).await.ok()??;
+    // A server without TLS treats a TLS handshake as an incomplete command and waits for more input.
+    let is_encrypted = settings.access(host, port).1.is_some();
+    let mismatch =
+        if is_encrypted { detect_tls_mismatch(socket_addr, true, &settings.table(host, port)).await } else { None };
+    let unresponsive = || NodesError::Unresponsive(describe_timeout(time_limit.as_millis()));
+    Some(mismatch.map_or_else(unresponsive, NodesError::Unavailable))
+}
+
+fn describe_timeout(ms: u128) -> String {
+    format!("the server did not reply within {ms} ms")
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+fn reply(value: Value) -> Reply {
+    match value {
+        Value::ServerError(error) => Err(ErrorReply::from(&error)),
+        value => Ok(value),
+    }
+}
+
+/// Formats `host:port`, with brackets around an IPv6 host.
+pub(crate) fn format_address(host: &Host, port: u16) -> String {
+    if host.as_str().contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn escape_error(error: &RedisError) -> String {
+    error.to_string().escape_debug().to_string()
+}
+
+pub(crate) async fn resolve(
+    settings: &Settings,
+    host: &Host,
+    port: u16,
+    address: &str,
+) -> Result<SocketAddr, ConnectionError> {
+    let candidates = tokio::net::lookup_host((host.as_str(), port))
+        .await
+        .map_err(|error| ConnectionError::Unreachable { address: address.to_owned(), reason: error.to_string() })?;
+    let mut rejection = None;
+    for socket_addr in candidates {
+        match settings.networks.check(socket_addr) {
+            Ok(()) => return Ok(socket_addr),
+            Err(reason) => rejection = Some(reason),
+        }
+    }
+    Err(match rejection {
+        Some(reason) => ConnectionError::Address { address: address.to_owned(), reason },
+        None => ConnectionError::Unreachable {
+            address: address.to_owned(),
+            reason: "the host name did not resolve".to_owned(),
+        },
+    })
+}
+
+fn session(credentials: Option<&Credentials>) -> RedisConnectionInfo {
+    // Servers before 7.2 do not support `CLIENT SETINFO`.
+    let mut session = RedisConnectionInfo::default().set_skip_set_lib_name();
+    if let Some(credentials) = credentials {
+        session = session.set_password(credentials.password.expose());
+        if let Some(username) = &credentials.username {
+            session = session.set_username(username);
+        }
+    }
+    session
+}

@@ -1,0 +1,156 @@
+//! Connection errors and error replies.
+
+use std::fmt;
+
+use redis::Value;
+use slotkeeper_core::domain::NodeId;
+
+/// An error reply from a server, such as `ERR I'm already the owner of hash slot 7`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ErrorReply {
+    code: String,
+    text: String,
+}
+
+impl ErrorReply {
+    /// Returns the first word, such as `ERR`, `LOADING` or `MOVED`.
+    #[must_use]
+    pub fn code(&self) -> &str {
+        &self.code
+    }
+
+    /// Returns the full text, including the code.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns whether a retry may succeed without operator action.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self.code.as_str(), "LOADING" | "CLUSTERDOWN" | "MASTERDOWN" | "TRYAGAIN" | "BUSY" | "NOREPLICAS")
+    }
+
+    /// Returns whether the server is loading its data set.
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        self.code == "LOADING"
+    }
+
+    /// Returns whether authentication or authorization failed.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS" | "NOPERM")
+    }
+
+    /// Returns whether the server refused to run the Lua script that wraps a command to enforce its deadline. The
+    /// caller should then send the plain command.
+    #[must_use]
+    pub fn is_script_rejection(&self) -> bool {
+        let no_scripts =
+            self.text.to_lowercase().contains("eval") && (self.is_denied() || self.text.contains("unknown command"));
+        // The script can also fail after it starts: the ACL user may lack a permission that only the script needs, and
+        // before Redis 5 a script cannot write after calling `TIME`.
+        let denied_in_script =
+            ["user executing the script", "non deterministic"].iter().any(|phrase| self.text.contains(phrase));
+        no_scripts || denied_in_script
+    }
+}
+
+impl From<&redis::ServerError> for ErrorReply {
+    fn from(error: &redis::ServerError) -> Self {
+        let code = error.code().to_owned();
+        let text = error.details().map_or_else(|| code.clone(), |details| format!("{code} {details}"));
+        Self { code, text }
+    }
+}
+
+/// Escapes control characters, because the text comes from a server and is untrusted.
+impl fmt::Display for ErrorReply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.text.escape_debug().fmt(f)
+    }
+}
+
+/// The reply to one command.
+pub type Reply = Result<Value, ErrorReply>;
+
+/// A failed call to a server.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionError {
+    /// The configuration does not allow connections to this address.
+    #[error("connecting to {address} is not allowed: {reason}")]
+    Address {
+        /// The server's `host:port`.
+        address: String,
+        /// Why the address is not allowed.
+        reason: String,
+    },
+    /// The connection could not be established. No command was sent.
+    #[error("{address} cannot be reached: {reason}")]
+    Unreachable {
+        /// The server's `host:port`.
+        address: String,
+        /// The underlying error.
+        reason: String,
+    },
+    /// The server rejected the credentials or denied the command.
+    #[error("{address} does not accept the credentials: {reason}")]
+    Denied {
+        /// The server's `host:port`.
+        address: String,
+        /// The server's error message.
+        reason: String,
+        /// The configuration table that holds the credentials.
+        table: String,
+    },
+    /// The server at this address has a different node ID than expected. The command was not sent.
+    #[error("{address} has an unexpected node id: expected {expected}, found {found}")]
+    OtherNode {
+        /// The server's `host:port`.
+        address: String,
+        /// The node that the command was meant for.
+        expected: NodeId,
+        /// The ID that the server reports.
+        found: NodeId,
+    },
+    /// The connection was lost. The server may have executed the command.
+    #[error("the connection to {address} ended: {reason}")]
+    Lost {
+        /// The server's `host:port`.
+        address: String,
+        /// The underlying error.
+        reason: String,
+    },
+    /// The reply timed out. The server may have executed the command, or may still do so.
+    #[error("{address} did not reply within {timeout_ms} ms")]
+    Timeout {
+        /// The server's `host:port`.
+        address: String,
+        /// The timeout that expired.
+        timeout_ms: u128,
+    },
+    /// The Raft leader term in which the connection was opened has ended.
+    #[error("this member is no longer the leader")]
+    SteppedDown,
+    /// The server returned an error reply.
+    #[error("{address} replied: {reply}")]
+    Server {
+        /// The server's `host:port`.
+        address: String,
+        /// The error.
+        reply: ErrorReply,
+    },
+}
+
+impl ConnectionError {
+    /// Returns whether a retry may succeed without operator action.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Unreachable { .. } | Self::Lost { .. } | Self::Timeout { .. } => true,
+            Self::Server { reply, .. } => reply.is_transient(),
+            Self::Address { .. } | Self::Denied { .. } | Self::OtherNode { .. } | Self::SteppedDown => false,
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! A connection pool that is emptied when the leader's term ends.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Address, ClusterName, Host, Node, NodeId, Topology};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::acl::{TermUser, install_user};
+use super::connection::{Connection, format_address};
+use super::error::ConnectionError;
+use crate::redis::capabilities::CapabilityCache;
+use crate::redis::config::{Credentials, Settings};
+use crate::redis::migration_state::InDoubtSlots;
+use crate::redis::throttle::BatchSizer;
+
+/// The cluster and the server's `host:port`.
+type Key = (Option<ClusterName>, String);
+
+/// Connections, by cluster and address.
+#[derive(Debug)]
+pub struct ConnectionPool {
+    settings: Settings,
+    term: Mutex<Term>,
+    pub(crate) in_doubt: InDoubtSlots,
+    pub(crate) capabilities: CapabilityCache,
+    /// The adaptive `MIGRATE` batch size for each source node.
+    sizers: Mutex<BTreeMap<NodeId, BatchSizer>>,
+    /// For each unreachable address, the times of the first and the latest failed probe.
+    outages: Mutex<BTreeMap<String, (Instant, Instant)>>,
+}
+
+/// The connections and ACL users of the current Raft leader term. They are dropped when the leader steps down.
+#[derive(Debug)]
+struct Term {
+    ended: watch::Sender<bool>,
+    shared: BTreeMap<Key, Arc<Connection>>,
+    idle: BTreeMap<Key, Vec<Connection>>,
+    /// The current node addresses of each cluster that has had a rollout.
+    addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,
+    /// This term's ACL user for each cluster in which fencing has finished. New connections authenticate as this user.
+    users: BTreeMap<ClusterName, TermUser>,
+    /// This term's ACL user for each cluster in which fencing has started. It is kept so that a retry uses the same
+    /// password.
+    pending_users: BTreeMap<ClusterName, TermUser>,
+    /// One lock per cluster, so that only one repair action at a time assigns a slot to a node. Each lock stores the
+    /// time of the last assignment.
+    claims: BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>,
+}
+
+impl Term {
+    fn new() -> Self {
+        Self {
+            ended: watch::Sender::new(false),
+            shared: BTreeMap::new(),
+            idle: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            users: BTreeMap::new(),
+            pending_users: BTreeMap::new(),
+            claims: BTreeMap::new(),
+        }
+    }
+}
+
+/// An outage is forgotten if the server has not been probed for this long.
+const OUTAGE_TTL: Duration = Duration::from_secs(10);
+/// The maximum number of idle connections per server.
+const IDLE_MAX: usize = 8;
+
+impl ConnectionPool {
+    /// Creates an empty pool.
+    #[must_use]
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            term: Mutex::new(Term::new()),
+            in_doubt: InDoubtSlots::default(),
+            capabilities: CapabilityCache::default(),
+            sizers: Mutex::default(),
+            outages: Mutex::default(),
+        }
+    }
+
+    /// Returns the driver settings.
+    #[must_use]
+    pub const fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the `MIGRATE` batch size learned from earlier migrations from `source`, or a small initial size.
+    pub(crate) fn sizer(&self, source: &NodeId) -> BatchSizer {
+        let sizers = self.sizers.lock().unwrap_or_else(PoisonError::into_inner);
+        sizers.get(source).cloned().unwrap_or_else(|| BatchSizer::new(self.settings.max_block_time))
+    }
+
+    pub(crate) fn store_sizer(&self, source: &NodeId, sizer: BatchSizer) {
+        self.sizers.lock().unwrap_or_else(PoisonError::into_inner).insert(source.clone(), sizer);
+    }
+
+    /// Returns the lock that a repair action holds while it assigns a slot to a node of `cluster`. The lock stores the
+    /// time of the last assignment.
+    pub(crate) fn claims(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<Instant>> {
+        let new_lock = || Arc::new(tokio::sync::Mutex::new(Instant::now()));
+        self.locked(|term| Arc::clone(term.claims.entry(cluster.clone()).or_insert_with(new_lock)))
+    }
+
+    /// Returns when the node became unreachable, or the current time if it is reachable. Actions measure their timeout
+    /// from this time, so that they do not each wait for a full timeout during the same outage.
+    pub(crate) fn unreachable_since(&self, node: &Node) -> Instant {
+        let outages = self.outages.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = outages
+            .get(&format_address(&node.host, node.port))
+            .filter(|(_, last_probe)| last_probe.elapsed() < OUTAGE_TTL);
+        outage.map_or_else(Instant::now, |(since, _)| *since)
+    }
+
+    pub(crate) fn record_probe(&self, node: &Node, is_reachable: bool) {
+        let mut outages = self.outages.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let key = format_address(&node.host, node.port);
+        if is_reachable {
+            outages.remove(&key);
+            return;
+        }
+        let (since, last_probe) = outages.entry(key).or_insert((now, now));
+        if last_probe.elapsed() >= OUTAGE_TTL {
+            *since = now;
+        }
+        *last_probe = now;
+    }
+
+    /// Sets the addresses at which the nodes of `cluster` are dialed. From then on, [`Self::shared`] and
+    /// [`Self::exclusive`] check the node ID, so that no command reaches a server that took over a node's address.
+    pub(crate) fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
+        let addresses = topology.nodes().map(|node| (node.id.clone(), node.into())).collect();
+        self.locked(|term| term.addresses.insert(cluster.clone(), addresses));
+    }
+
+    /// Returns `node` with its current address.
+    pub(crate) fn locate(&self, cluster: &ClusterName, node: &Node) -> Node {
+        let address = self.locked(|term| term.addresses.get(cluster)?.get(&node.id).cloned());
+        let Address { host, port } = address.unwrap_or_else(|| node.into());
+        Node { host, port, ..node.clone() }
+    }
+
+    async fn check_node_id(
+        &self,
+        cluster: &ClusterName,
+        node: &Node,
+        conn: &Connection,
+    ) -> Result<(), ConnectionError> {
+        if self.locked(|term| term.addresses.contains_key(cluster)) {
+            conn.check_node_id(&node.id).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns a shared connection, for commands that do not block.
+    ///
+    /// # Errors
+    /// Fails if a new connection is needed and cannot be established.
+    pub async fn shared(&self, cluster: &ClusterName, node: &Node) -> Result<Arc<Connection>, ConnectionError> {
+        let node = &self.locate(cluster, node);
+        let conn = self.shared_at(Some(cluster), &node.host, node.port).await?;
+        self.check_node_id(cluster, node, &conn).await?;
+        Ok(conn)
+    }
+
+    /// Like [`Self::shared`], for a server that need not belong to a cluster.
+    ///
+    /// # Errors
+    /// Fails if a new connection is needed and cannot be established.
+    pub async fn shared_at(
+        &self,
+        cluster: Option<&ClusterName>,
+        host: &Host,
+        port: u16,
+    ) -> Result<Arc<Connection>, ConnectionError> {
+        let key = (cluster.cloned(), format_address(host, port));
+        if let Some(conn) = self.locked(|term| term.shared.get(&key).filter(|conn| !conn.is_broken()).cloned()) {
+            return Ok(conn);
+        }
+        let conn = Arc::new(self.dial(cluster, host, port).await?);
+        self.locked(|term| {
+            // Do not pool the connection if this member lost Raft leadership while connecting.
+            if !conn.is_broken() {
+                term.shared.insert(key, Arc::clone(&conn));
+            }
+        });
+        Ok(conn)
+    }
+
+    /// Returns a connection for exclusive use, for blocking commands such as `MIGRATE`.
+    ///
+    /// # Errors
+    /// Fails if a new connection is needed and cannot be established.
+    pub async fn exclusive(
+        self: &Arc<Self>,
+        cluster: &ClusterName,
+        node: &Node,
+    ) -> Result<PooledConnection, ConnectionError> {
+        let node = &self.locate(cluster, node);
+        let key = (Some(cluster.clone()), format_address(&node.host, node.port));
+        let reused = self.locked(|term| {
+            let idle = term.idle.get_mut(&key)?;
+            while let Some(conn) = idle.pop() {
+                if !conn.is_broken() {
+                    return Some(conn);
+                }
+            }
+            None
+        });
+        let conn = match reused {
+            Some(conn) => conn,
+            None => self.dial(Some(cluster), &node.host, node.port).await?,
+        };
+        self.check_node_id(cluster, node, &conn).await?;
+        Ok(PooledConnection { conn: Some(conn), key, pool: Arc::clone(self) })
+    }
+
+    /// Opens a new connection outside the pool.
+    pub(crate) async fn connect(&self, cluster: &ClusterName, node: &Node) -> Result<Connection, ConnectionError> {
+        let node = self.locate(cluster, node);
+        self.dial(Some(cluster), &node.host, node.port).await
+    }
+
+    /// Returns the credentials for `node`: this Raft term's ACL user if the cluster has one (`fence_with_acl`),
+    /// otherwise the configured credentials.
+    #[must_use]
+    pub fn credentials(&self, cluster: &ClusterName, node: &Node) -> Option<Credentials> {
+        let user = self.user(cluster).map(|user| user.credentials);
+        user.or_else(|| self.settings.access(&node.host, node.port).0.cloned())
+    }
+
+    /// Returns whether the driver uses a per-term ACL user in `cluster`.
+    pub(crate) fn is_fenced(&self, cluster: &ClusterName) -> bool {
+        self.user(cluster).is_some()
+    }
+
+    /// Returns the ACL user for a cluster and term, generating its password on first use.
+    pub(crate) fn term_user(&self, cluster: &ClusterName, in_term: u64) -> TermUser {
+        self.locked(|term| {
+            let existing = term.pending_users.get(cluster).filter(|user| user.is_of(in_term)).cloned();
+            existing.unwrap_or_else(|| {
+                let user = TermUser::new(cluster, in_term);
+                term.pending_users.insert(cluster.clone(), user.clone());
+                user
+            })
+        })
+    }
+
+    /// Authenticates as `user` in `cluster` for the rest of the term.
+    pub(crate) fn switch_user(&self, cluster: &ClusterName, user: TermUser) {
+        self.locked(|term| {
+            let name = user.credentials.username.clone();
+            let before = term.users.insert(cluster.clone(), user);
+            if before.is_some_and(|before| before.credentials.username == name) {
+                return;
+            }
+            term.shared.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
+            term.idle.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
+        });
+    }
+
+    /// Opens a connection outside the pool with the configured credentials, never with a per-term ACL user.
+    ///
+    /// # Errors
+    /// Fails if the connection cannot be established.
+    pub async fn dial_as_configured(&self, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
+        let ended = self.locked(|term| term.ended.subscribe());
+        Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await
+    }
+
+    /// Drops every connection. Pending calls fail with [`ConnectionError::SteppedDown`].
+    pub fn step_down(&self) {
+        let previous = self.locked(|term| std::mem::replace(term, Term::new()));
+        previous.ended.send_replace(true);
+        self.in_doubt.clear();
+        self.sizers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.outages.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
+        let ended = self.locked(|term| term.ended.subscribe());
+        let Some(user) = cluster.and_then(|cluster| self.user(cluster)) else {
+            return Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await;
+        };
+        match Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended.clone()).await {
+            // The server lacks this term's ACL user: it was unreachable during fencing, or lost its users in a restart.
+            Err(ConnectionError::Denied { .. }) => {
+                install_user(&self.dial_as_configured(host, port).await?, &user).await?;
+                Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended).await
+            }
+            result => result,
+        }
+    }
+
+    fn user(&self, cluster: &ClusterName) -> Option<TermUser> {
+        self.locked(|term| term.users.get(cluster).cloned())
+    }
+
+    fn locked<T>(&self, f: impl FnOnce(&mut Term) -> T) -> T {
+        f(&mut self.term.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// An exclusive connection. On drop, it returns to the pool unless it is broken or a reply is outstanding.
+#[derive(Debug)]
+pub struct PooledConnection {
+    conn: Option<Connection>,
+    key: Key,
+    pool: Arc<ConnectionPool>,
+}
+
+impl Deref for PooledConnection {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        self.conn.as_ref().expect("the connection is present until drop")
+    }
+}
+
+impl Drop for PooledConnection {
+    fn drop(&mut self) {
+        let Some(conn) = self.conn.take() else { return };
+        if conn.is_broken() || conn.is_waiting() {
+            return;
+        }
+        let key = std::mem::take(&mut self.key);
+        self.pool.locked(|term| {
+            let idle = term.idle.entry(key).or_default();
+            if idle.len() < IDLE_MAX {
+                idle.push(conn);
+            }
+        });
+    }
+}

@@ -1,0 +1,192 @@
+//! Hints that tell operators how to fix a blocked or failed action. [`add_follow_up`] appends how to continue the
+//! rollout afterwards.
+
+use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_core::domain::{Node, NodeId, Slot, ranges_of};
+use tokio::time::{Duration, Instant};
+
+use super::conn::error::{ConnectionError, ErrorReply};
+use super::protocol::Obstacle;
+use crate::drift::hints::restore_owner_command;
+use crate::{DriverError, Hint, Job, Reason};
+
+/// How long an action may stall before its wait reason is reported.
+pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
+
+/// The hint that tells the operator to replace the slot table with the servers' current state.
+pub(crate) const REIMPORT: &str =
+    "run `cluster import --replace --seed HOST:PORT` to adopt the cluster's current state";
+const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
+
+pub(crate) const RESUME: &str = ", then run `rollout resume`";
+/// The hint suffix for a failed action. The other actions keep running, and `rollout resume` is rejected until they
+/// finish.
+const RESUME_LATER: &str = ", then run `rollout resume` after the other actions have finished";
+const ENDS: &str = "; the rollout then ends automatically";
+
+pub(crate) fn unreachable_node() -> Hint {
+    Hint::fix(
+        "start the node and make it reachable from the controller, or let its replica take over (for \
+             a permanently lost node, see docs/troubleshooting.md)",
+    )
+}
+
+pub(crate) fn abort_and_reimport() -> Hint {
+    Hint::alternative(format!("run `rollout abort`, then {REIMPORT}"))
+}
+
+pub(crate) fn big_key() -> Hint {
+    Hint::fix("delete or shrink the key")
+        .or("run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`")
+}
+
+pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
+    match error {
+        ConnectionError::Unreachable { .. } | ConnectionError::Lost { .. } | ConnectionError::Timeout { .. } => {
+            unreachable_node()
+        }
+        ConnectionError::Denied { table, .. } => Hint::fix(format!(
+            "check the credentials in {table} and grant the permissions listed by the acl-permissions check"
+        )),
+        ConnectionError::Address { .. } => {
+            Hint::fix("change allow_networks in [redis], or the node's address with `node set`")
+        }
+        ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
+        ConnectionError::OtherNode { .. } => abort_and_reimport(),
+        ConnectionError::SteppedDown => Hint::default(),
+    }
+}
+
+/// Returns the hint for a server's error reply. `section` names the configuration tables that define the controller's
+/// ACL user.
+pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
+    let mentions = |word: &str| reply.text().contains(word);
+    if reply.is_denied() || mentions("NOAUTH") || mentions("WRONGPASS") || mentions("NOPERM") {
+        Hint::fix(format!(
+            "on both servers, grant the user of {section} the permissions listed by the acl-permissions \
+             check"
+        ))
+    } else if mentions("OOM") {
+        Hint::fix("free memory on the target or raise its maxmemory")
+    } else if mentions("CLUSTERDOWN") {
+        Hint::fix("restart the nodes whose slots are unavailable, or set cluster-require-full-coverage no")
+    } else if mentions("DUMP payload version") {
+        Hint::fix("upgrade the target, which cannot read the source's DUMP format")
+    } else if mentions("LOADING") {
+        Hint::fix("wait until the node has loaded its data")
+    } else if reply.code() == "IOERR" {
+        Hint::fix("check that the servers can reach each other")
+    } else {
+        Hint::default()
+    }
+}
+
+/// Returns the hint for an unexpected slot state. `owner` is the primary that owns `slot` according to the slot table.
+pub(crate) fn for_obstacle(
+    obstacle: &Obstacle<NodeId>,
+    slot: Slot,
+    address: impl Fn(&NodeId) -> String,
+    owner: &Node,
+) -> Hint {
+    match obstacle {
+        Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } => {
+            let reassign = restore_owner_command(slot, false, owner, &owner.id);
+            Hint::fix(format!("{reassign}, but only if no keys moved with the slot")).or(ABORT_AND_REPAIR).per_slot()
+        }
+        Obstacle::Unowned { .. } => Hint::alternative(ABORT_AND_REPAIR),
+        Obstacle::OpenElsewhere { node, flag: Flag::Migrating(_) } => Hint::fix(format!(
+            "let the tool that is migrating the slot finish; if it has crashed, wait until the rollout has no other \
+             action in flight, then run `redis-cli --cluster fix {}`; do not run that command on servers with several \
+             databases, because it migrates only database 0",
+            address(node)
+        )),
+        Obstacle::OpenElsewhere { node, .. } => Hint::fix(format!(
+            "stop the tool that is migrating the slot; if the node has no keys in the slot in any database, run \
+             `redis-cli {} CLUSTER SETSLOT {slot} STABLE`",
+            cli_address(&address(node))
+        ))
+        .per_slot(),
+        Obstacle::Stray { .. } => {
+            Hint::alternative("run `rollout abort`, which returns the slot to the node that has those keys")
+        }
+    }
+}
+
+/// Returns the hint for a key that has different values on the source and the target.
+pub(crate) fn for_conflict(key: &[u8], source: &Node, target: &Node) -> Hint {
+    let is_printable = key.iter().all(|byte| byte.is_ascii_graphic() && !b"'\"\\".contains(byte));
+    let name = if is_printable { String::from_utf8_lossy(key).into_owned() } else { "KEY".to_owned() };
+    let get =
+        |node: &Node| format!("`printf '%s\\n' ASKING 'GET {name}' | redis-cli {}`", cli_address(&node.to_string()));
+    Hint::fix(format!(
+        "compare both values ({} and {}), delete the wrong one in the same way with DEL",
+        get(source),
+        get(target)
+    ))
+}
+
+/// Returns the hint for a `MIGRATING` or `IMPORTING` slot on `node` that blocks `job`. The hint is empty if the slot
+/// belongs to this job, which clears that state itself.
+pub(crate) fn for_open_slot(job: &Job, node: &Node, slot: Slot) -> Hint {
+    if job.action.kind.affects_slot(slot) {
+        return Hint::default();
+    }
+    if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {
+        return Hint::alternative(format!("run `rollout show` to see what blocks the action that moves slot {slot}"));
+    }
+    // The hint asks for a key count first, because `SETSLOT STABLE` would hide any keys that are on the importing node.
+    Hint::fix(format!(
+        "stop the tool that is migrating slot {slot}; if it has crashed and the importing node has no keys in the \
+         slot in any database (CLUSTER COUNTKEYSINSLOT {slot}), run `redis-cli -h {} -p {} CLUSTER SETSLOT {slot} \
+         STABLE`",
+        node.host.as_str(),
+        node.port
+    ))
+}
+
+/// Formats slots as `slot 5` or `slots 0-63,70`, truncating long lists.
+pub(crate) fn format_slots(slots: &[Slot]) -> String {
+    const MAX_RANGES: usize = 4;
+    let ranges = ranges_of(slots.iter().copied());
+    let mut text: Vec<String> = ranges.iter().take(MAX_RANGES).map(ToString::to_string).collect();
+    if ranges.len() > MAX_RANGES {
+        text.push(format!("… ({} in total)", slots.len()));
+    }
+    format!("slot{} {}", if slots.len() == 1 { "" } else { "s" }, text.join(","))
+}
+
+/// Converts `host:port` to the `redis-cli` arguments `-h HOST -p PORT`.
+fn cli_address(address: &str) -> String {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, "PORT"));
+    format!("-h {} -p {port}", host.trim_matches(['[', ']']))
+}
+
+/// Reports why the action is waiting, once it has stalled for [`REPORT_AFTER`].
+pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
+    if since.elapsed() >= REPORT_AFTER {
+        let follow_up = if is_ending(job) { ENDS } else { "; the action then continues automatically" };
+        job.progress.set_waiting(job.action.id, Some(with_default_hint(reason()).followed_by(follow_up)));
+    }
+}
+
+/// Extends the error's hint with what follows the fix: the operator runs `rollout resume`, or the rollout ends by
+/// itself.
+pub(crate) fn add_follow_up(job: &Job, error: DriverError) -> DriverError {
+    let (if_blocked, if_failed) = if is_ending(job) { (ENDS, "") } else { (RESUME, RESUME_LATER) };
+    match error {
+        DriverError::Incomplete(reason) => DriverError::Incomplete(with_default_hint(reason).followed_by(if_blocked)),
+        DriverError::Pause(reason) => DriverError::Pause(with_default_hint(reason).followed_by(if_blocked)),
+        DriverError::Failed(reason) => DriverError::Failed(reason.followed_by(if_failed)),
+        error @ (DriverError::Retry(_) | DriverError::Abort(_)) => error,
+    }
+}
+
+/// Returns whether the rollout is aborting or rolling back. Unlike [`Job::is_ending`], this can also be true for
+/// rollback jobs.
+fn is_ending(job: &Job) -> bool {
+    job.ending || job.progress.is_ending()
+}
+
+fn with_default_hint(reason: Reason) -> Reason {
+    reason.or_hint(Hint::fix("run `cluster check` and fix what it reports"))
+}

@@ -1,0 +1,489 @@
+//! Prevents deleted keys from reappearing after a `MIGRATE` with an unknown outcome.
+//!
+//! After an `IOERR`, the target may have copies of keys that the source still holds, or may receive them later. If a
+//! client then deletes such a key on the source, `ASK` sends the next client to the stale copy. Duplicates also arise
+//! if the source reuses a connection to the target and the target rejects its `AUTH` or `SELECT`, but in that case no
+//! copies arrive later.
+//!
+//! `MIGRATE` therefore runs in a Lua script, called the *guard*. On such an error, the script atomically marks the slot
+//! as `MIGRATING` to a third primary and reports which keys remain on the source. The third primary sends clients back
+//! to the source, so they never see a stale copy. The slot is then *in doubt*. The driver marks it as `MIGRATING` to
+//! the target again after discarding the target's pending restore commands and deleting the stale copies.
+//!
+//! See `docs/internals/redis-protocol.md` and `migrateCommand` in Redis 7.0.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redis::{Arg, Cmd};
+use slotkeeper_cluster_nodes::{Flag, Health, Role};
+use slotkeeper_core::domain::{ClusterName, NodeId, Slot, SlotSet};
+use tracing::info;
+
+use crate::Job;
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::error::{ConnectionError, ErrorReply};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, number, text};
+use crate::redis::deadline::{deadline_check, deadline_ms, pipeline_asking};
+use crate::redis::hints::format_slots;
+use crate::redis::migration_state::{InDoubtSlot, locked};
+use crate::redis::probe::{NodeError, NodeProbe, member_ids, members};
+use crate::redis::setslot::{SetSlot, set_slot};
+
+/// The guard script. `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the
+/// command and the deadline, followed by optional padding and the `MIGRATE` command.
+const SCRIPT: &str = concat!(
+    deadline_check!("5"),
+    "\
+local sent = redis.pcall(unpack(ARGV, tonumber(ARGV[4])))
+if type(sent) ~= 'table' or not sent.err then return sent end
+local says = function(word) return string.find(sent.err, word, 1, true) end
+if not (says('IOERR') or says('password') or says('select')) then return sent end
+local held = redis.pcall('CLUSTER', 'SETSLOT', ARGV[1], 'MIGRATING', ARGV[2])
+local left = ''
+for at = tonumber(ARGV[3]), #ARGV do
+  left = left .. (type(redis.pcall('MEMORY', 'USAGE', ARGV[at], 'SAMPLES', '1')) == 'number' and '1' or '0')
+end
+return redis.error_reply(sent.err .. ' held=' .. (held.ok and '1' or '0') .. ' left=' .. left)"
+);
+/// Marks the start of the `held=` and `left=` fields that the guard script appends to a `MIGRATE` error.
+const STATUS_MARKER: &str = " held=";
+/// The number of arguments that the slow log records per command. The driver pads the script's arguments so that the
+/// password is not among them. The server redacts passwords in a plain `MIGRATE`, but not in `EVAL`.
+const SLOWLOG_ARGS: usize = 31;
+/// The number of arguments before the padding: `EVAL`, the script, the key count and the script's five parameters.
+const PREFIX_ARGS: usize = 8;
+/// How many times to search the target's `CLIENT LIST` for `MIGRATE` connections. A new connection is recognizable only
+/// after the server has read from it, which has happened by the second scan.
+const CLIENT_SCANS: usize = 2;
+
+/// What the guard script, the Lua wrapper around `MIGRATE`, did when the command failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GuardOutcome {
+    /// `MIGRATE` failed with an I/O error. The source now redirects the slot's clients to a third primary, until the
+    /// target is reachable again.
+    InDoubt,
+    /// The target rejected `AUTH` or `SELECT`, and the source now redirects the slot's clients to a third primary. The
+    /// caller must call [`resume`].
+    Rejected,
+    /// The server rejected the script. The caller must resend the batch without it.
+    Unguarded,
+    /// The slot's state is unchanged. The caller handles the reply as an ordinary `MIGRATE` error.
+    Other,
+}
+
+/// Wraps `MIGRATE` in the guard script (`SCRIPT`), and records the slots in which a failed `MIGRATE` may have left
+/// stale copies on the target.
+pub(crate) struct MigrateGuard<'a> {
+    pool: &'a ConnectionPool,
+    cluster: &'a ClusterName,
+    node: &'a NodeId,
+    redirect: Option<&'a NodeId>,
+    deadline_ms: u64,
+    /// The source's current [`NodeProbe::history`].
+    history: &'a str,
+    trusted: &'a BTreeMap<Slot, Option<String>>,
+}
+
+impl<'a> MigrateGuard<'a> {
+    /// Creates a guard. The guard does nothing on Valkey, which cannot run `SETSLOT` in a script, or if the cluster has
+    /// no third primary. It also does nothing when keys are moved back to the slot's owner, which already serves the
+    /// slot.
+    ///
+    /// For each slot, `trusted` holds the source's `NodeProbe::history` from when the target had no keys in the slot.
+    /// If the source has restarted or failed over since, its keys may be outdated, so the target's copies are never
+    /// deleted.
+    pub(crate) fn new(
+        pool: &'a ConnectionPool,
+        job: &'a Job,
+        source: &'a NodeProbe,
+        target: &'a NodeProbe,
+        returns_keys: bool,
+        trusted: &'a BTreeMap<Slot, Option<String>>,
+    ) -> Self {
+        let can_guard =
+            !returns_keys && !source.is_valkey && !locked(&pool.in_doubt.without_scripts).contains(&source.id);
+        let third = source.view.nodes.iter().find(|node| {
+            node.role == Role::Master
+                && node.health == Health::Good
+                && ![&source.id, &target.id].contains(&&node.id)
+                && node.connected
+        });
+        let redirect = third.filter(|_| can_guard).map(|node| &node.id);
+        // Without a deadline, each queued `MIGRATE` to an unresponsive target would block the source again, until the
+        // cluster marks the source as failed.
+        let deadline_ms = deadline_ms(source);
+        let cluster = &job.cluster;
+        let node = &source.id;
+        let history = &source.history;
+        Self { pool, cluster, node, redirect, deadline_ms, history, trusted }
+    }
+
+    /// Wraps a `MIGRATE` whose last `keys` arguments are key names.
+    pub(crate) fn wrap(&self, migrate: Cmd, slot: Slot, keys: usize) -> Cmd {
+        let Some(redirect) = self.redirect else { return migrate };
+        let words: Vec<&[u8]> = migrate
+            .args_iter()
+            .filter_map(|word| if let Arg::Simple(word) = word { Some(word) } else { None })
+            .collect();
+        let has_password = words.iter().any(|word| [&b"AUTH"[..], b"AUTH2"].contains(word));
+        let padding = if has_password { SLOWLOG_ARGS - PREFIX_ARGS } else { 0 };
+        let command_start = 6 + padding;
+        let mut eval = command(&["EVAL", SCRIPT, "0"]);
+        eval.arg(slot.get())
+            .arg(redirect.as_str())
+            .arg(command_start + words.len() - keys)
+            .arg(command_start)
+            .arg(self.deadline_ms);
+        for _ in 0..padding {
+            eval.arg("");
+        }
+        eval.arg(words);
+        eval
+    }
+
+    /// Classifies the error reply to a `MIGRATE`. If the guard script redirected the slot to a third primary, records
+    /// which of `keys` may have stale copies on the target.
+    pub(crate) fn record_error<'k>(
+        &self,
+        slot: Slot,
+        keys: impl Iterator<Item = &'k [u8]>,
+        error_reply: &ErrorReply,
+    ) -> GuardOutcome {
+        let Some(redirect) = self.redirect else { return GuardOutcome::Other };
+        if error_reply.is_script_rejection() {
+            locked(&self.pool.in_doubt.without_scripts).insert(self.node.clone());
+            return GuardOutcome::Unguarded;
+        }
+        let Some(remaining) = parse_remaining(error_reply.text()) else { return GuardOutcome::Other };
+        let is_newer = self.trusted.get(&slot).is_some_and(|history| history.as_deref() == Some(self.history));
+        let remaining = keys.zip(remaining.bytes()).filter(|(_, exists)| is_newer && *exists == b'1');
+        let remaining = remaining.map(|(key, _)| key.to_vec());
+        let new = || InDoubtSlot {
+            node: self.node.clone(),
+            redirect: redirect.clone(),
+            keys: BTreeSet::new(),
+            may_arrive: false,
+            complete: true,
+        };
+        let mut slots = locked(&self.pool.in_doubt.slots);
+        let record = slots.entry((self.cluster.clone(), slot)).or_insert_with(new);
+        if record.node != *self.node || record.redirect != *redirect {
+            *record = new();
+        }
+        record.keys.extend(remaining);
+        record.complete &= is_newer;
+        let may_arrive = error_reply.text().contains("IOERR");
+        record.may_arrive |= may_arrive;
+        if may_arrive { GuardOutcome::InDoubt } else { GuardOutcome::Rejected }
+    }
+}
+
+/// Returns the server's error without the script's status fields.
+pub(crate) fn server_message(error_reply: &ErrorReply) -> String {
+    let message = error_reply.to_string();
+    message.split(STATUS_MARKER).next().unwrap_or_default().to_owned()
+}
+
+/// Parses the guard script's error. Returns one digit per key of the batch, where `1` means that the key remains on the
+/// source. Returns `None` if the script did not redirect the slot.
+fn parse_remaining(message: &str) -> Option<&str> {
+    message.split_once(STATUS_MARKER)?.1.strip_prefix("1 left=")
+}
+
+/// Finds the slots that are in doubt: `owner` redirects them to a third node because a `MIGRATE` had an unknown
+/// outcome.
+///
+/// Such a slot is `MIGRATING` to a third node that neither has the slot open nor holds keys in it. If another tool were
+/// migrating the slot, that node would have a flag or keys. If the third node is unreachable, the slot counts as in
+/// doubt if `other` is importing it.
+pub(crate) async fn find_redirected(
+    pool: &ConnectionPool,
+    job: &Job,
+    owner: &NodeProbe,
+    other: &NodeProbe,
+    shards: [&[NodeId]; 2],
+    slots: &[Slot],
+) -> BTreeSet<Slot> {
+    let mut open: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
+    for slot in slots {
+        if let Some(Flag::Migrating(to)) = owner.view.flag(*slot)
+            && !shards.iter().any(|shard| shard.contains(to))
+        {
+            open.entry(to).or_default().push(*slot);
+        }
+    }
+    let mut redirected = BTreeSet::new();
+    for (to, slots) in open {
+        let is_known = |record: InDoubtSlot| record.node == owner.id && record.redirect == *to;
+        let known = |slot: &Slot| pool.in_doubt.get(job, *slot).is_some_and(is_known);
+        let (recorded, others): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(known);
+        redirected.extend(recorded);
+        let node = job.topology.shards.iter().flat_map(members).find(|node| node.id == *to);
+        if others.is_empty() {
+            continue;
+        }
+        let probe_third = async {
+            let conn = pool.shared(&job.cluster, node?).await.ok()?;
+            NodeProbe::fetch(&conn, node?, &others).await.ok()
+        };
+        let third = probe_third.await;
+        let is_owner_shard =
+            |from: &NodeId| shards.iter().any(|shard| shard.contains(&owner.id) && shard.contains(from));
+        redirected.extend(others.into_iter().filter(|slot| match &third {
+            Some(third) => third.view.flag(*slot).is_none() && third.slot_state(*slot).keys == 0,
+            None => matches!(other.view.flag(*slot), Some(Flag::Importing(from)) if is_owner_shard(from)),
+        }));
+    }
+    redirected
+}
+
+/// Deletes the stale copies that a failed `MIGRATE` left on the target. Affects only those `slots` that the source now
+/// redirects to a third node. Must run before clients are sent to the target again, and before a rollback moves keys
+/// back.
+pub(crate) async fn resolve_in_doubt(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    slots: &[Slot],
+) -> Result<(), NodeError> {
+    let redirect = |slot: &Slot| match source.view.flag(*slot) {
+        Some(Flag::Migrating(to)) if *to != target.id => Some(to.clone()),
+        _ => None,
+    };
+    let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(|slot| Some((*slot, redirect(slot)?))).collect();
+    // Forget the in-doubt records of slots that are no longer redirected to a third node.
+    for slot in slots.iter().filter(|slot| !redirected.iter().any(|(redirected, _)| redirected == *slot)) {
+        locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), *slot));
+    }
+    clear(pool, job, source, target, &redirected).await
+}
+
+/// Removes stale copies after the target rejected a batch, and marks the slots as `MIGRATING` to the target again. This
+/// must happen immediately: the migration may stop here, and clients need the keys that have already moved.
+pub(crate) async fn resume(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    slots: &BTreeSet<Slot>,
+) -> Result<(), NodeError> {
+    let redirect = |slot: &Slot| Some((*slot, pool.in_doubt.get(job, *slot)?.redirect));
+    let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(redirect).collect();
+    if redirected.is_empty() {
+        return Ok(());
+    }
+    clear(pool, job, source, target, &redirected).await?;
+    let conn = pool.shared(&job.cluster, &source.node).await?;
+    let open = redirected.iter().map(|(slot, _)| set_slot(*slot, SetSlot::Migrating(&target.id))).collect();
+    for reply in conn.pipeline(open, conn.timeout()).await? {
+        reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+    }
+    Ok(())
+}
+
+/// Discards the target's unread `RESTORE-ASKING` commands and deletes its stale copies. Missing permissions cause only
+/// a warning: an error would leave the slots redirected to the third node, so clients could not reach the migrated
+/// keys.
+async fn clear(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    redirected: &[(Slot, NodeId)],
+) -> Result<(), NodeError> {
+    if redirected.is_empty() {
+        return Ok(());
+    }
+    job.lease.held().await;
+    let slots = format_slots(&redirected.iter().map(|(slot, _)| *slot).collect::<Vec<_>>());
+    let node = &target.node;
+    let remaining = |(slot, redirect): &(Slot, NodeId)| {
+        // Ignore recorded keys if the record names another source or third node. It then stems from an earlier failure,
+        // and clients may have written those keys on the target since.
+        let is_current = |record: &InDoubtSlot| record.node == source.id && record.redirect == *redirect;
+        (*slot, pool.in_doubt.get(job, *slot).filter(is_current))
+    };
+    let remaining: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(remaining).collect();
+    if remaining.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
+        match discard_pending_restores(pool, job, source, target).await {
+            Err(NodeError::Permanent(reason)) => job.warn(&format!(
+                "{slots}: keys sent to {node} earlier may still arrive, so keys that clients delete may \
+             reappear: {reason}"
+            )),
+            result => result?,
+        }
+    }
+    // Warn about slots whose stale copies cannot all be identified. Skip a slot that has no record and is `MIGRATING`
+    // to another node of the target shard: a failover caused that state, not an interrupted `MIGRATE`.
+    let target_shard = job.topology.shards.iter().map(member_ids).find(|ids| ids.contains(&target.id));
+    let unknown = redirected.iter().zip(&remaining).filter(|((_, redirect), (_, record))| match record {
+        Some(record) => !record.complete,
+        None => target_shard.as_ref().is_none_or(|ids| !ids.contains(redirect)),
+    });
+    warn_of_stale_copies(job, target, &unknown.map(|((slot, _), _)| *slot).collect());
+    for (slot, record) in remaining {
+        let keys = record.map(|record| record.keys).unwrap_or_default();
+        match remove_stale_copies(pool, job, source, target, slot, &keys).await {
+            Err(error @ ConnectionError::Denied { .. }) => job.warn(&format!(
+                "{slots}: cannot remove stale copies from {node}, so keys that clients delete may reappear: \
+             {error}"
+            )),
+            result => result?,
+        }
+        locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), slot));
+    }
+    Ok(())
+}
+
+/// Warns that the target may keep copies from an interrupted `MIGRATE` that the driver cannot identify and remove.
+pub(crate) fn warn_of_stale_copies(job: &Job, target: &NodeProbe, slots: &SlotSet) {
+    if !slots.is_empty() {
+        job.warn(&format!(
+            "slots {slots}: a MIGRATE to {} was interrupted and its outcome is unknown; keys that clients deleted \
+             during the interruption may reappear",
+            target.node
+        ));
+    }
+}
+
+/// Ensures that the target executes no further commands from earlier `MIGRATE` calls.
+async fn discard_pending_restores(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+) -> Result<(), NodeError> {
+    // Servers accept connections in order. Once this new connection works, the target has also accepted the source's
+    // earlier `MIGRATE` connection.
+    let conn = pool.connect(&job.cluster, &target.node).await?;
+    let from = pool.shared(&job.cluster, &source.node).await.ok().map(|conn| conn.ip().to_string());
+    for _ in 0..CLIENT_SCANS {
+        kill_restore_clients(&conn, from.as_deref()).await?;
+    }
+    Ok(())
+}
+
+/// Deletes `keys` on the target. Uses the existing connection, because a target that rejected the source's `AUTH` may
+/// also reject a new connection from the controller.
+async fn remove_stale_copies(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    slot: Slot,
+    keys: &BTreeSet<Vec<u8>>,
+) -> Result<(), ConnectionError> {
+    let state = target.slot_state(slot);
+    // Delete nothing if the target owns the slot, because clients may have written to its copies.
+    if keys.is_empty() || state.owner.as_ref() == Some(&state.me) {
+        return Ok(());
+    }
+    let conn = pool.shared(&job.cluster, &target.node).await?;
+    if state.flag.is_none() {
+        // The target accepts the deletes only while it imports the slot. A promoted replica has the keys but not the
+        // `IMPORTING` flag, so set it.
+        conn.call(&set_slot(slot, SetSlot::Importing(&source.id))).await?;
+    }
+    remove(&conn, target, keys).await?;
+    info!(cluster = %job.cluster, %slot, keys = keys.len(), target = %target.node,
+        "removed possible stale copies from the target after a failed MIGRATE");
+    Ok(())
+}
+
+/// Kills the incoming `MIGRATE` connections that are older than `conn`, which discards their unread commands. Kills
+/// only those from the source's IP address, `from`. If there are none, kills those from every address, because the
+/// source may connect from another one. Sources reconnect automatically.
+async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(), NodeError> {
+    // Clients with a lower ID connected before `conn`. Before Redis 5, `CLIENT ID` fails and all clients count as
+    // older.
+    let newest = conn.request(&command(&["CLIENT", "ID"]), conn.timeout()).await?.ok().and_then(|id| number(&id));
+    let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
+    let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;
+    let is_older = |line: &&str| {
+        let id = field_of(line, "id").and_then(|id| id.parse::<u64>().ok());
+        newest.is_none_or(|newest| id.is_some_and(|id| id < newest))
+    };
+    let is_from =
+        |line: &&str| field_of(line, "addr").and_then(|address| address.rsplit_once(':')).map(|(ip, _)| ip) == from;
+    let restoring: Vec<&str> = clients.lines().filter(|line| is_restore_client(line)).filter(is_older).collect();
+    let is_known = restoring.iter().any(is_from);
+    let kills: Vec<Cmd> = restoring
+        .into_iter()
+        .filter(|line| !is_known || is_from(line))
+        .filter_map(|line| field_of(line, "id"))
+        .map(|id| command(&["CLIENT", "KILL", "ID", id]))
+        .collect();
+    for reply in conn.pipeline(kills, conn.timeout()).await? {
+        // Fail only on a permission error. Any other error means that the client has already disconnected.
+        if let Err(error_reply) = reply
+            && error_reply.is_denied()
+        {
+            return Err(conn.reply_error(error_reply).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a `CLIENT LIST` line belongs to a `MIGRATE` connection. Either its last command was a restore, or it
+/// has buffered input and has run nothing except `AUTH` and `SELECT`.
+fn is_restore_client(line: &str) -> bool {
+    let last = field_of(line, "cmd").unwrap_or_default().to_lowercase();
+    let is_starting = ["null", "auth", "select"].contains(&last.as_str());
+    last == "restore-asking" || is_starting && field_of(line, "qbuf").is_some_and(|bytes| bytes != "0")
+}
+
+fn field_of<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Deletes keys in a `MIGRATING` or `IMPORTING` slot. The server rejects the deletes if they arrive late, so that they
+/// cannot remove newer client writes.
+pub(crate) async fn remove(
+    conn: &Connection,
+    node: &NodeProbe,
+    keys: &BTreeSet<Vec<u8>>,
+) -> Result<(), ConnectionError> {
+    let unlink = |key: &Vec<u8>| {
+        let mut unlink = command(&["UNLINK"]);
+        unlink.arg(key.as_slice());
+        unlink
+    };
+    for reply in pipeline_asking(conn, deadline_ms(node), keys.iter().map(unlink).collect()).await? {
+        reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_keys_are_parsed_only_after_redirect() {
+        let error = "IOERR error or timeout reading to target instance";
+        assert_eq!(parse_remaining(&format!("{error} held=1 left=0110")), Some("0110"));
+        assert_eq!(parse_remaining(&format!("{error} held=0 left=0110")), None, "the redirect failed");
+        assert_eq!(parse_remaining(error), None);
+    }
+
+    #[test]
+    fn restore_connections_are_distinguished_from_clients() {
+        let line = |last: &str, buffered: u32| {
+            format!("id=9 addr=10.0.0.1:5 name=cmd=get idle=0 qbuf={buffered} cmd={last} user=default")
+        };
+        for (last, buffered, expected) in [
+            ("restore-asking", 0, true),
+            ("RESTORE-ASKING", 9, true),
+            ("NULL", 70_000, true),
+            ("auth", 70_000, true),
+            ("NULL", 0, false),
+            ("select", 0, false),
+            ("get", 70_000, false),
+            ("client|list", 26, false),
+        ] {
+            assert_eq!(is_restore_client(&line(last, buffered)), expected, "{last} {buffered}");
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Lists the keys of slots with their sizes and splits them into batches.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{self, Slot};
+
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{bytes, command, format_key, list, number, text};
+use crate::redis::hints;
+use crate::redis::probe::NodeError;
+use crate::redis::throttle::{pipeline_size, weight};
+use crate::{Direction, Job, Reason};
+
+/// The approximate number of keys that one `list_keys` call lists across all slots. This bounds memory use and server
+/// time.
+const KEYS_PER_ROUND: usize = 2_000;
+/// The lower and upper bounds of the count that `list_keys` passes to `CLUSTER GETKEYSINSLOT`.
+const KEYS_PER_SLOT: (usize, usize) = (10, 500);
+/// The estimated server time for one `CLUSTER GETKEYSINSLOT`.
+const LIST_COST: Duration = Duration::from_micros(5);
+const LIST_COST_PER_KEY: Duration = Duration::from_nanos(300);
+const MEASURE_COST: Duration = Duration::from_micros(5);
+/// The `SAMPLES` argument of `MEMORY USAGE`.
+const SAMPLES: u32 = 5;
+/// The assumed size of a key that cannot be measured.
+const UNKNOWN_BYTES: u64 = 512;
+/// The maximum number of keys and bytes in one `MIGRATE`.
+const KEYS_MAX: usize = 100;
+pub(crate) const BYTES_MAX: u64 = 1 << 20;
+
+/// A key and its estimated size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Key {
+    pub(crate) name: Vec<u8>,
+    pub(crate) bytes: u64,
+}
+
+/// The listed keys of one slot.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Listing {
+    pub(crate) keys: VecDeque<Key>,
+    /// Whether `keys` held every key of the slot at the time of the listing.
+    pub(crate) complete: bool,
+    /// The size above which migrating a key could block the server long enough to trigger a failover. `None` if no
+    /// listed key exceeds `BYTES_MAX`.
+    max_safe_bytes: Option<u64>,
+}
+
+pub(crate) type Listings = BTreeMap<Slot, Listing>;
+
+/// Lists keys of `slots` with their sizes. Set `asking` if the server imports the slots instead of owning them.
+pub(crate) async fn list_keys(
+    conn: &Connection,
+    slots: &[Slot],
+    max_block_time: Duration,
+    asking: bool,
+) -> Result<Listings, NodeError> {
+    let per_slot = (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT.0, KEYS_PER_SLOT.1);
+    list_first_keys(conn, slots, per_slot, max_block_time, asking).await
+}
+
+/// Like [`list_keys`], for at most `per_slot` keys of each slot.
+pub(crate) async fn list_first_keys(
+    conn: &Connection,
+    slots: &[Slot],
+    per_slot: usize,
+    max_block_time: Duration,
+    asking: bool,
+) -> Result<Listings, NodeError> {
+    let mut replies = Vec::with_capacity(slots.len());
+    let cost = LIST_COST + LIST_COST_PER_KEY * u32::try_from(per_slot).expect("the per-slot key limit fits in u32");
+    for chunk in slots.chunks(pipeline_size(max_block_time, cost)) {
+        let commands = chunk.iter().map(|slot| {
+            let mut get = command(&["CLUSTER", "GETKEYSINSLOT"]);
+            get.arg(slot.get()).arg(per_slot);
+            get
+        });
+        replies.extend(conn.pipeline(commands.collect(), conn.timeout()).await?);
+    }
+    let mut listings = Listings::new();
+    for (slot, reply) in slots.iter().zip(replies) {
+        let value = reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+        let names = list(&value).ok_or_else(|| conn.unexpected("list of keys"))?;
+        let names: Option<Vec<&[u8]>> = names.iter().map(bytes).collect();
+        let names = names.ok_or_else(|| conn.unexpected("key names"))?;
+        // A key that hashes to another slot must not be migrated with this one.
+        if let Some(misplaced) = names.iter().find(|name| Slot::of_key(name) != *slot) {
+            let reason = format!(
+                "{} lists key {} in slot {slot}, but the key hashes to another slot",
+                conn.address(),
+                format_key(misplaced)
+            );
+            return Err(NodeError::Permanent(reason.into()));
+        }
+        let complete = names.len() < per_slot;
+        let keys = names.into_iter().map(|name| Key { name: name.to_vec(), bytes: UNKNOWN_BYTES }).collect();
+        listings.insert(*slot, Listing { keys, complete, max_safe_bytes: None });
+    }
+    measure(conn, &mut listings, max_block_time, asking).await?;
+    if listings.values().flat_map(|listing| &listing.keys).any(|key| key.bytes > BYTES_MAX) {
+        let max_safe_bytes = safe_key_bytes(conn).await?;
+        for listing in listings.values_mut() {
+            listing.max_safe_bytes = Some(max_safe_bytes);
+        }
+    }
+    Ok(listings)
+}
+
+async fn measure(
+    conn: &Connection,
+    listings: &mut Listings,
+    max_block_time: Duration,
+    asking: bool,
+) -> Result<(), NodeError> {
+    let mut keys: Vec<&mut Key> = listings.values_mut().flat_map(|listing| listing.keys.iter_mut()).collect();
+    for chunk in keys.chunks_mut(pipeline_size(max_block_time, MEASURE_COST)) {
+        let mut commands = Vec::with_capacity(2 * chunk.len());
+        for key in chunk.iter() {
+            if asking {
+                commands.push(command(&["ASKING"]));
+            }
+            let mut usage = command(&["MEMORY", "USAGE"]);
+            usage.arg(key.name.as_slice()).arg("SAMPLES").arg(SAMPLES);
+            commands.push(usage);
+        }
+        let replies = conn.pipeline(commands, conn.timeout()).await?;
+        let step = if asking { 2 } else { 1 };
+        for (key, reply) in chunk.iter_mut().zip(replies.into_iter().skip(step - 1).step_by(step)) {
+            // Keep the default size if the key was deleted or the command is denied.
+            if let Ok(value) = reply
+                && let Some(bytes) = number(&value)
+            {
+                key.bytes = bytes;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the size limit for migrated keys. There is none if the operator acknowledged `big-key`, or during a
+/// rollback, which must not leave a slot split between two nodes.
+pub(crate) fn key_size_limit(pool: &ConnectionPool, job: &Job, is_rollback: bool) -> Option<u64> {
+    let is_unlimited = is_rollback || job.direction == Direction::Back || job.acks.contains("big-key");
+    (!is_unlimited).then(|| pool.settings().big_key_bytes)
+}
+
+/// Returns an error reason for the first key that is larger than `limit` bytes, or large enough that migrating it could
+/// trigger a failover.
+pub(crate) fn find_big_key(listing: &Listing, limit: u64) -> Option<Reason> {
+    let limit = listing.max_safe_bytes.map_or(limit, |max_safe_bytes| max_safe_bytes.min(limit));
+    let key = listing.keys.iter().find(|key| key.bytes > limit)?;
+    let reason = format!(
+        "key {} uses {} bytes, more than {limit}: migrating it blocks both servers and requires the \
+             big-key acknowledgement",
+        format_key(&key.name),
+        key.bytes
+    );
+    Some(Reason::new(reason, hints::big_key()))
+}
+
+/// Keys of one slot that are waiting to be migrated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyBatch {
+    pub(crate) slot: Slot,
+    pub(crate) keys: Vec<Key>,
+    /// How many times this batch was sent with an unknown outcome. Such a batch is resent whole instead of being split.
+    pub(crate) tries: u32,
+}
+
+impl KeyBatch {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.keys.iter().map(|key| key.bytes).sum()
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().map(|key| key.name.as_slice())
+    }
+
+    pub(crate) fn weight(&self) -> u64 {
+        self.keys.iter().map(|key| weight(key.bytes)).sum()
+    }
+
+    /// Returns the key count and weight (estimated cost, see `throttle::weight`) of the next `MIGRATE`. The keys are
+    /// split into batches of about equal weight. A batch may exceed `weight_max` by a quarter, to save the fixed cost
+    /// of another command.
+    pub(crate) fn next_size(&self, weight_max: u64) -> (usize, u64) {
+        let total = self.weight();
+        if self.tries > 0 {
+            return (self.keys.len(), total);
+        }
+        let share = total.div_ceil(total.div_ceil((weight_max * 5 / 4).max(1)).max(1));
+        let mut count = 0;
+        let mut batch_weight = 0;
+        let mut bytes = 0;
+        for key in self.keys.iter().take(KEYS_MAX) {
+            let next_weight = batch_weight + weight(key.bytes);
+            let next_bytes = bytes + key.bytes;
+            if count > 0 && (next_weight > share || next_bytes > BYTES_MAX) {
+                break;
+            }
+            count = count + 1;
+            batch_weight = next_weight;
+            bytes = next_bytes;
+        }
+        (count, batch_weight)
+    }
+
+    /// Splits off the first `count` keys.
+    pub(crate) fn take(&mut self, count: usize) -> Self {
+        let rest = self.keys.split_off(count);
+        Self { slot: self.slot, keys: std::mem::replace(&mut self.keys, rest), tries: self.tries }
+    }
+}
+
+pub(crate) async fn node_timeout_ms(conn: &Connection) -> Result<Option<u64>, NodeError> {
+    Ok(config_value(conn, "cluster-node-timeout").await?.and_then(|text| text.parse().ok()))
+}
+
+/// Returns the largest key size whose migration blocks the servers for at most half of the node timeout.
+async fn safe_key_bytes(conn: &Connection) -> Result<u64, NodeError> {
+    Ok(domain::max_safe_key_bytes(node_timeout_ms(conn).await?.unwrap_or(domain::ASSUMED_NODE_TIMEOUT_MS)))
+}
+
+/// Reads a setting with `CONFIG GET`. Returns `None` if the server does not report it.
+pub(crate) async fn config_value(conn: &Connection, name: &str) -> Result<Option<String>, NodeError> {
+    let reply = conn.request(&command(&["CONFIG", "GET", name]), conn.timeout()).await?;
+    let value = reply.ok();
+    Ok(value.as_ref().and_then(list).and_then(|pair| text(pair.get(1)?)).map(str::to_owned))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batch_sizes(bytes: &[u64], weight_max: u64) -> Vec<usize> {
+        let keys = bytes.iter().map(|bytes| Key { name: b"k".to_vec(), bytes: *bytes }).collect();
+        let mut batch = KeyBatch { slot: Slot::at(1), keys, tries: 0 };
+        let mut sizes = Vec::new();
+        while !batch.keys.is_empty() {
+            let (count, batch_weight) = batch.next_size(weight_max);
+            let front = batch.take(count);
+            assert_eq!((front.keys.len(), front.weight()), (count, batch_weight));
+            sizes.push(count);
+        }
+        sizes
+    }
+
+    #[test]
+    fn slot_is_split_into_even_batches() {
+        assert_eq!(batch_sizes(&[100; 61], 61), [61]);
+        assert_eq!(batch_sizes(&[100; 61], 50), [61]);
+        assert_eq!(batch_sizes(&[100; 61], 40), [31, 30]);
+        assert_eq!(batch_sizes(&[100; 61], 20), [21, 20, 20]);
+        assert_eq!(batch_sizes(&[100; 3], 1), [1, 1, 1]);
+        assert_eq!(batch_sizes(&[100; 250], 1000), [100, 100, 50], "key limit");
+        // An oversized key gets its own batch.
+        assert_eq!(batch_sizes(&[100, 100, 5 << 20, 100], 5), [2, 1, 1]);
+        assert_eq!(batch_sizes(&[600 << 10, 600 << 10, 100], 1000), [1, 2], "byte limit");
+    }
+}

@@ -1,0 +1,507 @@
+//! Moves the keys of `MIGRATING` or `IMPORTING` slots with `MIGRATE`, and resolves conflicts if a key exists on both
+//! nodes.
+//!
+//! The handling of error replies follows `migrateCommand` in Redis 7.0.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use redis::{Cmd, Value};
+use slotkeeper_core::domain::{ActionKind, MIGRATE_BYTES_PER_MS, Slot, SlotSet};
+use tokio::time::sleep;
+
+use super::compare::dump_key;
+use super::in_doubt::{self, GuardOutcome, MigrateGuard};
+use super::listing::{BYTES_MAX, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, format_key, text};
+use crate::redis::hints;
+use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
+use crate::{Hint, Job, Reason};
+
+/// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
+const MIGRATE_TIMEOUT_MS: u64 = 500;
+/// The default for servers that do not report `cluster-node-timeout`.
+const NODE_TIMEOUT_MS: u64 = 15_000;
+/// How many times a batch with an unknown outcome is resent before both nodes are probed again.
+const MAX_RETRIES: u32 = 4;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The result of migrating one slot's keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SlotOutcome {
+    /// Every listed key has moved.
+    Emptied,
+    /// The caller should probe both nodes and retry.
+    Retry(Reason),
+    /// An operator must intervene.
+    Blocked(Reason),
+}
+
+/// Migrates keys from one node to another.
+pub(crate) struct KeyMigrator<'a> {
+    pub(crate) pool: &'a Arc<ConnectionPool>,
+    pub(crate) job: &'a Job,
+    pub(crate) source: &'a NodeProbe,
+    pub(crate) target: &'a NodeProbe,
+    pub(crate) limiter: &'a ByteRateLimiter,
+    /// Used to decide whether the source's copy of a duplicate key is newer. For each slot, holds the source's
+    /// `NodeProbe::history` from a probe in which the target had no keys in the slot, or `None` if the source has since
+    /// left the `MIGRATING` state.
+    pub(crate) trusted: &'a BTreeMap<Slot, Option<String>>,
+    /// Whether the keys are moving back to the owner of the slots. If so, `source` is a node that only imports the
+    /// slots.
+    pub(crate) returns_keys: bool,
+    /// The key size limit in bytes, if any. A larger key stops the migration of its slot.
+    pub(crate) max_key_bytes: Option<u64>,
+    /// Counts migrated batches, so that the caller can detect a stall. The servers' key counts cannot show progress,
+    /// because clients change them too.
+    pub(crate) sent: &'a AtomicU64,
+}
+
+impl KeyMigrator<'_> {
+    /// Moves all keys of `slots`, starting with any that are already in `listings`.
+    pub(crate) async fn run(
+        &self,
+        slots: &[Slot],
+        listings: &mut Listings,
+        sizer: &mut BatchSizer,
+    ) -> Result<BTreeMap<Slot, SlotOutcome>, NodeError> {
+        let (exclusive, shared);
+        let conn: &Connection = match self.pool.exclusive(&self.job.cluster, &self.source.node).await {
+            // The source rejects new logins, so use the shared connection. An established connection survives a
+            // password change, which lets a rollback still move the keys back.
+            Err(ConnectionError::Denied { .. }) => {
+                shared = self.pool.shared(&self.job.cluster, &self.source.node).await?;
+                &shared
+            }
+            new => {
+                exclusive = new?;
+                &exclusive
+            }
+        };
+        let target = self.target_host(conn).await?;
+        if conn.rtt().is_zero() {
+            // Measure the network round-trip time with `PING`. Otherwise the duration of the first batch would be taken
+            // as the round-trip time.
+            drop(conn.request(&command(&["PING"]), conn.timeout()).await?);
+        }
+        if sizer.is_new() {
+            // Size batches from the server's `MIGRATE` statistics, except with `appendfsync always`. The statistics
+            // exclude the AOF sync, so they would then understate how long `MIGRATE` blocks the source.
+            sizer.begin(if syncs_every_write(conn).await? { None } else { migrate_stats(conn).await? });
+        }
+        let mut outcomes: BTreeMap<Slot, SlotOutcome> = BTreeMap::new();
+        loop {
+            let is_pending = |slot: &&Slot| !outcomes.contains_key(slot);
+            let unlisted: Vec<Slot> =
+                slots.iter().filter(is_pending).filter(|slot| !listings.contains_key(slot)).copied().collect();
+            if !unlisted.is_empty() {
+                self.job.lease.held().await;
+                listings
+                    .extend(list_keys(conn, &unlisted, self.pool.settings().max_block_time, self.returns_keys).await?);
+            }
+            let mut batches = VecDeque::new();
+            for slot in slots.iter().filter(is_pending).copied().collect::<Vec<_>>() {
+                let listing = listings.remove(&slot).unwrap_or_default();
+                if let Some(reason) = self.max_key_bytes.and_then(|limit| find_big_key(&listing, limit)) {
+                    outcomes.insert(slot, SlotOutcome::Blocked(reason));
+                    continue;
+                }
+                if listing.complete {
+                    outcomes.insert(slot, SlotOutcome::Emptied);
+                }
+                if !listing.keys.is_empty() {
+                    batches.push_back(KeyBatch { slot, keys: listing.keys.into(), tries: 0 });
+                }
+            }
+            if batches.is_empty() {
+                return Ok(outcomes);
+            }
+            self.send(conn, &target, batches, &mut outcomes, sizer).await?;
+            self.pool.settings().failpoints.reach("in-drain").await;
+        }
+    }
+
+    /// Returns the host argument for `MIGRATE`. If `allow_networks` is set, returns the IP address that passed that
+    /// check instead of the host name, because the source could resolve the name to another address.
+    async fn target_host(&self, source: &Connection) -> Result<String, NodeError> {
+        let node = &self.target.node;
+        // Without an allowlist, let the source resolve the name in its own network.
+        if node.host.as_str().parse::<IpAddr>().is_ok() || self.pool.settings().networks.allowed.is_empty() {
+            return Ok(node.host.as_str().to_owned());
+        }
+        let ip = self.pool.shared(&self.job.cluster, node).await?.ip().to_canonical();
+        if !ip.is_loopback() || source.ip().to_canonical().is_loopback() {
+            return Ok(ip.to_string());
+        }
+        // The target's name resolves to loopback here, as is common if the controller runs on the target's host. The
+        // source is on another host, so it would connect to itself.
+        let reason =
+            format!("{node} resolves to {ip} on this controller, which {} cannot connect to", self.source.node);
+        Err(NodeError::Permanent(Reason::new(
+            reason,
+            Hint::fix("use `node set` to register an address that the other nodes can reach"),
+        )))
+    }
+
+    /// Sends all batches to the host `target` and handles error replies.
+    async fn send(
+        &self,
+        conn: &Connection,
+        target: &str,
+        mut batches: VecDeque<KeyBatch>,
+        outcomes: &mut BTreeMap<Slot, SlotOutcome>,
+        sizer: &mut BatchSizer,
+    ) -> Result<(), NodeError> {
+        let largest = batches.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).max();
+        let node_timeout_ms = match largest {
+            Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(conn).await?.unwrap_or(NODE_TIMEOUT_MS),
+            _ => NODE_TIMEOUT_MS,
+        };
+        while !batches.is_empty() {
+            let group = next_group(&mut batches, outcomes, sizer);
+            if group.is_empty() {
+                break;
+            }
+            let replies = self.send_group(conn, target, &group, node_timeout_ms, sizer).await?;
+            let mut unresponsive = None;
+            let mut rejected = BTreeSet::new();
+            let mut unguarded = SlotSet::new();
+            for (mut batch, reply) in group.into_iter().zip(replies) {
+                let Err(error_reply) = reply.map(|reply| self.record_progress(&batch, &reply)) else { continue };
+                match self.guard().record_error(batch.slot, batch.names(), &error_reply) {
+                    GuardOutcome::InDoubt => {
+                        let reason = self.describe_error(&error_reply);
+                        unresponsive = Some(reason.clone());
+                        outcomes.insert(batch.slot, SlotOutcome::Retry(reason));
+                        continue;
+                    }
+                    GuardOutcome::Rejected => {
+                        rejected.insert(batch.slot);
+                    }
+                    GuardOutcome::Unguarded => {
+                        batches.push_back(batch);
+                        continue;
+                    }
+                    GuardOutcome::Other => {}
+                }
+                match classify(&error_reply) {
+                    MigrateErrorKind::Conflict => {
+                        if let Some(outcome) = self.reconcile(conn, target, &batch, node_timeout_ms).await? {
+                            outcomes.insert(batch.slot, outcome);
+                        }
+                    }
+                    // Both nodes may have the keys now. Resending reveals duplicates through `BUSYKEY`.
+                    MigrateErrorKind::Unknown if batch.tries < MAX_RETRIES => {
+                        unguarded.insert(batch.slot);
+                        batch.tries += 1;
+                        sleep(RETRY_DELAY * batch.tries).await;
+                        batches.push_back(batch);
+                    }
+                    MigrateErrorKind::Unknown | MigrateErrorKind::Retry => {
+                        outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&error_reply)));
+                    }
+                    // Retry a failed login if per-term ACL users are enabled. The target loses that user when it
+                    // restarts, and the next probe creates it again.
+                    MigrateErrorKind::Denied
+                        if !error_reply.text().contains("NOPERM") && self.pool.is_fenced(&self.job.cluster) =>
+                    {
+                        outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&error_reply)));
+                    }
+                    MigrateErrorKind::Denied => {
+                        outcomes.insert(batch.slot, SlotOutcome::Blocked(self.describe_error(&error_reply)));
+                    }
+                }
+            }
+            in_doubt::warn_of_stale_copies(self.job, self.target, &unguarded);
+            in_doubt::resume(self.pool, self.job, self.source, self.target, &rejected).await?;
+            if let Some(reason) = unresponsive {
+                defer_all(&mut batches, outcomes, &reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends one pipeline of `MIGRATE` commands within the rate limit and records its duration.
+    async fn send_group(
+        &self,
+        conn: &Connection,
+        target: &str,
+        group: &[KeyBatch],
+        node_timeout_ms: u64,
+        sizer: &mut BatchSizer,
+    ) -> Result<Vec<Reply>, NodeError> {
+        let bytes = group.iter().map(KeyBatch::bytes).sum();
+        let wait_ms: u64 = group.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
+        self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
+        self.job.lease.held().await;
+        let commands = group.iter().map(|batch| self.migrate(target, batch, node_timeout_ms, false)).collect();
+        let started = Instant::now();
+        let rtt = conn.rtt();
+        let replies = conn.pipeline(commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
+        let replies = replies.inspect_err(|_| {
+            in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
+        })?;
+        let elapsed = started.elapsed();
+        // Read the statistics in a separate request, so that the `MIGRATE` pipeline does not block the server for
+        // longer. Ignore a failure, because the `MIGRATE` replies must still be handled.
+        let stats = if sizer.needs_stats() { migrate_stats(conn).await.unwrap_or_default() } else { None };
+        let has_moved =
+            |(_, reply): &(&KeyBatch, &Reply)| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"));
+        let weight = group.iter().zip(&replies).filter(has_moved).map(|(batch, _)| batch.weight()).sum();
+        let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
+        sizer.record(BatchSample { commands, weight, elapsed, rtt }, stats);
+        Ok(replies)
+    }
+
+    fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
+        if text(reply) != Some("NOKEY") {
+            self.sent.fetch_add(1, Ordering::Relaxed);
+            self.job.progress.record_migrated(batch.keys.len() as u64, batch.bytes());
+        }
+    }
+
+    fn guard(&self) -> MigrateGuard<'_> {
+        MigrateGuard::new(self.pool, self.job, self.source, self.target, self.returns_keys, self.trusted)
+    }
+
+    fn describe_error(&self, error_reply: &ErrorReply) -> Reason {
+        let source = &self.source.node;
+        let target = &self.target.node;
+        let reason = format!("MIGRATE from {source} to {target} failed: {}", in_doubt::server_message(error_reply));
+        let settings = self.pool.settings();
+        let [mut section, other] = [source, target].map(|node| settings.table(&node.host, node.port));
+        if section != other {
+            section = format!("{section} and that of {other}");
+        }
+        Reason::new(reason, hints::for_error_reply(error_reply, &section))
+    }
+
+    fn migrate(&self, target: &str, batch: &KeyBatch, node_timeout_ms: u64, replace: bool) -> Cmd {
+        let to = &self.target.node;
+        let mut migrate = command(&["MIGRATE", target]);
+        migrate.arg(to.port).arg("").arg(0).arg(migrate_timeout_ms(batch.bytes(), node_timeout_ms));
+        if replace {
+            migrate.arg("REPLACE");
+        }
+        if let Some(credentials) = self.pool.credentials(&self.job.cluster, to) {
+            match &credentials.username {
+                Some(username) => migrate.arg("AUTH2").arg(username).arg(credentials.password.expose()),
+                None => migrate.arg("AUTH").arg(credentials.password.expose()),
+            };
+        }
+        migrate.arg("KEYS");
+        for key in &batch.keys {
+            migrate.arg(key.name.as_slice());
+        }
+        self.guard().wrap(migrate, batch.slot, batch.keys.len())
+    }
+}
+
+enum MigrateErrorKind {
+    Conflict,
+    Unknown,
+    Retry,
+    Denied,
+}
+
+fn classify(error_reply: &ErrorReply) -> MigrateErrorKind {
+    let text = error_reply.text();
+    if text.contains("BUSYKEY") {
+        MigrateErrorKind::Conflict
+    } else if error_reply.code() == "IOERR" {
+        MigrateErrorKind::Unknown
+    } else if error_reply.is_denied() || ["NOAUTH", "WRONGPASS", "NOPERM"].iter().any(|word| text.contains(word)) {
+        MigrateErrorKind::Denied
+    } else {
+        // Retry all other errors. `MOVED` means that the target lost its `IMPORTING` flag, which is set again after the
+        // next probe. `OOM`, `LOADING` and `CLUSTERDOWN` can be transient.
+        MigrateErrorKind::Retry
+    }
+}
+
+/// Takes the keys for the next `MIGRATE` pipeline from the front of `batches`: either some keys of one slot, or the
+/// keys of several small slots.
+fn next_group(
+    batches: &mut VecDeque<KeyBatch>,
+    outcomes: &BTreeMap<Slot, SlotOutcome>,
+    sizer: &BatchSizer,
+) -> Vec<KeyBatch> {
+    let mut group = Vec::new();
+    let mut group_weight = 0;
+    while let Some(batch) = batches.front_mut() {
+        // Skip the remaining keys of a slot that has failed.
+        if matches!(outcomes.get(&batch.slot), Some(SlotOutcome::Retry(_) | SlotOutcome::Blocked(_))) {
+            batches.pop_front();
+            continue;
+        }
+        let (count, weight) = batch.next_size(sizer.weight_max());
+        if !group.is_empty() && group_weight + weight > sizer.group_weight_max() {
+            break;
+        }
+        group_weight += weight;
+        group.push(batch.take(count));
+        if batch.keys.is_empty() {
+            batches.pop_front();
+        }
+    }
+    group
+}
+
+/// Drops all unsent batches and marks their slots for a retry. Used when the target is unresponsive, because each batch
+/// would block the source for a full timeout.
+fn defer_all(batches: &mut VecDeque<KeyBatch>, outcomes: &mut BTreeMap<Slot, SlotOutcome>, reason: &Reason) {
+    for batch in batches.drain(..) {
+        if !matches!(outcomes.get(&batch.slot), Some(SlotOutcome::Retry(_) | SlotOutcome::Blocked(_))) {
+            outcomes.insert(batch.slot, SlotOutcome::Retry(reason.clone()));
+        }
+    }
+}
+
+fn migrate_timeout_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
+    (MIGRATE_TIMEOUT_MS + bytes.saturating_sub(BYTES_MAX) / MIGRATE_BYTES_PER_MS).min(node_timeout_ms / 2).max(1)
+}
+
+async fn syncs_every_write(conn: &Connection) -> Result<bool, NodeError> {
+    Ok(config_value(conn, "appendonly").await?.as_deref() == Some("yes")
+        && config_value(conn, "appendfsync").await?.as_deref() == Some("always"))
+}
+
+async fn migrate_stats(conn: &Connection) -> Result<Option<MigrateStats>, NodeError> {
+    let reply = conn.request(&MigrateStats::query(), conn.timeout()).await?;
+    Ok(reply.ok().as_ref().and_then(MigrateStats::parse))
+}
+
+impl KeyMigrator<'_> {
+    /// Handles a `BUSYKEY` error, which means that a key of `batch` exists on both nodes. Keeps one copy if both are
+    /// equal or the source's is known to be newer, and returns `None`. Otherwise blocks the slot.
+    async fn reconcile(
+        &self,
+        conn: &Connection,
+        target: &str,
+        batch: &KeyBatch,
+        node_timeout_ms: u64,
+    ) -> Result<Option<SlotOutcome>, NodeError> {
+        let (equal, conflict) = self.compare(conn, batch).await?;
+        if let Some(key) = conflict
+            && let Err(reason) = self.source_is_newer(batch.slot).await?
+        {
+            let source_node = &self.source.node;
+            let target_node = &self.target.node;
+            let reason = format!(
+                "key {} has different values on {source_node} and {target_node}, and the newer one cannot be \
+             determined: {reason}",
+                format_key(&key)
+            );
+            return Ok(Some(SlotOutcome::Blocked(Reason::new(
+                reason,
+                hints::for_conflict(&key, source_node, target_node),
+            ))));
+        }
+        self.pool.settings().failpoints.reach("after-compare").await;
+        self.job.lease.held().await;
+        if self.returns_keys || self.target_owns(batch.slot) {
+            // The target serves this slot, so clients may have written to it since the comparison. Delete the source's
+            // copies instead of overwriting the target's. Keys that exist only on the source are listed and moved again
+            // later.
+            in_doubt::remove(conn, self.source, &equal).await?;
+            self.sent.fetch_add(u64::from(!equal.is_empty()), Ordering::Relaxed);
+            return Ok(None);
+        }
+        let replace = self.migrate(target, batch, node_timeout_ms, true);
+        let wait = conn.timeout() + Duration::from_millis(4 * migrate_timeout_ms(batch.bytes(), node_timeout_ms));
+        Ok(match conn.request(&replace, wait).await? {
+            Ok(reply) => {
+                self.record_progress(batch, &reply);
+                None
+            }
+            Err(error_reply) => {
+                if self.guard().record_error(batch.slot, batch.names(), &error_reply) == GuardOutcome::Rejected {
+                    let slot = BTreeSet::from([batch.slot]);
+                    in_doubt::resume(self.pool, self.job, self.source, self.target, &slot).await?;
+                }
+                Some(SlotOutcome::Retry(self.describe_error(&error_reply)))
+            }
+        })
+    }
+
+    /// Compares each key of `batch` on the source and the target, stopping at the first that differs or is too large to
+    /// compare. Returns the keys found to be equal, and the key at which it stopped.
+    async fn compare(
+        &self,
+        conn: &Connection,
+        batch: &KeyBatch,
+    ) -> Result<(BTreeSet<Vec<u8>>, Option<Vec<u8>>), NodeError> {
+        let target_conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
+        let mut equal = BTreeSet::new();
+        for key in &batch.keys {
+            if key.bytes > self.pool.settings().big_key_bytes {
+                return Ok((equal, Some(key.name.clone())));
+            }
+            // Read the source first: a key that it no longer has cannot conflict.
+            let source_copy = dump_key(conn, key, self.returns_keys).await?;
+            let Some(source_copy) = source_copy else { continue };
+            let Some(target_copy) = dump_key(&target_conn, key, !self.returns_keys).await? else { continue };
+            if source_copy != target_copy {
+                return Ok((equal, Some(key.name.clone())));
+            }
+            equal.insert(key.name.clone());
+        }
+        Ok((equal, None))
+    }
+
+    fn target_owns(&self, slot: Slot) -> bool {
+        self.target.slot_state(slot).owner.as_ref() == Some(&self.target.id)
+    }
+
+    /// Checks that the source's copies are newer than the target's. The inner error explains why that is uncertain.
+    ///
+    /// They are newer if clients were redirected only for keys that had permanently left the source. The slot must have
+    /// been `MIGRATING` throughout, and the target must not own it.
+    ///
+    /// In addition, no migrated key may have reappeared on the source. That holds if the source has not restarted or
+    /// failed over since the target had no keys in the slot. It also holds if the source is the original primary and
+    /// uses `appendfsync always`, which makes each deletion durable before any redirect: `beforeSleep` in Redis 7.0
+    /// calls `flushAppendOnlyFile` before `handleClientsWithPendingWrites`.
+    async fn source_is_newer(&self, slot: Slot) -> Result<Result<(), String>, NodeError> {
+        if self.returns_keys {
+            return Ok(Err("the slot is being rolled back".to_owned()));
+        }
+        let conn = self.pool.shared(&self.job.cluster, &self.source.node).await?;
+        let current = NodeProbe::fetch(&conn, &self.source.node, &[slot]).await?;
+        let node = &self.source.node;
+        let trusted = self.trusted.get(&slot);
+        let was_closed = trusted.is_some_and(Option::is_none);
+        if current.id != self.source.id || !current.is_primary || !current.migrates(slot) || was_closed {
+            return Ok(Err(format!("the slot was not continuously MIGRATING on {node}")));
+        }
+        if self.target_owns(slot) {
+            return Ok(Err(format!("{} also owns the slot", self.target.node)));
+        }
+        if trusted.is_some_and(|history| history.as_ref() == Some(&current.history))
+            || self.is_original_primary(&current) && syncs_every_write(&conn).await?
+        {
+            return Ok(Ok(()));
+        }
+        Ok(Err(format!("{node} restarted or was promoted, or another leader began the migration")))
+    }
+
+    /// Returns whether the source has been the primary since before the migration. This matters because a promoted
+    /// replica can hold keys that had already moved. Being the primary in the topology is not enough, because the
+    /// topology follows failovers. Always returns `false` for a repair, whose migration began at an unknown time.
+    fn is_original_primary(&self, source: &NodeProbe) -> bool {
+        let mut shards = self.job.topology.shards.iter();
+        let is_original = shards
+            .find(|shard| shard.primary.id == source.id)
+            .is_some_and(|shard| !self.job.failed_over.contains(&shard.id));
+        // Also check that the server itself reports no promotion, in case no controller observed the failover.
+        is_original && matches!(self.job.action.kind, ActionKind::MoveSlots { .. }) && source.was_never_promoted()
+    }
+}

@@ -1,0 +1,170 @@
+//! Decides whether and how data can move between two servers.
+//!
+//! `probe` reads capabilities and `select` evaluates them. Preflight and the driver apply the same rules.
+
+mod probe;
+mod select;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{
+    Address, ClusterName, MethodChoice, Node, Route, RouteError, RouteMethods, ShardId, Topology,
+};
+
+pub(super) use self::probe::{count_databases, parse_dialect};
+use self::select::Unmet;
+pub(super) use self::select::check_single_database;
+use super::actions::atomic::protocol::Dialect;
+use super::capabilities::Capabilities;
+use super::config::MethodSetting;
+use super::conn::connection::Connection;
+use super::conn::error::ConnectionError;
+use super::conn::pool::ConnectionPool;
+
+const CONCURRENT_PROBES: usize = 64;
+
+/// The hint that tells operators how to finish a partly migrated slot on servers with several databases, without making
+/// keys unreachable.
+pub(super) const MULTI_DATABASE_HINT: &str = "finish each open slot manually: in every database (`redis-cli -n DB`), \
+    MIGRATE the slot's keys to the importing node, and only then run CLUSTER SETSLOT with NODE on both nodes";
+
+/// A server and its capabilities.
+struct ProbedServer {
+    address: Address,
+    capabilities: Capabilities,
+}
+
+impl ProbedServer {
+    async fn read(pool: &ConnectionPool, conn: &Connection, address: Address) -> Result<Self, ConnectionError> {
+        Ok(Self { address, capabilities: probe::capabilities(conn, &pool.capabilities).await? })
+    }
+
+    /// Probes a server on a dedicated connection, including whether it accepts writes.
+    async fn connect(pool: &ConnectionPool, address: &Address) -> Result<Self, ConnectionError> {
+        let conn = pool.dial_as_configured(&address.host, address.port).await?;
+        let mut server = Self::read(pool, &conn, address.clone()).await?;
+        probe::probe_writes(&conn, &mut server.capabilities).await?;
+        Ok(server)
+    }
+
+    async fn check_login(&self, pool: &ConnectionPool, server: &Address, commands: &[&str]) -> Result<(), Unmet> {
+        let conn = pool.dial_as_configured(&self.address.host, self.address.port).await;
+        let conn = conn.map_err(|error| Unmet::Unknown(error.to_string()))?;
+        probe::check_login(pool.settings(), &conn, &self.address, server, commands).await
+    }
+
+    async fn select_method(&self, pool: &ConnectionPool, target: &Self) -> Result<MethodChoice, String> {
+        let setting = pool.settings().migration_method;
+        // Only on Valkey, check that the target accepts the source's replication credentials. Redis servers
+        // authenticate to each other with an internal secret, and ACLs do not apply.
+        let logs_in = [self, target].iter().all(|server| server.capabilities.dialect == Some(Dialect::Valkey));
+        let login = if logs_in && setting != MethodSetting::Classic {
+            self.check_login(pool, &target.address, &probe::IMPORT_PERMISSIONS).await
+        } else {
+            Ok(())
+        };
+        select::select(setting, &self.capabilities, &target.capabilities, login)
+    }
+}
+
+/// Selects the method for an action that is about to start. The inner error explains why no method works.
+///
+/// This does not test whether the servers accept writes. If one does not, the migration itself reports the error and
+/// the driver retries.
+pub(super) async fn select_for_action(
+    pool: &ConnectionPool,
+    cluster: &ClusterName,
+    source: &Node,
+    target: &Node,
+) -> Result<Result<MethodChoice, String>, ConnectionError> {
+    let source_conn = pool.shared(cluster, source).await?;
+    let target_conn = pool.shared(cluster, target).await?;
+    let (source, target) = futures::join!(
+        ProbedServer::read(pool, &source_conn, source.into()),
+        ProbedServer::read(pool, &target_conn, target.into())
+    );
+    Ok(source?.select_method(pool, &target?).await)
+}
+
+/// Selects the migration method for each `(source shard, target shard)` pair in `routes`.
+pub(super) async fn select_for_routes(
+    pool: &ConnectionPool,
+    topology: &Topology,
+    routes: &BTreeSet<Route>,
+) -> RouteMethods {
+    let shards = routes.iter().flat_map(|(from, to)| [from.clone(), to.clone()]).collect();
+    let servers = probe_primaries(pool, topology, &shards).await;
+    let mut selections = Vec::new();
+    for route in routes {
+        let (Some(source), Some(target)) = (servers.get(&route.0), servers.get(&route.1)) else { continue };
+        selections.push(async move {
+            let choice = match (source, target) {
+                (Ok(source), Ok(target)) => source.select_method(pool, target).await.map_err(RouteError::Unsupported),
+                (Err(error), _) | (_, Err(error)) => Err(RouteError::ProbeFailed(error.to_string())),
+            };
+            (route.clone(), choice)
+        });
+    }
+    stream::iter(selections).buffer_unordered(CONCURRENT_PROBES).collect().await
+}
+
+/// Returns the reasons why a repair cannot run. The repair needs to count keys on the primaries of all `shards`, and to
+/// run `MIGRATE` for each `(source, target)` pair in `routes`.
+pub(super) async fn check_repair(
+    pool: &ConnectionPool,
+    topology: &Topology,
+    shards: &BTreeSet<ShardId>,
+    routes: &BTreeSet<Route>,
+) -> Vec<String> {
+    let servers = probe_primaries(pool, topology, shards).await;
+    for server in servers.values() {
+        let server = match server {
+            Ok(server) => &server.capabilities,
+            Err(error) => return vec![error.to_string()],
+        };
+        if let Err(reason) = check_single_database(&server.address, server.databases) {
+            return vec![format!("{reason}; {MULTI_DATABASE_HINT}; then run `cluster import --replace`")];
+        }
+    }
+    let capabilities = |shard: &ShardId| Some(&servers.get(shard)?.as_ref().ok()?.capabilities);
+    let error = |(from, to): &Route| select::check_repair(capabilities(from)?, capabilities(to)?).err();
+    routes.iter().filter_map(error).collect()
+}
+
+async fn probe_primaries(
+    pool: &ConnectionPool,
+    topology: &Topology,
+    shards: &BTreeSet<ShardId>,
+) -> BTreeMap<ShardId, Result<ProbedServer, ConnectionError>> {
+    let mut probes = Vec::new();
+    for shard in topology.shards.iter().filter(|shard| shards.contains(&shard.id)) {
+        let address = Address::from(&shard.primary);
+        probes.push(async move { (shard.id.clone(), ProbedServer::connect(pool, &address).await) });
+    }
+    stream::iter(probes).buffer_unordered(CONCURRENT_PROBES).collect().await
+}
+
+/// Checks that `candidate` can join a cluster, as a replica if `primary` is given. `members` has at least one node
+/// of each server version in the cluster. The inner error describes the incompatibility.
+pub(super) async fn check_join(
+    pool: &ConnectionPool,
+    candidate: &Address,
+    members: &[Address],
+    primary: Option<&Address>,
+) -> Result<Result<(), String>, ConnectionError> {
+    let candidate = ProbedServer::connect(pool, candidate).await?;
+    let mut peers = Vec::new();
+    for member in members {
+        peers.push(ProbedServer::connect(pool, member).await?.capabilities);
+    }
+    let compatible = select::check_membership(&candidate.capabilities, &peers);
+    let Some(primary) = primary.filter(|_| compatible.is_ok()) else { return Ok(compatible) };
+    // Reject the candidate only if the primary is known to refuse its replication credentials. If they cannot be
+    // checked, no data is at risk, because plan checks later report a replica that has no link to its primary.
+    if let Err(Unmet::Failed(reason)) = candidate.check_login(pool, primary, &["PSYNC ? -1"]).await {
+        return Ok(Err(reason));
+    }
+    let primary = ProbedServer::connect(pool, primary).await?;
+    Ok(select::check_data(&primary.capabilities, &candidate.capabilities))
+}

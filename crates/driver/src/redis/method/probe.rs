@@ -1,0 +1,247 @@
+//! Reads the migration capabilities of a server. No probe changes data or configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use redis::Value;
+use slotkeeper_core::domain::{Address, RdbVersion, ServerVersion};
+use tokio::sync::watch;
+
+use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS, Unmet};
+use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::capabilities::{Capabilities, CapabilityCache};
+use crate::redis::config::{Credentials, Secret, Settings};
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::error::{ConnectionError, Reply};
+use crate::redis::conn::reply::{bytes, command, field, list, text};
+
+/// Write commands that an atomic migration never sends to the target. They are not checked, because operators often
+/// disable or rename them.
+const NEVER_IMPORTED: [&str; 6] = ["flushall", "flushdb", "swapdb", "migrate", "restore-asking", "pfdebug"];
+
+/// Examples of the commands that a Valkey source runs on the target during atomic migration. They are passed to
+/// `ACL DRYRUN` to check the permissions of the replication user.
+pub(super) const IMPORT_PERMISSIONS: [&str; 10] = [
+    "CLUSTER SYNCSLOTS ACK",
+    "SELECT 0",
+    "SET slotkeeper-probe v",
+    "DEL slotkeeper-probe",
+    "PEXPIREAT slotkeeper-probe 1",
+    "RPUSH slotkeeper-probe v",
+    "SADD slotkeeper-probe v",
+    "ZADD slotkeeper-probe 1 v",
+    "HMSET slotkeeper-probe f v",
+    "XADD slotkeeper-probe * f v",
+];
+
+async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
+    conn.request(&command(words), conn.timeout()).await
+}
+
+/// Reads all capabilities except those that need [`probe_writes`].
+pub(super) async fn capabilities(conn: &Connection, cache: &CapabilityCache) -> Result<Capabilities, ConnectionError> {
+    let info = conn.call(&command(&["INFO"])).await?;
+    let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
+    let is_valkey = field(info, "valkey_version").is_some();
+    let product = if is_valkey { "valkey" } else { "redis" };
+    let mut server = Capabilities {
+        address: conn.address().to_owned(),
+        version: field(info, &format!("{product}_version")).and_then(|number| ServerVersion::parse(product, number)),
+        dialect: query(conn, &["CLUSTER", "HELP"]).await?.ok().as_ref().and_then(parse_dialect),
+        databases: if is_valkey { count_databases(conn).await? } else { Some(1) },
+        // `INFO` has `min_slaves_good_slaves` exactly when `min-replicas-to-write` is in effect, so `CONFIG GET` is not
+        // needed.
+        requires_replicas: field(info, "connected_slaves").map(|_| field(info, "min_slaves_good_slaves").is_some()),
+        // Valkey lists its script engine as a module, but that module stores no keys.
+        modules: info.lines().filter_map(parse_module).filter(|(name, _)| name != "lua").collect(),
+        ..Capabilities::default()
+    };
+    let run_id = field(info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?;
+    if let Some(cached) = cache.get(run_id).filter(|cached| cached.modules == server.modules) {
+        let Capabilities { rdb_version, import_commands, disabled_commands, .. } = cached;
+        return Ok(Capabilities { rdb_version, import_commands, disabled_commands, ..server });
+    }
+    let dump = query(conn, &["FUNCTION", "DUMP"]).await?.ok();
+    server.rdb_version = dump.as_ref().and_then(parse_rdb_version).or_else(|| server.version?.rdb_version());
+    server.disabled_commands = disabled_commands(conn).await?;
+    if server.dialect.is_some() {
+        server.import_commands = import_commands(conn).await?.map(Arc::new);
+    }
+    if server.rdb_version.is_some() && server.import_commands.is_some() {
+        cache.insert(run_id, server.clone());
+    }
+    Ok(server)
+}
+
+/// Detects the atomic migration protocol in the reply to `CLUSTER HELP`.
+pub(crate) fn parse_dialect(help: &Value) -> Option<Dialect> {
+    list(help)?.iter().filter_map(text).find_map(|line| match line.split_whitespace().next()? {
+        "MIGRATESLOTS" => Some(Dialect::Valkey),
+        "MIGRATION" => Some(Dialect::Redis),
+        _ => None,
+    })
+}
+
+fn parse_module(line: &str) -> Option<(String, u64)> {
+    let (name, rest) = line.strip_prefix("module:name=")?.split_once(",ver=")?;
+    Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
+}
+
+/// Reads the RDB version from a dump payload, which ends with a two-byte version and an eight-byte checksum.
+fn parse_rdb_version(dump: &Value) -> Option<RdbVersion> {
+    let [low, high, ..] = *bytes(dump)?.last_chunk::<10>()?;
+    Some(RdbVersion(u16::from_le_bytes([low, high])))
+}
+
+/// Returns whether each command in `names` is available under that name, or `None` if `COMMAND` is unavailable.
+async fn look_up(conn: &Connection, names: &[&str]) -> Result<Option<Vec<bool>>, ConnectionError> {
+    let reply = query(conn, &[&["COMMAND", "INFO"], names].concat()).await?.ok();
+    let entries = reply.as_ref().and_then(list).filter(|entries| entries.len() == names.len());
+    let resolves = |(entry, name): (&Value, &&str)| {
+        list(entry).and_then(|fields| text(fields.first()?)).is_some_and(|found| found.eq_ignore_ascii_case(name))
+    };
+    Ok(entries.map(|entries| entries.iter().zip(names).map(resolves).collect()))
+}
+
+async fn import_commands(conn: &Connection) -> Result<Option<BTreeMap<String, bool>>, ConnectionError> {
+    // `COMMAND LIST` shows a renamed command under its original name, so also check each name with `COMMAND INFO`.
+    let reply = query(conn, &["COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"]).await?.ok();
+    let Some(writes) = reply.as_ref().and_then(list) else { return Ok(None) };
+    let writes = writes.iter().filter_map(text).filter(|name| !name.contains('|') && !NEVER_IMPORTED.contains(name));
+    let names: Vec<&str> = writes.chain(GENERATED_COMMANDS.split(' ')).collect();
+    let available = look_up(conn, &names).await?;
+    Ok(available.map(|available| names.iter().map(|name| name.to_lowercase()).zip(available).collect()))
+}
+
+async fn disabled_commands(conn: &Connection) -> Result<BTreeSet<&'static str>, ConnectionError> {
+    let names = [&CLASSIC_SOURCE_COMMANDS[..], &CLASSIC_TARGET_COMMANDS[..]].concat();
+    let available = if let Some(available) = look_up(conn, &names).await? {
+        available
+    } else {
+        // Call each command with the wrong number of arguments. Nothing is executed, and the error shows whether the
+        // server knows the command.
+        let calls = names.iter().map(|name| command(&[name, "0", "0"])).collect();
+        let replies = conn.pipeline(calls, conn.timeout()).await?;
+        replies.into_iter().map(|reply| reply.is_err_and(|error| error.text().contains("wrong number"))).collect()
+    };
+    Ok(names.into_iter().zip(available).filter(|(_, available)| !available).map(|(name, _)| name).collect())
+}
+
+/// Returns the number of databases of a Valkey server, or `None` if neither `CONFIG GET` nor `SELECT` reveals it.
+pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, ConnectionError> {
+    match query(conn, &["CONFIG", "GET", "cluster-databases"]).await?.ok().as_ref().and_then(list) {
+        // Before Valkey 9, the setting does not exist and a cluster node has exactly one database.
+        Some([]) => return Ok(Some(1)),
+        Some([_, count]) => return Ok(text(count).and_then(|count| count.parse().ok())),
+        _ => {}
+    }
+    let mut valid = 0_u32;
+    let mut invalid = i32::MAX.unsigned_abs();
+    while valid + 1 < invalid {
+        let index = (2 * valid + 1).min(valid.midpoint(invalid));
+        // Send both `SELECT` commands in one pipeline, so that other users of a shared connection always find database
+        // 0 selected.
+        let selects = vec![command(&["SELECT", &index.to_string()]), command(&["SELECT", "0"])];
+        match conn.pipeline(selects, conn.timeout()).await?.remove(0) {
+            Ok(_) => valid = index,
+            Err(error) if ["out of range", "in cluster mode"].iter().any(|part| error.text().contains(part)) => {
+                invalid = index;
+            }
+            Err(error) if error.is_transient() => return Err(conn.reply_error(error)),
+            Err(_) => return Ok(None),
+        }
+    }
+    Ok(Some(invalid))
+}
+
+/// Tests whether the server accepts writes. `MIGRATE` without keys passes the same checks as any write and then does
+/// nothing. It blocks while writes are paused, so `conn` must not be shared.
+pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -> Result<(), ConnectionError> {
+    let mut reply = query(conn, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
+    if reply.as_ref().is_err_and(|error| error.is_denied() || error.text().contains("unknown command")) {
+        server.disabled_commands.insert("migrate");
+    }
+    let rejects_writes = |code: &str| matches!(code, "NOREPLICAS" | "MISCONF");
+    if reply.as_ref().is_err_and(|error| !rejects_writes(error.code())) {
+        // The `MIGRATE` probe was inconclusive, for example because Redis 8 redirects it to the owner of slot 0. Try a
+        // script instead: without the `no-writes` flag, the server treats it as a write.
+        reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
+    }
+    server.write_error = match reply {
+        Err(error) if rejects_writes(error.code()) => Some(error.to_string()),
+        Err(error) if server.requires_replicas != Some(false) && error.code() != "READONLY" => {
+            Some(format!("assumed, because the EVAL probe failed with {}", error.code()))
+        }
+        _ => None,
+    };
+    Ok(())
+}
+
+/// Checks that `server` accepts the replication credentials of `client` and permits `commands` for that user.
+///
+/// `conn` is a connection to `client`.
+pub(super) async fn check_login(
+    settings: &Settings,
+    conn: &Connection,
+    client: &Address,
+    server: &Address,
+    commands: &[&str],
+) -> Result<(), Unmet> {
+    let unknown = |reason: &dyn std::fmt::Display| {
+        Unmet::Unknown(format!("cannot check the replication credentials of {client} at {server}: {reason}"))
+    };
+    let credentials = replication_credentials(conn).await.map_err(|error| unknown(&error))?;
+    let configured = settings.access(&server.host, server.port).0;
+    // This check sends the replication password of `client` to `server`. That leaks nothing only if the controller uses
+    // the same credentials for both, because `server` could then already use them to read the password from `client`.
+    if credentials.is_some() && configured != settings.access(&client.host, client.port).0 {
+        return Err(unknown(&"the controller uses different credentials for the two servers"));
+    }
+    let (_keep_open, closed) = watch::channel(false);
+    let endpoint = (&server.host, server.port);
+    let accepted = match Connection::dial(settings, credentials.as_ref(), endpoint, closed.clone()).await {
+        Ok(session) => {
+            let reply = query(&session, &["PING"]).await.map_err(|error| unknown(&error))?;
+            !reply.is_err_and(|error| error.code() == "NOAUTH")
+        }
+        Err(ConnectionError::Denied { .. }) => false,
+        Err(error) => return Err(unknown(&error)),
+    };
+    if !accepted {
+        return Err(Unmet::Failed(format!(
+            "{server} rejects the replication credentials of {client}: check primaryauth (masterauth on Redis)"
+        )));
+    }
+    let user = credentials.as_ref().and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
+    let dry_run =
+        |call: &&str| command(&["ACL", "DRYRUN", user].into_iter().chain(call.split(' ')).collect::<Vec<_>>());
+    let dry_runs = commands.iter().map(dry_run).collect();
+    let admin = Connection::dial(settings, configured, endpoint, closed).await.map_err(|error| unknown(&error))?;
+    for reply in admin.pipeline(dry_runs, admin.timeout()).await.map_err(|error| unknown(&error))? {
+        match text(&reply.map_err(|error| unknown(&error))?) {
+            Some("OK") => {}
+            Some(denial) => {
+                return Err(Unmet::Failed(format!("{server} denies a command to the replication user: {denial:?}")));
+            }
+            None => return Err(unknown(&"unexpected reply to ACL DRYRUN")),
+        }
+    }
+    Ok(())
+}
+
+async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials>, ConnectionError> {
+    let Some(password) = optional_setting(conn, "masterauth").await? else { return Ok(None) };
+    Ok(Some(Credentials { username: optional_setting(conn, "masteruser").await?, password: Secret::new(&password) }))
+}
+
+/// Reads a setting with `CONFIG GET`. Returns `None` if it is empty or the server's version does not have it.
+async fn optional_setting(conn: &Connection, name: &str) -> Result<Option<String>, ConnectionError> {
+    let reply = conn.call(&command(&["CONFIG", "GET", name])).await?;
+    let value = match list(&reply) {
+        Some([] | [_, Value::Nil]) => Some(""),
+        Some([_, value]) => text(value),
+        _ => None,
+    };
+    let value = value.ok_or_else(|| conn.unexpected(name))?;
+    Ok((!value.is_empty()).then(|| value.to_owned()))
+}

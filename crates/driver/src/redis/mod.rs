@@ -1,0 +1,413 @@
+//! The driver for Redis Cluster and Valkey.
+//!
+//! [`protocol`] is the pure state machine for migrating one slot. `actions` executes plan actions, `keys` sends
+//! `MIGRATE`, and `conn` manages connections. `docs/internals/redis-protocol.md` explains the safety rules.
+
+mod actions;
+mod capabilities;
+mod config;
+mod conn;
+mod deadline;
+mod failpoints;
+mod fence;
+mod hints;
+mod keys;
+mod method;
+mod migration_state;
+mod nodes;
+mod ownership;
+mod probe;
+pub mod protocol;
+mod setslot;
+mod throttle;
+mod verify;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::{
+    ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
+    Topology, TopologyShard,
+};
+use tracing::info;
+
+use self::actions::assign::{AssignmentKind, SlotAssignment};
+use self::actions::atomic::capability::DialectCache;
+use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
+use self::actions::classic::{ClassicMigration, RetryState};
+use self::actions::former_primary::Recovery;
+use self::actions::loss_check::LossCheck;
+use self::actions::moved_keys::MovedKeys;
+use self::actions::roles;
+pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
+pub use self::conn::connection::Connection;
+pub(super) use self::conn::connection::resolve;
+pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
+pub use self::conn::pool::{ConnectionPool, PooledConnection};
+pub use self::failpoints::Failpoints;
+pub use self::nodes::Servers;
+pub use self::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
+use self::throttle::ByteRateLimiter;
+use crate::nodes::{LeaseGuard, NodesError};
+use crate::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, ProgressReporter, Reason, Vitals};
+
+/// Moves slots with their data between Redis or Valkey servers.
+#[derive(Debug)]
+pub struct Redis {
+    pool: Arc<ConnectionPool>,
+    servers: Servers,
+    dialects: DialectCache,
+    busy: Arc<BusyShards>,
+    /// The state of each cluster's most recent plan.
+    plans: Mutex<BTreeMap<ClusterName, PlanState>>,
+}
+
+/// State shared by the jobs of one plan.
+#[derive(Debug)]
+struct PlanState {
+    plan: PlanId,
+    limiter: Arc<ByteRateLimiter>,
+    /// The state of incomplete actions, keyed by action and whether it is a rollback.
+    retries: BTreeMap<(ActionId, bool), RetryState>,
+    /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
+    /// when the scheduler retries an action, it may merge other moves into it, which changes its slots.
+    loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
+    moved_keys: Arc<MovedKeys>,
+}
+
+impl Redis {
+    /// Creates a driver that uses `pool`.
+    #[must_use]
+    pub fn new(pool: Arc<ConnectionPool>) -> Self {
+        Self {
+            servers: Servers::new(Arc::clone(&pool)),
+            pool,
+            dialects: DialectCache::default(),
+            busy: Arc::default(),
+            plans: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    async fn execute_action(&self, job: &Job) -> Result<(), DriverError> {
+        let find_shard = |id: &ShardId| shard(&job.topology, id);
+        let is_rollback = job.direction == Direction::Back;
+        match &job.action.kind {
+            ActionKind::MoveSlots { from, to, ranges } => {
+                let (from, to) = if is_rollback { (to, from) } else { (from, to) };
+                self.move_slots(job, find_shard(from)?, find_shard(to)?, &slots_of(ranges)).await
+            }
+            // A repair does not change the slot table, so there is nothing to roll back.
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } if is_rollback => Ok(()),
+            ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
+            ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
+                "cannot roll back a slot assignment: the previous owner no longer exists",
+                Hint::alternative("run `rollout abort`, which keeps the actions that were already rolled back"),
+            ))),
+            ActionKind::AssignSlots { from, to, ranges } => {
+                let lost = from.as_ref().map(find_shard).transpose()?;
+                self.assignment(job, find_shard(to)?, lost).run(AssignmentKind::Assign(&slots_of(ranges))).await
+            }
+            ActionKind::RepairSlot { slot, owner } => {
+                self.assignment(job, find_shard(owner)?, None).run(AssignmentKind::Repair(*slot)).await?;
+                self.verify_keys(job, find_shard(owner)?).await
+            }
+            ActionKind::Promote { shard: id, from, to } => {
+                roles::promote(&self.pool, job, find_shard(id)?, if is_rollback { from } else { to }).await
+            }
+            ActionKind::SetReplicaOf { node, shard: id } => {
+                let destination = if is_rollback { job.came_from.as_ref() } else { Some(id) };
+                let destination = destination.ok_or_else(|| {
+                    DriverError::Failed(format!("the previous shard of node {node} is unknown").into())
+                })?;
+                roles::set_replica_of(&self.pool, job, node, find_shard(destination)?).await
+            }
+        }
+    }
+
+    async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
+        let guard = LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() };
+        let result = match repair {
+            NodeRepair::Meet => self.servers.reconnect(&guard, &job.topology, node).await,
+            NodeRepair::Forget => self.servers.forget_ghost(&guard, &job.topology, node).await,
+            NodeRepair::Reattach => {
+                let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(node));
+                let shard =
+                    shard.ok_or_else(|| DriverError::Failed(format!("the cluster has no node {node}").into()))?;
+                return roles::set_replica_of(&self.pool, job, node, shard).await;
+            }
+        };
+        result.map_err(|error| match error {
+            NodesError::Refused(reason) | NodesError::Denied(reason) => DriverError::Failed(reason.into()),
+            other => DriverError::Retry(other.to_string().into()),
+        })
+    }
+
+    /// Moves slots between two shards and checks that their keys arrived.
+    async fn move_slots(
+        &self,
+        job: &Job,
+        from: &TopologyShard,
+        to: &TopologyShard,
+        slots: &[Slot],
+    ) -> Result<(), DriverError> {
+        let loss_check = self.loss_check(job);
+        let moved_keys = self.moved_keys(job);
+        // The migration handles an unreachable shard itself, and the check runs again before the rollout ends.
+        for shard in [from, to].into_iter().filter(|_| !job.is_ending()) {
+            drop(moved_keys.check(&self.pool, &job.cluster, shard, &job.progress).await);
+        }
+        moved_keys.forget(slots);
+        self.recover(job, from, to, slots).await?;
+        let mut result = self.migrate(job, (from, to), slots, &loss_check).await;
+        // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
+        // so, move those slots to the target and try once more.
+        if result.is_err() && self.recover(job, from, to, slots).await? {
+            result = self.migrate(job, (from, to), slots, &loss_check).await;
+        }
+        match result {
+            Ok(()) => return self.verify_keys(job, to).await,
+            // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
+            // finish even if the source is unreachable.
+            Err(DriverError::Failed(_)) => drop(loss_check.compare(&self.pool, job, from).await),
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Finds those of `slots` that a former primary still owns after a failover, and migrates them to the target.
+    /// Returns whether there were any.
+    async fn recover(
+        &self,
+        job: &Job,
+        from: &TopologyShard,
+        to: &TopologyShard,
+        slots: &[Slot],
+    ) -> Result<bool, DriverError> {
+        let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
+        let node = &recovery.from.primary;
+        info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
+        // Run the recovery as a rollback job, so that an abort cannot cancel it and leave the slots on the former
+        // primary.
+        let job = &Job { direction: Direction::Back, ending: false, ..job.clone() };
+        let incomplete = |reason: &Reason| {
+            DriverError::Incomplete(reason.context(format_args!("cannot recover slots from former primary {node}")))
+        };
+        let loss_check = LossCheck::default();
+        recovery.redirect_imports(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
+        let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
+        result.map_err(|error| incomplete(error.reason()))?;
+        loss_check.verify(&self.pool, job, &recovery.to).await.map_err(|error| incomplete(error.reason()))?;
+        if let Err(error) = recovery.reattach(&self.pool, job).await {
+            info!(cluster = %job.cluster, %node, reason = %error.reason(), "could not reattach the former primary");
+        }
+        Ok(true)
+    }
+
+    /// Migrates slots between the primaries of two shards.
+    async fn migrate(
+        &self,
+        job: &Job,
+        shards: (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<(), DriverError> {
+        let outcome = if let Some(dialect) = self.dialects.dialect(&self.pool, job, shards, slots).await {
+            let pool = &self.pool;
+            let (from, to) = shards;
+            let migration = AtomicMigration {
+                pool,
+                job,
+                from,
+                to,
+                dialect,
+                limiter: self.limiter(job),
+                busy: &self.busy,
+                started_at: OnceLock::new(),
+                loss_check,
+            };
+            let outcome = migration.run(slots).await;
+            if outcome == Ok(Outcome::Migrated) {
+                migration.record_migrated().await;
+            }
+            outcome
+        } else {
+            Ok(Outcome::Classic)
+        };
+        let result = match outcome {
+            Ok(Outcome::Migrated) => Ok(()),
+            Ok(Outcome::Classic) => self.move_by_key(job, shards, slots, loss_check).await,
+            Err(error) => Err(error),
+        };
+        let Err(DriverError::Failed(reason)) = result else { return result };
+        let Err(error) = self.dialects.cancel_tasks(&self.pool, job, shards, slots).await else {
+            return Err(DriverError::Failed(reason));
+        };
+        Err(DriverError::Incomplete(Reason::new(format!("{}; {error}", reason.message), reason.hint)))
+    }
+
+    fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
+        self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
+    }
+
+    fn moved_keys(&self, job: &Job) -> Arc<MovedKeys> {
+        self.with_plan(job, |state| Arc::clone(&state.moved_keys))
+    }
+
+    async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
+        let result = self.loss_check(job).verify(&self.pool, job, owner).await;
+        let context = |error: NodeError| error.reason().context("cannot verify that the keys arrived");
+        if let Some(arrival) = result.map_err(context).map_err(DriverError::Incomplete)? {
+            self.moved_keys(job).record(&owner.id, arrival);
+        }
+        Ok(())
+    }
+
+    fn assignment<'a>(
+        &'a self,
+        job: &'a Job,
+        to: &'a TopologyShard,
+        lost: Option<&'a TopologyShard>,
+    ) -> SlotAssignment<'a> {
+        SlotAssignment {
+            pool: &self.pool,
+            job,
+            to,
+            lost,
+            limiter: self.limiter(job),
+            propagation_started: OnceLock::new(),
+            sent: AtomicU64::new(0),
+            loss_check: self.loss_check(job),
+        }
+    }
+
+    async fn move_by_key(
+        &self,
+        job: &Job,
+        shards: (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<(), DriverError> {
+        let key = (job.action.id, job.direction == Direction::Back);
+        let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
+        let result = ClassicMigration::new(&self.pool, job, shards, self.limiter(job), &mut retry_state, loss_check)
+            .run(slots)
+            .await;
+        if matches!(result, Err(DriverError::Incomplete(_))) {
+            self.with_plan(job, |state| state.retries.insert(key, retry_state));
+        }
+        result
+    }
+
+    fn limiter(&self, job: &Job) -> Arc<ByteRateLimiter> {
+        self.with_plan(job, |state| Arc::clone(&state.limiter))
+    }
+
+    fn with_plan<T>(&self, job: &Job, f: impl FnOnce(&mut PlanState) -> T) -> T {
+        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = || PlanState {
+            plan: job.plan.clone(),
+            limiter: Arc::new(ByteRateLimiter::new()),
+            retries: BTreeMap::new(),
+            loss_checks: BTreeMap::new(),
+            moved_keys: Arc::default(),
+        };
+        let state = plans.entry(job.cluster.clone()).or_insert_with(new);
+        if state.plan != job.plan {
+            *state = new();
+        }
+        f(state)
+    }
+}
+
+impl Driver for Redis {
+    fn kind(&self) -> DriverKind {
+        DriverKind::Redis
+    }
+
+    fn fence<'a>(
+        &'a self,
+        cluster: &'a ClusterName,
+        topology: &'a Topology,
+        lease: &'a Lease,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(fence::fence(&self.pool, cluster, topology, lease))
+    }
+
+    fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
+        self.pool.set_addresses(cluster, topology);
+    }
+
+    fn step_down(&self) {
+        self.pool.step_down();
+    }
+
+    fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move {
+            let result = self.execute_action(job).await;
+            if !matches!(result, Err(DriverError::Incomplete(_))) {
+                self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)));
+            }
+            result.map_err(|error| hints::add_follow_up(job, error))
+        })
+    }
+
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
+        Some(&self.servers)
+    }
+
+    fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
+        Box::pin(nodes::read_vitals(&self.pool, node))
+    }
+
+    fn verify_slots_closed<'a>(
+        &'a self,
+        topology: &'a Topology,
+        slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move { Ok(verify::slots_closed(&self.pool, topology, slots).await?) })
+    }
+
+    fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(verify::find_outage(&self.pool, topology))
+    }
+
+    fn check_moved_keys<'a>(
+        &'a self,
+        cluster: &'a ClusterName,
+        plan: &'a PlanId,
+        topology: &'a Topology,
+        progress: &'a ProgressReporter,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        let plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = plans.get(cluster).filter(|state| state.plan == *plan);
+        let moved_keys = state.map(|state| Arc::clone(&state.moved_keys)).unwrap_or_default();
+        Box::pin(async move {
+            for shard in &topology.shards {
+                moved_keys.check(&self.pool, cluster, shard, progress).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move { Ok(verify::verify(&self.pool, topology).await?) })
+    }
+}
+
+fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
+    let found = topology.shards.iter().find(|shard| shard.id == *id);
+    found.ok_or_else(|| DriverError::Failed(format!("the cluster has no shard {id}").into()))
+}
+
+fn loss_check_key(job: &Job) -> (ActionId, Vec<SlotRange>) {
+    (job.action.id, job.action.kind.ranges().to_vec())
+}
+
+fn slots_of(ranges: &[SlotRange]) -> Vec<Slot> {
+    ranges.iter().flat_map(|range| range.slots()).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,107 @@
+//! Reads the addresses that a server announces, and sends `CLUSTER MEET` to peers that have an outdated address for it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream;
+use redis::Value;
+use slotkeeper_core::domain::{Address, Host, NodeId, Topology};
+use tokio::time::{Instant, sleep};
+
+use super::join::can_reach;
+use super::{CONCURRENCY, Servers};
+use crate::drift::{has_expected_id, misaddressed};
+use crate::nodes::{Depth, Endpoints, LeaseGuard, NodesError, Survey};
+use crate::redis::conn::reply::{fields, text};
+
+/// How long the peers may take to learn a node's address.
+const MEET_TIMEOUT: Duration = Duration::from_secs(20);
+const MEET_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Determines the addresses at which clients and peers reach a server. The controller connected to it at `address`,
+/// which resolved to `ip`. `port` and `bus_port` come from the `myself` line of its `CLUSTER NODES` output, and
+/// `config` is its reply to `CONFIG GET cluster-*`.
+pub(super) fn parse(
+    (address, ip): (&Address, IpAddr),
+    (port, bus_port): (u16, Option<u16>),
+    config: Option<&Value>,
+) -> Endpoints {
+    let settings = config.map(fields).unwrap_or_default();
+    let setting = |name: &str| text(settings.get(name)?);
+    let host = |name: &str| Host::new(setting(name)?).ok();
+    let bus_host = host("cluster-announce-ip");
+    // Only Valkey can announce an IP address for clients that differs from its cluster bus address.
+    let client_host = host(if ip.is_ipv4() { "cluster-announce-client-ipv4" } else { "cluster-announce-client-ipv6" });
+    let name =
+        host("cluster-announce-hostname").filter(|_| setting("cluster-preferred-endpoint-type") == Some("hostname"));
+    let announces_port = ["port", "tls-port", "client-port", "client-tls-port"]
+        .iter()
+        .any(|name| setting(&format!("cluster-announce-{name}")).is_some_and(|value| value != "0"));
+    let preferred = (!settings.is_empty()).then(|| Address {
+        host: name.as_ref().or(client_host.as_ref()).or(bus_host.as_ref()).unwrap_or(&address.host).clone(),
+        port: if announces_port { port } else { address.port },
+    });
+    let bus_ip = bus_host.as_ref().and_then(|host| host.as_str().parse().ok()).unwrap_or(ip);
+    let hosts = [Host::new(&bus_ip.to_string()).ok(), bus_host, client_host].into_iter().flatten().collect();
+    Endpoints { preferred, hosts, bus_ip, bus_port }
+}
+
+impl Servers {
+    /// Sends `CLUSTER MEET` until every reachable peer has the current address of `node`.
+    pub(in crate::redis) async fn reconnect(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        node: &NodeId,
+    ) -> Result<(), NodesError> {
+        let deadline = Instant::now() + MEET_TIMEOUT;
+        loop {
+            let survey = self.survey_cluster(topology, Depth::Views).await;
+            match misaddressed(topology, &survey).get(node) {
+                Some(peers) => self.send_meet(guard, &survey, node, peers).await?,
+                None if survey.report(node).is_some_and(|report| has_expected_id(node, report)) => return Ok(()),
+                None => {}
+            }
+            if Instant::now() >= deadline {
+                return Err(NodesError::Unavailable(format!(
+                    "the peers of node {node} did not learn its address; check that the node is running and that they \
+                     can reach its cluster bus port"
+                )));
+            }
+            sleep(MEET_INTERVAL).await;
+        }
+    }
+
+    /// Asks peers to `CLUSTER MEET` a node at its current address. A peer that already knows the node updates its
+    /// address after the handshake.
+    pub(super) async fn send_meet(
+        &self,
+        guard: &LeaseGuard,
+        survey: &Survey,
+        node: &NodeId,
+        peers: &[&NodeId],
+    ) -> Result<(), NodesError> {
+        let endpoints = |id: &NodeId| survey.report(id)?.facts.endpoints.as_ref();
+        let me = survey.report(node).and_then(|report| report.view.myself());
+        let (Some(Endpoints { bus_ip, bus_port, .. }), Some(me)) = (endpoints(node), me) else { return Ok(()) };
+        let ip = bus_ip.to_string();
+        let port = me.port.to_string();
+        let bus = bus_port.map(|bus| bus.to_string());
+        let mut args = vec!["CLUSTER", "MEET", &ip, &port];
+        args.extend(bus.as_deref());
+        let args = &args;
+        let mut meets = Vec::new();
+        for peer in peers {
+            let address = &survey.nodes[*peer].address;
+            if endpoints(peer).is_some_and(|peer| !can_reach(peer.bus_ip, *bus_ip)) {
+                return Err(NodesError::Refused(format!(
+                    "node {node} has the loopback address {ip}, which {address} cannot reach; change it with `node set`"
+                )));
+            }
+            meets.push(async move { self.client(address).execute(guard, args, "before-meet").await });
+        }
+        let results: Vec<_> = stream::iter(meets).buffer_unordered(CONCURRENCY).collect().await;
+        results.into_iter().try_for_each(|result| result.map(drop))
+    }
+}

@@ -1,0 +1,190 @@
+//! Parses [`Facts`] from `INFO` and `CONFIG GET` replies.
+
+use std::collections::BTreeMap;
+
+use crate::nodes::{Durability, Facts};
+use crate::redis::conn::reply::field;
+
+/// The server settings that are read with `CONFIG GET`.
+pub(super) const SETTINGS: [&str; 4] =
+    ["appendfsync", "save", "cluster-allow-replica-migration", "cluster-node-timeout"];
+
+/// The commands needed to migrate slots and change roles, with sample arguments for `ACL DRYRUN`. Includes those that
+/// `MIGRATE` runs on the target. Commands that a server does not support are ignored.
+pub(super) const REQUIRED_COMMANDS: [&str; 23] = [
+    "CLUSTER NODES",
+    "CLUSTER SETSLOT 0 STABLE",
+    "CLUSTER GETKEYSINSLOT 0 1",
+    "CLUSTER COUNTKEYSINSLOT 0",
+    "CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE k",
+    "CLUSTER GETSLOTMIGRATIONS",
+    "CLUSTER MIGRATION STATUS ALL",
+    "MIGRATE 127.0.0.1 6379 k 0 1",
+    "RESTORE-ASKING k 0 v",
+    "DUMP k",
+    "MEMORY USAGE k",
+    "ASKING",
+    "CLUSTER FAILOVER",
+    "CLUSTER REPLICATE k",
+    "EVAL return 0",
+    "TIME",
+    "UNLINK k",
+    "CLIENT LIST",
+    "CLIENT KILL ID 0",
+    "SELECT 0",
+    "ROLE",
+    "CLUSTER CANCELSLOTMIGRATIONS",
+    "PTTL k",
+];
+
+/// Returns the command name, including its subcommand.
+pub(super) fn command_of(words: &str) -> String {
+    let has_subcommand = ["CLUSTER", "MEMORY", "CLIENT"].iter().any(|name| words.starts_with(name));
+    let length = if has_subcommand { 2 } else { 1 };
+    words.split(' ').take(length).collect::<Vec<_>>().join(" ")
+}
+
+/// Builds `Facts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
+/// [`Facts::unknown`].
+pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts {
+    let number = |name: &str| field(info, name).and_then(|text| text.parse().ok());
+    let flag = |name: &str| field(info, name) == Some("1");
+    let is_replica = field(info, "role") == Some("slave");
+    let (server, version) = match field(info, "valkey_version") {
+        Some(version) => ("valkey", Some(version)),
+        None => ("redis", field(info, "redis_version")),
+    };
+    // On a replica, read `slave_repl_offset`, which shows how much of the replication stream it has applied.
+    let offset = if is_replica { number("slave_repl_offset") } else { number("master_repl_offset") };
+    Facts {
+        run_id: field(info, "run_id").unwrap_or_default().to_owned(),
+        server: server.to_owned(),
+        version: version.unwrap_or_default().to_owned(),
+        cluster: flag("cluster_enabled"),
+        serves: None,
+        endpoints: None,
+        loading: flag("loading"),
+        keys: databases(info).values().sum(),
+        used_bytes: number("used_memory").unwrap_or(0),
+        max_bytes: number("maxmemory").unwrap_or(0),
+        host_bytes: number("total_system_memory").unwrap_or(0),
+        evicts: field(info, "maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys")),
+        offset: offset.unwrap_or(0),
+        link_up: is_replica.then(|| field(info, "master_link_status") == Some("up")),
+        link_lost_ms: link_lost_ms(info),
+        durability: durability(flag("aof_enabled"), settings),
+        replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),
+        node_timeout_ms: settings.get("cluster-node-timeout").and_then(|value| value.parse().ok()),
+        user: None,
+        denied: Vec::new(),
+        acl_hidden: false,
+        unknown: unknown(info, settings),
+    }
+}
+
+/// The entry in [`Facts::unknown`] that means that `INFO` did not report the key count.
+pub(super) const KEYSPACE: &str = "keyspace";
+
+fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
+    let numbers = ["used_memory", "maxmemory", "master_repl_offset"].into_iter();
+    numbers
+        .filter(|name| field(info, name).is_none_or(|value| value.parse::<u64>().is_err()))
+        .chain((!info.contains("# Keyspace")).then_some(KEYSPACE))
+        .chain(SETTINGS.into_iter().filter(|name| !settings.contains_key(name)))
+        .collect()
+}
+
+/// Returns when a replica lost the link to its primary, in Unix milliseconds on its own clock, or 0 if the link was
+/// never up. Returns `None` if `INFO` reports no such outage or no server time.
+pub(in super::super) fn link_lost_ms(info: &str) -> Option<u64> {
+    let since: i64 = field(info, "master_link_down_since_seconds")?.parse().ok()?;
+    let now_us: u64 = field(info, "server_time_usec")?.parse().ok()?;
+    Some(u64::try_from(since).map_or(0, |seconds| (now_us / 1000).saturating_sub(seconds * 1000)))
+}
+
+/// Returns the key count of each database that is not empty, from lines such as `db0:keys=5,expires=0,avg_ttl=0`.
+pub(super) fn databases(info: &str) -> BTreeMap<u32, u64> {
+    let databases = info.lines().filter_map(|line| {
+        let (name, counters) = line.split_once(':')?;
+        let keys = counters.split(',').find_map(|counter| counter.strip_prefix("keys="))?;
+        Some((name.strip_prefix("db")?.parse().ok()?, keys.parse().ok()?))
+    });
+    databases.collect()
+}
+
+fn durability(aof_enabled: bool, settings: &BTreeMap<&'static str, String>) -> Durability {
+    let setting = |name: &str| settings.get(name).map(String::as_str);
+    match (aof_enabled, setting("appendfsync"), setting("save")) {
+        (true, None, _) | (false, _, None) => Durability::Unknown,
+        (true, Some("always"), _) => Durability::Always,
+        (true, Some("no"), _) => Durability::System,
+        (true, ..) => Durability::EverySecond,
+        (false, _, Some("")) => Durability::None,
+        (false, ..) => Durability::Snapshots,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PRIMARY: &str = "# Server\r\nredis_version:7.0.15\r\nrun_id:abc\r\n# Memory\r\nused_memory:1048576\r\n\
+        maxmemory:0\r\n# Persistence\r\nloading:0\r\naof_enabled:1\r\n# Replication\r\nrole:master\r\n\
+        master_repl_offset:77\r\n# Cluster\r\ncluster_enabled:1\r\n# Keyspace\r\ndb0:keys=5,expires=1,avg_ttl=0\r\n";
+
+    fn settings(pairs: &[(&'static str, &str)]) -> BTreeMap<&'static str, String> {
+        pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn parses_primary_and_replica_info() {
+        let facts = of(PRIMARY, &settings(&[("appendfsync", "always"), ("cluster-node-timeout", "15000")]));
+        let expected = Facts {
+            run_id: "abc".to_owned(),
+            server: "redis".to_owned(),
+            version: "7.0.15".to_owned(),
+            cluster: true,
+            keys: 5,
+            used_bytes: 1 << 20,
+            offset: 77,
+            durability: Durability::Always,
+            node_timeout_ms: Some(15000),
+            unknown: vec!["save", "cluster-allow-replica-migration"],
+            ..Facts::default()
+        };
+        assert_eq!(facts, expected);
+        let replica = "valkey_version:8.1.0\r\nredis_version:7.2.4\r\nrole:slave\r\nmaster_link_status:down\r\n\
+            slave_repl_offset:70\r\nmaster_repl_offset:77\r\ndb0:keys=2\r\ndb3:keys=4,expires=0\r\n";
+        let facts = of(replica, &settings(&[("cluster-allow-replica-migration", "no")]));
+        assert_eq!((facts.server.as_str(), facts.version.as_str()), ("valkey", "8.1.0"));
+        assert_eq!((facts.link_up, facts.offset, facts.keys), (Some(false), 70, 6));
+        let lost = |since: &str| {
+            link_lost_ms(&format!("server_time_usec:1700000000123456\r\nmaster_link_down_since_seconds:{since}\r\n"))
+        };
+        assert_eq!((lost("33"), lost("-1"), link_lost_ms(PRIMARY)), (Some(1_699_999_967_123), Some(0), None));
+        assert_eq!(facts.replica_migration, Some(false));
+    }
+
+    #[test]
+    fn durability_follows_persistence_settings() {
+        for (aof_enabled, pairs, expected) in [
+            (true, vec![("appendfsync", "always")], Durability::Always),
+            (true, vec![("appendfsync", "everysec")], Durability::EverySecond),
+            (true, vec![("appendfsync", "no")], Durability::System),
+            (true, vec![], Durability::Unknown),
+            (false, vec![("appendfsync", "always"), ("save", "3600 1")], Durability::Snapshots),
+            (false, vec![("save", "")], Durability::None),
+            (false, vec![], Durability::Unknown),
+        ] {
+            assert_eq!(durability(aof_enabled, &settings(&pairs)), expected, "{aof_enabled} {pairs:?}");
+        }
+    }
+
+    #[test]
+    fn handles_empty_info_and_extracts_command_names() {
+        let facts = of("", &BTreeMap::new());
+        assert_eq!((facts.cluster, facts.keys, facts.link_up), (false, 0, None));
+        assert_eq!(command_of(REQUIRED_COMMANDS[1]), "CLUSTER SETSLOT");
+        assert_eq!(command_of(REQUIRED_COMMANDS[7]), "MIGRATE");
+    }
+}

@@ -1,0 +1,500 @@
+//! Adds a server to a cluster: validates it, sends `CLUSTER MEET`, and waits until it and all other nodes know each
+//! other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream;
+use slotkeeper_cluster_nodes::{Role, View};
+use slotkeeper_core::domain::{Address, NodeId, Topology, plural};
+use tokio::time::{Instant, sleep};
+
+use super::super::method;
+use super::client::to_nodes_error;
+use super::facts::KEYSPACE;
+use super::members::{check_last_copy, has_expected_id, live_shards, members};
+use super::{CONCURRENCY, Servers, nodes_of};
+use crate::nodes::{Candidate, Depth, Durability, Facts, LeaseGuard, NodeReport, NodesError, Survey};
+
+/// How long the nodes may take to learn of a new node or its role.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The default offset of the cluster bus port from the client port.
+const BUS_OFFSET: u32 = 10_000;
+/// The oldest supported major version.
+const MAJOR_MIN: u32 = 4;
+
+/// Checks that a server can join. `together` lists the servers that join in the same request.
+pub(super) async fn inspect(
+    servers: &Servers,
+    topology: &Topology,
+    address: &Address,
+    together: &[Address],
+) -> Result<Candidate, NodesError> {
+    let server = servers.client(address);
+    let (text, facts) = server.status_after_handshakes().await?;
+    let view = server.parse_view(&text)?;
+    let members: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
+    let mut newcomers = BTreeSet::new();
+    if view.nodes.iter().any(|node| !node.myself && !members.contains(&node.id)) {
+        // An earlier, interrupted join may have introduced the new servers to each other. Collect their IDs, so that
+        // they are not mistaken for nodes of another cluster.
+        for other in together.iter().filter(|other| *other != address) {
+            newcomers.extend(servers.client(other).view().await?.myself().map(|other| other.id.clone()));
+        }
+    }
+    let (id, known) = check_candidate(address, &view, &facts, &members, &newcomers)?;
+    let bus_port = bus_port(&text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET);
+    let mut notes = operator_notes(address, &facts);
+    if known {
+        notes.push(format!("{address} already knows the cluster from an interrupted attempt"));
+    }
+    Ok(Candidate { id, address: address.clone(), bus_port, notes })
+}
+
+/// Validates a candidate's state. Returns its ID and whether it already knows other nodes.
+fn check_candidate(
+    address: &Address,
+    view: &View,
+    facts: &Facts,
+    members: &BTreeSet<&NodeId>,
+    newcomers: &BTreeSet<NodeId>,
+) -> Result<(NodeId, bool), NodesError> {
+    let refuse = |reason: String| Err(NodesError::Refused(format!("{address} cannot join: {reason}")));
+    if !facts.cluster {
+        return refuse("it is not in cluster mode (cluster-enabled no)".to_owned());
+    }
+    if facts.loading {
+        return Err(NodesError::Unavailable(format!("{address} is still loading its data")));
+    }
+    let major = facts.version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+    if major.is_none_or(|major| major < MAJOR_MIN) {
+        return refuse(format!("it runs version {:?}, but {MAJOR_MIN}.0 or later is required", facts.version));
+    }
+    let Some(me) = view.myself() else { return refuse("it does not report its node ID".to_owned()) };
+    if members.contains(&me.id) {
+        return refuse(format!("it is already in the cluster as node {}", me.id));
+    }
+    let others: Vec<&NodeId> = view.nodes.iter().filter(|node| !node.myself).map(|node| &node.id).collect();
+    let expected = |node: &NodeId| members.contains(node) || newcomers.contains(node);
+    let unknown_nodes: Vec<&NodeId> = others.iter().filter(|node| !expected(node)).copied().collect();
+    if let Some(unknown) = unknown_nodes.first()
+        && others.iter().any(|node| members.contains(*node))
+    {
+        let Address { host, port } = address;
+        let forget: Vec<String> =
+            unknown_nodes.iter().map(|id| format!("`redis-cli -h {host} -p {port} CLUSTER FORGET {id}`")).collect();
+        return refuse(format!(
+            "it knows this cluster and also node {unknown}, which is not a member; run {}, then retry",
+            forget.join(" and ")
+        ));
+    }
+    if let Some(unknown) = unknown_nodes.first() {
+        return refuse(format!("it knows node {unknown} of another cluster; run CLUSTER RESET HARD on it first"));
+    }
+    let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
+    if owned > 0 || !me.open.is_empty() {
+        let mut contents = Vec::new();
+        for (number, label) in [(owned as u64, "slots"), (me.open.len() as u64, "open slots"), (facts.keys, "keys")] {
+            if number > 0 {
+                contents.push(format!("{number} {label}"));
+            }
+        }
+        return refuse(format!("it has {}: empty it, then run CLUSTER RESET HARD on it", contents.join(", ")));
+    }
+    if facts.unknown.contains(&KEYSPACE) {
+        return refuse("INFO does not report whether it holds keys".to_owned());
+    }
+    // Only a primary must be empty. A replica may have synced its primary's keys during an earlier, interrupted join.
+    if me.role == Role::Master && facts.keys > 0 {
+        return refuse(format!("it holds {}; run FLUSHALL on it first", plural(facts.keys, "key")));
+    }
+    Ok((me.id.clone(), !others.is_empty()))
+}
+
+/// Parses the bus port from the `host:port@bus` field of the `myself` line.
+pub(super) fn bus_port(text: &[u8]) -> Option<u16> {
+    let line = std::str::from_utf8(text).ok()?.lines().find(|line| line.contains("myself"))?;
+    let digits = line.split(' ').nth(1)?.split('@').nth(1)?.split(',').next()?;
+    digits.parse().ok().filter(|port| *port > 0)
+}
+
+fn operator_notes(address: &Address, facts: &Facts) -> Vec<String> {
+    let mut notes = Vec::new();
+    if facts.durability != Durability::Always {
+        notes.push(format!("a crash can lose writes on {address}: {}", facts.durability.as_str()));
+    }
+    if facts.replica_migration == Some(true) {
+        notes.push(format!(
+            "cluster-allow-replica-migration is on, so {address} becomes a replica of another shard when drained"
+        ));
+    }
+    if !facts.denied.is_empty() {
+        notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
+    }
+    notes
+}
+
+/// Refuses a server that cannot work with the cluster's nodes. Runs before `CLUSTER MEET`, which is hard to undo.
+async fn check_compatible(
+    servers: &Servers,
+    topology: &Topology,
+    candidate: &Address,
+    replica_of: Option<&NodeId>,
+) -> Result<(), NodesError> {
+    let survey = servers.survey_cluster(topology, Depth::Full).await;
+    let mut by_version = BTreeMap::new();
+    for (id, NodeReport { facts, .. }) in members(topology, &survey) {
+        by_version.insert((&facts.server, &facts.version), survey.nodes[id].address.clone());
+    }
+    let mut peers: Vec<Address> = by_version.into_values().collect();
+    if peers.is_empty() {
+        // No cluster node replied, and the compatibility check would pass with an empty list of peers. Add a primary,
+        // so that the check fails with that node's connection error.
+        peers.extend(live_shards(topology).next().map(|shard| Address::from(&shard.primary)));
+    }
+    let primary = replica_of.and_then(|id| survey.nodes.get(id)).map(|node| &node.address);
+    let result =
+        method::check_join(&servers.links, candidate, &peers, primary).await.map_err(|error| to_nodes_error(&error))?;
+    result.map_err(|reason| NodesError::Refused(format!("{candidate} cannot join: {reason}")))
+}
+
+/// Joins a server to the cluster, as a replica if `replica_of` is set.
+pub(super) async fn admit(
+    servers: &Servers,
+    guard: &LeaseGuard,
+    topology: &Topology,
+    candidate: &Candidate,
+    replica_of: Option<&NodeId>,
+) -> Result<(), NodesError> {
+    check_compatible(servers, topology, &candidate.address, replica_of).await?;
+    if replica_of.is_none() {
+        let view = servers.client(&candidate.address).view().await?;
+        if let Some(Role::ReplicaOf(primary)) = view.myself().map(|me| &me.role) {
+            let Address { host, port } = &candidate.address;
+            return Err(NodesError::Refused(format!(
+                "{host}:{port} replicates node {primary} after an interrupted attempt; retry with --replica-of, or \
+                 run `redis-cli -h {host} -p {port} CLUSTER RESET HARD` first"
+            )));
+        }
+        // Functions reach replicas through replication, but must be copied to a new primary.
+        if let Some(shard) = live_shards(topology).next()
+            && let Some(functions) = servers.client(&Address::from(&shard.primary)).functions().await?
+        {
+            servers.client(&candidate.address).restore_functions(guard, &functions).await?;
+        }
+    }
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut last_meet = MeetTimes::new();
+    while let Some(PendingJoin { reason, peers }) = pending_join(servers, topology, candidate).await? {
+        if Instant::now() >= deadline {
+            return Err(NodesError::Unavailable(format!(
+                "{} did not finish joining: {reason}; retry, or run CLUSTER FORGET {} on every node",
+                candidate.address, candidate.id
+            )));
+        }
+        // Try one node first, so that an error from a primary stops the join early. Then send MEET to all others,
+        // because gossip is slow in large clusters.
+        let first = last_meet.is_empty();
+        let peers: Vec<Address> = peers.into_iter().take(if first { 1 } else { usize::MAX }).collect();
+        let is_primary = |at: &Address| live_shards(topology).any(|shard| Address::from(&shard.primary) == *at);
+        let must_succeed = first && peers.first().is_some_and(is_primary);
+        let result = meet(servers, guard, peers, candidate, &mut last_meet).await?;
+        if must_succeed {
+            result?;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    let Some(primary) = replica_of else { return Ok(()) };
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    loop {
+        let view = servers.client(&candidate.address).view().await?;
+        let role = view.myself().map(|me| &me.role);
+        if role == Some(&Role::ReplicaOf(primary.clone())) {
+            let survey = survey(servers, topology).await;
+            let role = Role::ReplicaOf(primary.clone());
+            let knows_role =
+                |report: &NodeReport| report.view.node(&candidate.id).is_some_and(|entry| entry.role == role);
+            let lagging = members(topology, &survey).into_iter().filter(|(_, report)| !knows_role(report));
+            let lagging: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
+            if lagging.is_empty() {
+                return Ok(());
+            }
+            // Use `CLUSTER MEET` to make the nodes that do not know the new role contact the replica now. They would
+            // otherwise learn it with the next ping, up to half a `cluster-node-timeout` later.
+            drop(meet(servers, guard, lagging, candidate, &mut last_meet).await?);
+        } else {
+            if role != Some(&Role::Master) {
+                check_last_copy(&survey(servers, topology).await, &candidate.address, &view)?;
+            }
+            let replicate = ["CLUSTER", "REPLICATE", primary.as_str()];
+            servers.client(&candidate.address).execute(guard, &replicate, "before-replicate").await?;
+            last_meet.clear();
+        }
+        if Instant::now() >= deadline {
+            let reason =
+                format!("not every node sees {} as a replica of {primary} yet; retry the request", candidate.address);
+            return Err(NodesError::Unavailable(reason));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits for `cluster_state:ok` on the candidates, because a new primary replies `CLUSTERDOWN` for a few seconds.
+/// Returns early if the rest of the cluster is empty or also down.
+pub(super) async fn wait_until_serving(
+    servers: &Servers,
+    topology: &Topology,
+    candidates: &[Candidate],
+) -> Result<(), NodesError> {
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    for Candidate { address, .. } in candidates {
+        while servers.client(address).serves().await? == Some(false) {
+            let survey = survey(servers, topology).await;
+            let others = members(topology, &survey);
+            if others.is_empty() || others.iter().any(|(_, report)| report.facts.serves == Some(false)) {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(NodesError::Unavailable(format!(
+                    "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO \
+                     and log, then retry"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+async fn survey(servers: &Servers, topology: &Topology) -> Survey {
+    servers.survey_cluster(topology, Depth::Views).await
+}
+
+/// Why a new node has not finished joining the cluster.
+struct PendingJoin {
+    reason: String,
+    /// The nodes that should send `CLUSTER MEET` to the candidate.
+    peers: Vec<Address>,
+}
+
+/// Returns what the join is still waiting for, or `None` once the candidate and all cluster nodes know each other.
+/// Fails if a primary is unreachable and has not been declared lost.
+async fn pending_join(
+    servers: &Servers,
+    topology: &Topology,
+    candidate: &Candidate,
+) -> Result<Option<PendingJoin>, NodesError> {
+    let (survey, candidate_view) =
+        futures::future::join(survey(servers, topology), async { servers.client(&candidate.address).view().await })
+            .await;
+    // The candidate's `CLUSTER NODES` output can be invalid just after `CLUSTER MEET`, so poll again instead of
+    // failing.
+    let candidate_view = match candidate_view {
+        Ok(candidate_view) => candidate_view,
+        Err(NodesError::Refused(reason) | NodesError::Denied(reason)) => {
+            return Ok(Some(PendingJoin { reason, peers: Vec::new() }));
+        }
+        Err(error) => return Err(error),
+    };
+    let members = members(topology, &survey);
+    for shard in live_shards(topology) {
+        let id = &shard.primary.id;
+        let reason = match survey.nodes.get(id).map(|node| &node.report) {
+            Some(Err(error)) => error.to_string(),
+            Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
+            Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
+                "it does not know most of the other primaries: run `cluster check`".to_owned()
+            }
+            _ => continue,
+        };
+        let at = Address::from(&shard.primary);
+        return Err(NodesError::Unavailable(format!("cannot use the primary of shard {} at {at}: {reason}", shard.id)));
+    }
+    let is_member = |view: &View, node: &NodeId| {
+        view.node(node).is_some_and(|entry| matches!(entry.role, Role::Master | Role::ReplicaOf(_)))
+    };
+    let is_unmet = |(id, report): &(&NodeId, &NodeReport)| {
+        !is_member(&report.view, &candidate.id) || !is_member(&candidate_view, id)
+    };
+    // List primaries first, so that the caller sends its first `CLUSTER MEET` to a primary.
+    let primaries: BTreeSet<&NodeId> = live_shards(topology).map(|shard| &shard.primary.id).collect();
+    let mut unmet: Vec<(&NodeId, &NodeReport)> = members.iter().copied().filter(is_unmet).collect();
+    unmet.sort_by_key(|(id, _)| !primaries.contains(id));
+    if let Some((id, _)) = unmet.first() {
+        let reason = format!("the new node and {} do not know each other", survey.nodes[*id].address);
+        let peers = unmet.iter().map(|(id, _)| survey.nodes[*id].address.clone()).collect();
+        return Ok(Some(PendingJoin { reason, peers }));
+    }
+    // The candidate learns of other nodes before it learns their slots, but planning requires all nodes to agree on
+    // slot ownership. Another `CLUSTER MEET` makes a primary send its slots.
+    let slots = |view: &View, id: &NodeId| view.node(id).map(|node| node.ranges.clone());
+    let has_unseen_slots = |(id, report): &(&NodeId, &NodeReport)| {
+        let is_primary = report.view.node(id).is_some_and(|node| node.role == Role::Master);
+        is_primary && slots(&candidate_view, id) != slots(&report.view, id)
+    };
+    let lagging = members.iter().copied().filter(has_unseen_slots);
+    let peers: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
+    if let Some(at) = peers.first() {
+        return Ok(Some(PendingJoin { reason: format!("the new node has not learned which slots {at} owns"), peers }));
+    }
+    for (id, report) in members {
+        if let Some(node) = report.view.nodes.iter().find(|node| node.role == Role::Handshake) {
+            let reason = format!("{} has node {} in handshake", survey.nodes[id].address, node.id);
+            return Ok(Some(PendingJoin { reason, peers: Vec::new() }));
+        }
+    }
+    Ok(None)
+}
+
+/// When each node was last sent `CLUSTER MEET`.
+type MeetTimes = BTreeMap<Address, Instant>;
+
+/// Sends `CLUSTER MEET` with the candidate's resolved IP address to each peer that was not sent one recently. The outer
+/// error is fatal; the inner error is that of the first failed command.
+async fn meet(
+    servers: &Servers,
+    guard: &LeaseGuard,
+    peers: Vec<Address>,
+    candidate: &Candidate,
+    last_meet: &mut MeetTimes,
+) -> Result<Result<(), NodesError>, NodesError> {
+    let is_due = |at: &Address| last_meet.get(at).is_none_or(|sent| sent.elapsed() >= MEET_RETRY_INTERVAL);
+    let peers: Vec<Address> = peers.into_iter().filter(is_due).collect();
+    if peers.is_empty() {
+        return Ok(Ok(()));
+    }
+    last_meet.extend(peers.iter().map(|at| (at.clone(), Instant::now())));
+    let Candidate { address, bus_port, .. } = candidate;
+    let ip = servers.client(address).link().await?.ip().to_canonical();
+    for at in &peers {
+        if servers.client(at).link().await.is_ok_and(|link| !can_reach(link.ip().to_canonical(), ip)) {
+            return Err(NodesError::Refused(format!(
+                "{address} resolves to the loopback address {ip}, which {at} cannot reach; use an address that the \
+                 other nodes can reach"
+            )));
+        }
+    }
+    let ip = ip.to_string();
+    let port = address.port.to_string();
+    let bus = bus_port.map(|bus| bus.to_string());
+    let mut args = vec!["CLUSTER", "MEET", &ip, &port];
+    args.extend(bus.as_deref());
+    let args = &args;
+    let meets =
+        peers.into_iter().map(|at| async move { servers.client(&at).execute(guard, args, "before-meet").await });
+    let results: Vec<_> = stream::iter(meets).buffer_unordered(CONCURRENCY).collect().await;
+    guard.confirm().await?;
+    Ok(results.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
+}
+
+/// Returns whether a node at `server` can connect to `other`. It cannot if only `other` is a loopback address, which
+/// often happens when the controller resolves the name of its own host.
+pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
+    !other.is_loopback() || server.is_loopback()
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_cluster_nodes::view;
+
+    use super::*;
+
+    const ME: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
+    const OTHER: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
+
+    fn facts() -> Facts {
+        Facts { cluster: true, version: "7.0.15".to_owned(), ..Facts::default() }
+    }
+
+    fn check(text: &str, facts: &Facts, members: &[&str]) -> Result<bool, String> {
+        check_together(text, facts, members, &[])
+    }
+
+    fn check_together(text: &str, facts: &Facts, members: &[&str], newcomers: &[&str]) -> Result<bool, String> {
+        let ids = |ids: &[&str]| ids.iter().map(|id| NodeId::new(id).unwrap()).collect::<BTreeSet<_>>();
+        let (members, newcomers) = (ids(members), ids(newcomers));
+        let view = view(text.as_bytes(), None).unwrap();
+        let result =
+            check_candidate(&"10.0.0.9:7".parse().unwrap(), &view, facts, &members.iter().collect(), &newcomers);
+        result.map(|(_, known)| known).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn only_an_empty_server_without_foreign_peers_can_join() {
+        let alone = format!("{ME} 10.0.0.9:7@10007 myself,master - 0 0 0 connected\n");
+        let other = format!("{alone}{OTHER} 10.0.0.1:7@10007 master - 0 0 0 connected\n");
+        assert_eq!(check(&alone, &facts(), &[OTHER]), Ok(false));
+        assert_eq!(check(&other, &facts(), &[OTHER]), Ok(true), "interrupted earlier attempt");
+        let removed = format!("{other}{} 10.0.0.3:7@10007 master,fail - 0 0 0 disconnected\n", "c".repeat(40));
+        let owns = alone.replace("connected", "connected 0-9");
+        for (text, facts, members, expected) in [
+            (&alone, Facts { cluster: false, ..facts() }, vec![], "not in cluster mode"),
+            (&alone, Facts { loading: true, ..facts() }, vec![], "still loading"),
+            (&alone, Facts { version: "3.2.12".to_owned(), ..facts() }, vec![], "3.2.12"),
+            (&alone, Facts { version: String::new(), ..facts() }, vec![], "version \"\""),
+            (&alone, facts(), vec![ME], "already in the cluster"),
+            (&other, facts(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
+            (&removed, facts(), vec![OTHER], "is not a member; run `redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
+            (&owns, facts(), vec![], "it has 10 slots: empty it"),
+            (&owns, Facts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys: empty it"),
+            (&alone, Facts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),
+        ] {
+            let reason = check(text, &facts, &members).unwrap_err();
+            assert!(reason.contains(expected) && reason.contains("10.0.0.9:7"), "{reason}");
+        }
+        let replica = format!(
+            "{ME} 10.0.0.9:7@10007 myself,slave {OTHER} 0 0 0 connected\n{OTHER} 10.0.0.1:7@10007 master - 0 0 0 \
+             connected\n"
+        );
+        assert_eq!(check(&replica, &Facts { keys: 3, ..facts() }, &[OTHER]), Ok(true));
+    }
+
+    #[test]
+    fn servers_joining_together_may_know_each_other() {
+        let (second, third) = ("b".repeat(40), "c".repeat(40));
+        let line = |id: &str| format!("{id} 10.0.0.2:7@10007 master - 0 0 0 connected\n");
+        let alone = format!("{ME} 10.0.0.9:7@10007 myself,master - 0 0 0 connected\n");
+        let joined = alone.clone() + &line(OTHER) + &line(&second);
+        let check = |text: &str, newcomers: &[&str]| check_together(text, &facts(), &[OTHER], newcomers);
+        assert_eq!(check(&joined, &[&second]), Ok(true));
+        // In a new cluster, the joining nodes know only each other, because there is no existing member.
+        let first = alone + &line(&second);
+        assert_eq!(check(&first, &[&second]), Ok(true));
+        for (text, newcomers, expected) in [
+            (joined.clone(), vec![], "also node bbbb"),
+            (joined + &line(&third), vec![second.as_str()], "also node cccc"),
+            (first.clone(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
+            (first + &line(&third), vec![second.as_str()], "knows node cccc"),
+        ] {
+            let reason = check(&text, &newcomers).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
+        }
+    }
+
+    #[test]
+    fn loopback_address_is_reachable_only_from_loopback() {
+        for (server, other, found) in [
+            ("10.0.0.1", "127.0.1.1", false),
+            ("fd00::1", "::1", false),
+            ("127.0.0.1", "127.0.1.1", true),
+            ("127.0.0.1", "10.0.0.2", true),
+            ("10.0.0.1", "10.0.0.2", true),
+        ] {
+            assert_eq!(can_reach(server.parse().unwrap(), other.parse().unwrap()), found, "{server} {other}");
+        }
+    }
+
+    #[test]
+    fn bus_port_is_read_from_the_myself_line() {
+        let line = |address: &str| format!("x 1.1.1.1:1@2 master\n{ME} {address} myself,master - 0 0 0 connected");
+        for (address, bus) in
+            [("10.0.0.9:7@10007", Some(10007)), ("::1:7@99,name,shard-id=x", Some(99)), (":7@0", None), ("h:7", None)]
+        {
+            assert_eq!(bus_port(line(address).as_bytes()), bus, "{address}");
+        }
+    }
+}

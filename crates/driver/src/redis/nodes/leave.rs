@@ -1,0 +1,197 @@
+//! Removes a node: resets it and sends `CLUSTER FORGET` to all other nodes.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream;
+use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role};
+use slotkeeper_core::domain::{Address, NodeId, NodeRepair, NodeState, Topology, plural};
+use tokio::time::{Instant, sleep};
+
+use super::members::{check_last_copy, has_expected_id, is_member};
+use super::{CONCURRENCY, Servers, nodes_of};
+use crate::drift::node_repairs;
+use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Removal, Survey};
+
+/// The time limit for making all nodes forget a node. It must be well below 60 s, because `CLUSTER FORGET` stops gossip
+/// from adding the node back only for that long.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Removes a node that owns no slots.
+pub(super) async fn forget(
+    servers: &Servers,
+    guard: &LeaseGuard,
+    topology: &Topology,
+    id: &NodeId,
+) -> Result<Removal, NodesError> {
+    let Some((_, address)) = nodes_of(topology).find(|(node, _)| *node == id) else {
+        return Err(NodesError::Refused(format!("node {id} is not in the topology")));
+    };
+    let mut survey = servers.survey_cluster(topology, Depth::Views).await;
+    check(topology, &survey, id, &address)?;
+    let mut removal = Removal::default();
+    if is_member(topology, &survey, id) {
+        // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
+        // for a minute, and Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is
+        // still removed.
+        let reset = servers.client(&address).execute(guard, &["CLUSTER", "RESET", "HARD"], "before-reset").await;
+        if let Err(error) = reset {
+            guard.confirm().await?;
+            // The reset may have failed because the node was just promoted, so check again that it can be removed.
+            survey = servers.survey_cluster(topology, Depth::Views).await;
+            check(topology, &survey, id, &address)?;
+            removal.notes.push(format!("the node was not reset: {error}"));
+        }
+    } else {
+        let reason = match &survey.nodes[id].report {
+            // A server that knows no other node was reset by an earlier attempt.
+            Ok(report) if has_expected_id(id, report) || report.view.nodes.len() == 1 => None,
+            Ok(_) => Some("another node is at that address".to_owned()),
+            Err(error) => Some(error.to_string()),
+        };
+        removal.notes.push(match reason {
+            Some(reason) => format!(
+                "{address} was not reset ({reason}); if it comes back, run CLUSTER RESET HARD on it before it \
+                 contacts other nodes"
+            ),
+            None => format!(
+                "{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET \
+                HARD on it before adding it again"
+            ),
+        });
+    }
+    forget_everywhere(servers, guard, topology, &survey, id).await?;
+    Ok(removal)
+}
+
+impl Servers {
+    /// Sends `CLUSTER FORGET` for a dead node that the servers still list but the topology does not. Fails if the node
+    /// is running again or still in use.
+    pub(crate) async fn forget_ghost(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        id: &NodeId,
+    ) -> Result<(), NodesError> {
+        let survey = self.survey_cluster(topology, Depth::Views).await;
+        let is_known =
+            survey.reports().any(|(node, report)| has_expected_id(node, report) && report.view.node(id).is_some());
+        if is_known && !node_repairs(topology, &survey).contains(&(NodeRepair::Forget, id.clone())) {
+            return Err(NodesError::Refused(format!("cannot forget node {id}: it is running again or still in use")));
+        }
+        forget_everywhere(self, guard, topology, &survey, id).await
+    }
+}
+
+/// Sends `CLUSTER FORGET` to the nodes that replied to `survey` until none of them knows the node.
+async fn forget_everywhere(
+    servers: &Servers,
+    guard: &LeaseGuard,
+    topology: &Topology,
+    survey: &Survey,
+    id: &NodeId,
+) -> Result<(), NodesError> {
+    let deadline = Instant::now() + FORGET_TIMEOUT;
+    loop {
+        // Send to every node in each round, so that gossip cannot reintroduce the node.
+        let is_reachable = |node: &NodeId| survey.report(node).is_some_and(|report| has_expected_id(node, report));
+        let others = nodes_of(topology).filter(|(node, _)| *node != id && is_reachable(node));
+        let mut others = others.map(|(_, other)| other).collect::<Vec<Address>>().into_iter();
+        // Try one node first, so that an error stops the removal early.
+        if let Some(first) = others.next() {
+            send_forget(servers, guard, &first, id).await?;
+        }
+        let results = others.map(|other| async move { send_forget(servers, guard, &other, id).await });
+        let results: Vec<_> = stream::iter(results).buffer_unordered(CONCURRENCY).collect().await;
+        results.into_iter().collect::<Result<(), _>>()?;
+        let latest = servers.survey_cluster(topology, Depth::Views).await;
+        let knows = |node: &NodeId| {
+            latest.report(node).is_some_and(|report| has_expected_id(node, report) && report.view.node(id).is_some())
+        };
+        let Some((_, at)) = nodes_of(topology).find(|(node, _)| *node != id && knows(node)) else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            return Err(NodesError::Unavailable(format!("{at} still knows node {id}; retry the request")));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Checks that no slot or replica depends on the node, and that all other nodes are reachable or lost.
+pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: &Address) -> Result<(), NodesError> {
+    let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
+    for node in nodes.filter(|node| node.id != *id && node.state != NodeState::Lost) {
+        let (reason, hint) = match survey.nodes.get(&node.id).map(|node| &node.report) {
+            Some(Err(error)) => (error.to_string(), "start it"),
+            // A server with another ID is at this address. That is harmless only if it knows no other node: it was then
+            // reset, and cannot gossip the removed node back into the cluster.
+            Some(Ok(report)) if !has_expected_id(&node.id, report) && report.view.nodes.len() > 1 => {
+                ("another node is at that address".to_owned(), "update its address with `node set`")
+            }
+            _ => continue,
+        };
+        let at = Address::from(node);
+        return Err(NodesError::Unavailable(format!(
+            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run `node drain --lost \
+             {at}`"
+        )));
+    }
+    let mut all = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
+    let is_lost = all.any(|node| node.id == *id && node.state == NodeState::Lost);
+    // Ignore the node's own view if it has joined another cluster.
+    let in_cluster = is_member(topology, survey, id);
+    if let Some(report) = survey.report(id).filter(|_| in_cluster) {
+        check_last_copy(survey, address, &report.view)?;
+    }
+    let is_relevant = |node: &NodeId, report: &NodeReport| has_expected_id(node, report) && (node != id || in_cluster);
+    for (reporter, report) in survey.reports().filter(|(node, report)| is_relevant(node, report)) {
+        let at = &survey.nodes[reporter].address;
+        let Some(entry) = report.view.node(id) else { continue };
+        let owned: usize = entry.ranges.iter().map(|range| range.count()).sum();
+        if owned > 0 {
+            let reason = format!(
+                "{address} still owns {} according to {at}; run `plan create --repair` first",
+                plural(owned, "slot")
+            );
+            return Err(NodesError::Refused(reason));
+        }
+        // Refuse the removal while a slot is migrating to or from the node. The servers would silently clear the
+        // migration state, making the imported keys unreachable. Check only primaries, because the state on replicas
+        // may be stale.
+        let primary = report.view.myself().filter(|me| me.role == Role::Master);
+        let mut open = primary.into_iter().flat_map(|me| &me.open);
+        let involves_node =
+            |flag: &Flag| matches!(flag, Flag::Importing(other) | Flag::Migrating(other) if other == id);
+        let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost);
+        if let Some(open) = open {
+            let hint = if survey.report(id).is_some() {
+                "run `plan create --repair` first"
+            } else {
+                "start it, or run `node drain --lost`"
+            };
+            let reason =
+                format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);
+            return Err(NodesError::Refused(reason));
+        }
+        // Ignore failed replicas that are no longer in the topology.
+        let is_gone = |node: &NodeEntry| {
+            matches!(node.health, Health::Failed | Health::Addressless) && !survey.nodes.contains_key(&node.id)
+        };
+        let is_its_replica =
+            |node: &NodeEntry| matches!(&node.role, Role::ReplicaOf(primary) if primary == id) && !is_gone(node);
+        if let Some(replica) = report.view.nodes.iter().find(|node| is_its_replica(node)) {
+            return Err(NodesError::Refused(format!("{} still replicates {address} according to {at}", replica.id)));
+        }
+    }
+    Ok(())
+}
+
+async fn send_forget(servers: &Servers, guard: &LeaseGuard, other: &Address, id: &NodeId) -> Result<(), NodesError> {
+    match servers.client(other).execute(guard, &["CLUSTER", "FORGET", id.as_str()], "before-forget").await {
+        Ok(_) => Ok(()),
+        Err(NodesError::Refused(reason)) if reason.contains("Unknown node") => Ok(()),
+        Err(error) => Err(error),
+    }
+}

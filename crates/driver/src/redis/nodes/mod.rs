@@ -1,0 +1,192 @@
+//! Node administration for Redis and Valkey.
+
+mod client;
+mod discover;
+mod endpoints;
+mod facts;
+mod join;
+mod leave;
+mod members;
+mod sample;
+mod slot_stats;
+mod vitals;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::{BoxFuture, join};
+use futures::stream;
+use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
+use tokio::time::timeout;
+
+use self::client::NodeClient;
+pub(super) use self::facts::link_lost_ms;
+pub(super) use self::vitals::read_vitals;
+use super::conn::connection::diagnose_timeout;
+use super::conn::pool::ConnectionPool;
+use super::method;
+use crate::nodes::{
+    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Sample, Survey,
+};
+
+/// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The time limit for one query of a survey.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// The maximum number of nodes queried concurrently.
+const CONCURRENCY: usize = 64;
+/// The maximum number of concurrent queries to nodes that failed the previous survey. It bounds memory use if they all
+/// recover at once.
+const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
+
+/// Implements [`NodeAdmin`] for Redis and Valkey.
+#[derive(Debug)]
+pub struct Servers {
+    links: Arc<ConnectionPool>,
+    /// For each cluster, the nodes that were unreachable the last time that all its nodes were queried.
+    unreachable: Mutex<BTreeMap<ClusterId, BTreeSet<NodeId>>>,
+}
+
+impl Servers {
+    /// Creates an instance that uses the given connection pool.
+    #[must_use]
+    pub const fn new(links: Arc<ConnectionPool>) -> Self {
+        Self { links, unreachable: Mutex::new(BTreeMap::new()) }
+    }
+
+    fn client<'a>(&'a self, address: &'a Address) -> NodeClient<'a> {
+        NodeClient::new(&self.links, address)
+    }
+
+    async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
+        let previously_unreachable =
+            self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
+        let previously_unreachable = previously_unreachable.unwrap_or_default();
+        // Query previously unreachable nodes in a separate queue, so that their timeouts do not delay the healthy
+        // nodes.
+        let mut suspects = Vec::new();
+        let mut others = Vec::new();
+        for (id, address) in nodes_of(topology) {
+            let queue = if previously_unreachable.contains(id) { &mut suspects } else { &mut others };
+            queue.push(self.query_node(id.clone(), address, depth));
+        }
+        let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
+        let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
+        let (others, suspects) = join(others, suspects).await;
+        let survey = Survey { nodes: others.into_iter().chain(suspects).collect() };
+        let unreachable = survey.unreachable().into_iter().cloned().collect();
+        self.unreachable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(topology.cluster_id.clone(), unreachable);
+        survey
+    }
+
+    async fn query_node(&self, id: NodeId, address: Address, depth: Depth) -> (NodeId, NodeSurvey) {
+        let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
+        let report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
+            report
+        } else {
+            let error = diagnose_timeout(self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
+            Err(error.unwrap_or_else(|| {
+                NodesError::Unavailable(format!("no connection within {} ms", SURVEY_TIMEOUT.as_millis()))
+            }))
+        };
+        (id, NodeSurvey { address, report })
+    }
+}
+
+impl NodeAdmin for Servers {
+    fn big_key_bytes(&self) -> u64 {
+        self.links.settings().big_key_bytes
+    }
+
+    fn are_fenced(&self) -> bool {
+        self.links.settings().fence_with_acl
+    }
+
+    fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
+        Box::pin(discover::discover(self, seed))
+    }
+
+    fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
+        Box::pin(self.survey_cluster(topology, depth))
+    }
+
+    fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        Box::pin(sample::sample(self, topology, slots))
+    }
+
+    fn select_methods<'a>(
+        &'a self,
+        topology: &'a Topology,
+        routes: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, RouteMethods> {
+        Box::pin(method::select_for_routes(&self.links, topology, routes))
+    }
+
+    fn check_repair<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a BTreeSet<ShardId>,
+        routes: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(method::check_repair(&self.links, topology, shards, routes))
+    }
+
+    fn inspect<'a>(
+        &'a self,
+        topology: &'a Topology,
+        address: &'a Address,
+        together: &'a [Address],
+    ) -> BoxFuture<'a, Result<Candidate, NodesError>> {
+        Box::pin(join::inspect(self, topology, address, together))
+    }
+
+    fn admit<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        topology: &'a Topology,
+        candidate: &'a Candidate,
+        replica_of: Option<&'a NodeId>,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(join::admit(self, guard, topology, candidate, replica_of))
+    }
+
+    fn wait_until_serving<'a>(
+        &'a self,
+        topology: &'a Topology,
+        candidates: &'a [Candidate],
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(join::wait_until_serving(self, topology, candidates))
+    }
+
+    fn introduce<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        survey: &'a Survey,
+        node: &'a NodeId,
+        peers: &'a [&'a NodeId],
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(self.send_meet(guard, survey, node, peers))
+    }
+
+    fn forget<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        topology: &'a Topology,
+        node: &'a NodeId,
+    ) -> BoxFuture<'a, Result<Removal, NodesError>> {
+        Box::pin(leave::forget(self, guard, topology, node))
+    }
+}
+
+/// Returns all nodes with their addresses, each shard's primary first.
+fn nodes_of(topology: &Topology) -> impl Iterator<Item = (&NodeId, Address)> {
+    topology.nodes().map(|node| (&node.id, Address::from(node)))
+}
+
+#[cfg(test)]
+mod tests;

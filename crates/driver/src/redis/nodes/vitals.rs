@@ -1,0 +1,43 @@
+//! Reads a node's latency, memory usage and replication offset. The executor uses them to delay moves while a node is
+//! overloaded.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{BackoffLimits, Node};
+use tokio::time::{Instant, timeout};
+
+use super::facts;
+use crate::Vitals;
+use crate::redis::conn::error::ConnectionError;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, text};
+
+/// Reads a node's latency, memory usage and replication offset. The error explains why they could not be read.
+pub(in crate::redis) async fn read_vitals(pool: &ConnectionPool, node: &Node) -> Result<Vitals, String> {
+    let limit_ms = BackoffLimits::LATENCY_MS_MAX;
+    let result = timeout(Duration::from_millis(limit_ms), query(pool, node)).await;
+    result.map_err(|_| format!("no reply within {limit_ms} ms"))?.map_err(|error| error.to_string())
+}
+
+async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionError> {
+    // Reuse the shared connection. With a new one, a stalled server would delay the handshake instead of the timed
+    // queries, and the latency would look normal.
+    let conn = pool.shared_at(None, &node.host, node.port).await?;
+    let mut info = String::new();
+    let mut latency = Duration::ZERO;
+    for section in ["memory", "replication"] {
+        let sent = Instant::now();
+        let reply = conn.call(&command(&["INFO", section])).await?;
+        latency = latency.max(sent.elapsed());
+        info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
+    }
+    let facts = facts::of(&info, &BTreeMap::new());
+    let is_known = |name: &'static str| !facts.unknown.contains(&name);
+    let capacity = if facts.max_bytes > 0 { facts.max_bytes } else { facts.host_bytes };
+    Ok(Vitals {
+        latency,
+        memory: (is_known("used_memory") && is_known("maxmemory")).then_some((facts.used_bytes, capacity)),
+        offset: (is_known("master_repl_offset") && facts.link_up != Some(false)).then_some(facts.offset),
+    })
+}

@@ -1,0 +1,212 @@
+//! Checks that changing a slot's owner cannot delete keys. Moves, rollbacks and repairs all use this check.
+//!
+//! A node deletes its keys in a slot as soon as it learns that another node claims the slot with a higher config epoch.
+//! The driver therefore never takes a slot from a node that holds keys in it, or that cannot be checked and might,
+//! unless the operator has acknowledged the loss of that node. Every claim passes [`authorize_claim`] first.
+//!
+//! The check examines individual nodes, not shards: after a failover, a former primary can own slots that the promoted
+//! replica has never received.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use slotkeeper_cluster_nodes::{Flag, Role};
+use slotkeeper_core::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet};
+
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::command;
+use super::deadline::{self, deadline_ms};
+use super::probe::{NodeError, NodeProbe, members};
+use super::protocol::SlotState;
+use super::setslot::{SetSlot, set_slot};
+use crate::{Hint, Job, Reason};
+
+/// The reason why claiming a slot could delete keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum UnsafeClaim<N> {
+    /// This node owns the slot and holds keys in it, or still accepts new keys.
+    NotMigrated(N),
+    /// This node is reported as the owner but could not be probed, so it may hold keys in the slot.
+    Unchecked(N),
+}
+
+/// Checks that `claimant` can take a slot without deleting keys. `states` holds the state of the slot on every probed
+/// node. An owner that was not probed fails the check, unless `is_exempt` returns `true` for it.
+pub(crate) fn check_claim<N: Clone + Eq>(
+    claimant: &N,
+    states: &[SlotState<N>],
+    is_exempt: impl Fn(&N) -> bool,
+) -> Result<(), UnsafeClaim<N>> {
+    for state in states {
+        let Some(owner) = state.owner.as_ref().filter(|owner| *owner != claimant) else { continue };
+        if *owner == state.me {
+            if state.keys > 0 || state.flag != Some(Flag::Migrating(claimant.clone())) {
+                return Err(UnsafeClaim::NotMigrated(owner.clone()));
+            }
+        } else if states.iter().all(|probed| probed.me != *owner) && !is_exempt(owner) {
+            return Err(UnsafeClaim::Unchecked(owner.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `claimant` can take `slots` without deleting keys. First probes any additional node that `claimant` or
+/// `others` report as an owner, then runs [`check_claim`] for each slot.
+///
+/// # Errors
+/// Returns a transient error that names the node whose keys are at risk.
+pub(crate) async fn authorize_claim(
+    pool: &ConnectionPool,
+    job: &Job,
+    claimant: &NodeProbe,
+    others: &[&NodeProbe],
+    slots: &[Slot],
+) -> Result<(), NodeError> {
+    let mut probes = [&[claimant], others].concat();
+    let owners = probe_reported_owners(pool, job, &probes, slots).await;
+    probes.extend(&owners);
+    let mut abandoned = SlotSet::new();
+    for &slot in slots {
+        let states: Vec<_> = probes.iter().map(|probe| probe.slot_state(slot)).collect();
+        let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
+        check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
+        let is_planned = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
+        if check_claim(&claimant.id, &states, is_planned).is_err() {
+            abandoned.insert(slot);
+        }
+    }
+    if !abandoned.is_empty() {
+        job.report_data_loss(&abandoned, "the slots were taken from an unreachable node, as the operator acknowledged");
+    }
+    Ok(())
+}
+
+/// Makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS` keeps the keys, and an importing
+/// node ignores the gossip that would make it delete them.
+pub(crate) async fn withdraw_claim(
+    pool: &ConnectionPool,
+    job: &Job,
+    loser: &NodeProbe,
+    winner: &NodeProbe,
+    slots: &[Slot],
+) -> Result<(), NodeError> {
+    if loser.view.node(&winner.id).is_none_or(|entry| entry.role != Role::Master) {
+        // Wait until `loser` knows `winner` as a primary. Otherwise `SETSLOT NODE` would fail after `DELSLOTS` and
+        // leave the slots unassigned.
+        return Err(NodeError::Transient(
+            format!("{} does not know {} as a primary yet", loser.node, winner.node).into(),
+        ));
+    }
+    let mut commands = Vec::new();
+    for &slot in slots {
+        commands.push(command(&["CLUSTER", "DELSLOTS", &slot.to_string()]));
+        commands.extend(
+            [SetSlot::Node(&winner.id), SetSlot::Stable, SetSlot::Importing(&winner.id)]
+                .map(|state| set_slot(slot, state)),
+        );
+    }
+    let conn = pool.shared(&job.cluster, &loser.node).await?;
+    job.lease.held().await;
+    for reply in deadline::pipeline_with_deadline(&conn, loser, deadline_ms(loser), commands).await? {
+        reply.map_err(|error| NodeError::Transient(conn.reply_error(error).to_string().into()))?;
+    }
+    Ok(())
+}
+
+/// Probes each node that is reported as an owner of `slots` in `probes` and has not been probed itself. Omits
+/// unreachable and lost nodes.
+pub(crate) async fn probe_reported_owners(
+    pool: &ConnectionPool,
+    job: &Job,
+    probes: &[&NodeProbe],
+    slots: &[Slot],
+) -> Vec<NodeProbe> {
+    let mut owners = BTreeSet::new();
+    for &slot in slots {
+        for owner in probes.iter().filter_map(|probe| probe.view.owner(slot)) {
+            if probes.iter().all(|probe| probe.id != owner.id) && !is_superseded(probes, &owner.id, slot) {
+                owners.insert(&owner.id);
+            }
+        }
+    }
+    let mut pending = Vec::new();
+    for id in owners {
+        if let Some(node) = find_node(job, id).filter(|_| !is_declared_lost(job, id)) {
+            pending.push(probe_node(pool, job, node, slots));
+        }
+    }
+    join_all(pending).await.into_iter().flatten().collect()
+}
+
+async fn probe_node(pool: &ConnectionPool, job: &Job, node: &Node, slots: &[Slot]) -> Option<NodeProbe> {
+    let conn = pool.shared(&job.cluster, node).await.ok()?;
+    NodeProbe::fetch(&conn, node, slots).await.ok().filter(|probe| probe.id == node.id)
+}
+
+/// Returns whether `node` has already lost the slot to a probed node with a higher config epoch. Reports that `node` is
+/// the owner are then outdated. They can persist, because a node that imports a slot ignores gossip about it.
+fn is_superseded(probes: &[&NodeProbe], node: &NodeId, slot: Slot) -> bool {
+    let epoch = probes.iter().filter_map(|probe| probe.view.node(node)).map(|entry| entry.config_epoch).max();
+    probes.iter().any(|probe| probe.owns(slot) && Some(probe.config_epoch()) > epoch)
+}
+
+/// Returns whether the operator has declared `node` lost with `node drain --lost`.
+fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
+    let replaced = match &job.action.kind {
+        ActionKind::AssignSlots { from, .. } => from.as_ref(),
+        _ => None,
+    };
+    job.topology.shards.iter().any(|shard| {
+        let is_lost = |member: &Node| member.state == NodeState::Lost || replaced == Some(&shard.id);
+        members(shard).any(|member| member.id == *node && is_lost(member))
+    })
+}
+
+fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
+    is_declared_lost(job, node) || job.acks.contains(&format!("{LOST_NODE_ACK}{node}"))
+}
+
+fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
+    job.topology.shards.iter().flat_map(members).find(|node| node.id == *id)
+}
+
+fn describe(job: &Job, claimant: &NodeProbe, slot: Slot, error: &UnsafeClaim<NodeId>) -> NodeError {
+    let (UnsafeClaim::NotMigrated(id) | UnsafeClaim::Unchecked(id)) = error;
+    let owner = find_node(job, id).map_or_else(|| id.to_string(), ToString::to_string);
+    let prefix = format!("cannot assign slot {slot} to {}: its owner {owner}", claimant.node);
+    NodeError::Transient(match error {
+        UnsafeClaim::NotMigrated(_) => format!("{prefix} has not migrated its keys").into(),
+        UnsafeClaim::Unchecked(_) => Reason::new(
+            format!("{prefix} is unreachable and may hold the only copy of its keys"),
+            Hint::fix(format!("start {owner} with its data"))
+                .or(format!("accept the loss with `rollout resume --ack {LOST_NODE_ACK}{id}` if that data is gone")),
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(me: char, owner: char, migrating_to: Option<char>, keys: u64) -> SlotState<char> {
+        SlotState { me, owner: Some(owner), flag: migrating_to.map(Flag::Migrating), keys }
+    }
+
+    #[test]
+    fn owner_must_be_empty_and_redirect_new_keys() {
+        let check = |owner| check_claim(&'t', &[state('t', 's', None, 3), owner], |_| true);
+        assert_eq!(check(state('s', 's', Some('t'), 0)), Ok(()));
+        for owner in [state('s', 's', Some('t'), 1), state('s', 's', None, 0), state('s', 's', Some('x'), 0)] {
+            assert_eq!(check(owner), Err(UnsafeClaim::NotMigrated('s')));
+        }
+    }
+
+    #[test]
+    fn reported_owner_must_be_probed_or_exempt() {
+        let mut states = vec![state('t', 's', None, 0), state('s', 'x', None, 0)];
+        assert_eq!(check_claim(&'t', &states, |_| false), Err(UnsafeClaim::Unchecked('x')));
+        assert_eq!(check_claim(&'t', &states, |node| *node == 'x'), Ok(()));
+        states.push(state('x', 's', None, 0));
+        assert_eq!(check_claim(&'t', &states, |_| false), Ok(()));
+    }
+}

@@ -1,0 +1,475 @@
+//! Probes the state of a node and finds the current primary of a shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use redis::{Cmd, Value};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Flag, Health, NodeEntry, Role, View};
+use slotkeeper_core::domain::{ClusterName, Node, NodeId, NodeState, ShardId, Slot, Topology, TopologyShard};
+use tokio::time::{Instant, timeout};
+
+use super::conn::connection::Connection;
+use super::conn::error::{ConnectionError, Reply};
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::{bytes, command, field, list, number, text};
+use super::protocol::SlotState;
+use super::{hints, method};
+use crate::drift::live_shards;
+use crate::{DriverError, Hint, Reason};
+
+/// A node that replies more slowly than this cannot take part in a migration.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The probe timeout for a node that is expected to be down.
+pub(crate) const LOST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A cluster bus ping that is outstanding for this long indicates lost contact.
+const PING_OVERDUE_MS: u64 = 1000;
+
+/// A failed operation on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeError {
+    /// A retry may succeed, for example after a restart, a failover or gossip.
+    Transient(Reason),
+    /// An operator must intervene.
+    Permanent(Reason),
+}
+
+impl NodeError {
+    /// Returns the message and hint.
+    #[must_use]
+    pub const fn reason(&self) -> &Reason {
+        match self {
+            Self::Transient(reason) | Self::Permanent(reason) => reason,
+        }
+    }
+}
+
+impl From<ConnectionError> for NodeError {
+    fn from(error: ConnectionError) -> Self {
+        let reason = Reason::new(error.to_string(), hints::for_connection_error(&error));
+        if error.is_transient() || error == ConnectionError::SteppedDown {
+            Self::Transient(reason)
+        } else {
+            Self::Permanent(reason)
+        }
+    }
+}
+
+/// A snapshot of a node's role, cluster view and key counts, read in one pipeline.
+#[derive(Clone, Debug)]
+pub struct NodeProbe {
+    /// The node as registered in the topology.
+    pub node: Node,
+    /// The id that the server reports.
+    pub id: NodeId,
+    /// Whether the server reports itself as a primary.
+    pub is_primary: bool,
+    /// Identifies the server process. Changes on restart.
+    pub run_id: String,
+    /// A token that changes when the server restarts or is promoted, that is, whenever it may have lost writes.
+    ///
+    /// It consists of `run_id` and `second_repl_offset`, which changes on promotion (see `shiftReplicationId` in Redis
+    /// 7.0). The replication id is unsuitable, because it also changes when the first replica attaches.
+    pub history: String,
+    /// Whether the server is Valkey.
+    pub is_valkey: bool,
+    /// Whether the server notifies all nodes immediately when it takes ownership of a slot, as Redis 6.2 and later do.
+    pub broadcasts_claims: bool,
+    /// The components of `redis_version`.
+    version: Vec<u32>,
+    /// The parsed `CLUSTER NODES` reply.
+    pub view: View,
+    /// When the probe was sent.
+    pub probed_at: Instant,
+    /// The server's clock in Unix milliseconds, if reported.
+    pub clock_ms: Option<u64>,
+    keys: BTreeMap<Slot, u64>,
+}
+
+impl NodeProbe {
+    /// Probes a node and counts its keys in `slots`.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable, rejects a command or sends a malformed reply.
+    pub async fn fetch(conn: &Connection, node: &Node, slots: &[Slot]) -> Result<Self, NodeError> {
+        // Before Redis 7, `INFO` accepts only one section.
+        let queries = [&["CLUSTER", "NODES"][..], &["ROLE"], &["INFO", "server"], &["INFO", "replication"]];
+        let mut commands: Vec<Cmd> = queries.into_iter().map(command).collect();
+        for slot in slots {
+            let mut count = command(&["CLUSTER", "COUNTKEYSINSLOT"]);
+            count.arg(slot.get());
+            commands.push(count);
+        }
+        let probed_at = Instant::now();
+        let replies = conn.pipeline(commands, PROBE_TIMEOUT).await?;
+        Self::parse(conn, node, slots, &replies, probed_at)
+    }
+
+    fn parse(
+        conn: &Connection,
+        node: &Node,
+        slots: &[Slot],
+        replies: &[Reply],
+        probed_at: Instant,
+    ) -> Result<Self, NodeError> {
+        let value = |index: usize, expected: &str| -> Result<&Value, NodeError> {
+            match replies.get(index) {
+                Some(Ok(value)) => Ok(value),
+                Some(Err(error_reply)) => Err(NodeError::from(conn.reply_error(error_reply.clone()))),
+                None => Err(NodeError::from(conn.unexpected(expected))),
+            }
+        };
+        let malformed = |expected: &str| NodeError::from(conn.unexpected(expected));
+        let nodes = bytes(value(0, "CLUSTER NODES")?).ok_or_else(|| malformed("CLUSTER NODES"))?;
+        // Treat a parse error as transient, because a node that is joining or leaving can briefly return invalid
+        // `CLUSTER NODES` output.
+        let view = cluster_nodes::view(nodes, Some(&node.host)).map_err(|error| {
+            NodeError::Transient(format!("invalid CLUSTER NODES reply from {}: {error}", conn.address()).into())
+        })?;
+        let myself = view.myself().ok_or_else(|| malformed("a node flagged myself"))?;
+        let role = list(value(1, "ROLE")?).and_then(|parts| text(parts.first()?)).ok_or_else(|| malformed("role"))?;
+        let info = text(value(2, "INFO")?).ok_or_else(|| malformed("INFO"))?;
+        let run_id = field(info, "run_id").ok_or_else(|| malformed("run_id"))?.to_owned();
+        let clock_ms =
+            field(info, "server_time_usec").and_then(|time| time.parse::<u64>().ok()).map(|time| time / 1000);
+        let is_valkey = field(info, "valkey_version").is_some();
+        let version = field(info, "redis_version").unwrap_or_default();
+        let numbers: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
+        let broadcasts_claims = numbers >= vec![6, 2];
+        let replication = text(value(3, "INFO")?).ok_or_else(|| malformed("INFO"))?;
+        let history = format!("{run_id} {}", field(replication, "second_repl_offset").unwrap_or_default());
+        let is_primary = role == "master" && myself.role == Role::Master;
+        let id = myself.id.clone();
+        let mut keys = BTreeMap::new();
+        for (index, slot) in (4..).zip(slots) {
+            let count = number(value(index, "COUNTKEYSINSLOT")?).ok_or_else(|| malformed("a key count"))?;
+            keys.insert(*slot, count);
+        }
+        Ok(Self {
+            node: node.clone(),
+            id,
+            is_primary,
+            run_id,
+            history,
+            is_valkey,
+            broadcasts_claims,
+            version: numbers,
+            view,
+            probed_at,
+            clock_ms,
+            keys,
+        })
+    }
+
+    /// Rejects a server with several databases (`cluster-databases`, Valkey 9 and later). Classic migration covers only
+    /// database 0 and would lose the other keys.
+    pub(crate) async fn check_single_database(&self, conn: &Connection) -> Result<(), NodeError> {
+        if !self.is_valkey {
+            return Ok(());
+        }
+        method::check_single_database(conn.address(), method::count_databases(conn).await?)
+            .map_err(|reason| NodeError::Permanent(Reason::new(reason, Hint::fix(method::MULTI_DATABASE_HINT))))
+    }
+
+    /// Returns the state of `slot` on this node. The key count is zero for slots that were not probed.
+    #[must_use]
+    pub fn slot_state(&self, slot: Slot) -> SlotState<NodeId> {
+        SlotState {
+            me: self.id.clone(),
+            owner: self.view.owner(slot).map(|owner| owner.id.clone()),
+            flag: self.view.flag(slot).cloned(),
+            keys: self.keys.get(&slot).copied().unwrap_or(0),
+        }
+    }
+
+    /// Returns whether the server reports zero keys for slots that it neither owns nor imports, as Redis 8.4 and later
+    /// do.
+    pub(crate) fn hides_unowned_keys(&self) -> bool {
+        self.version.is_empty() || self.version >= vec![8, 4]
+    }
+
+    /// Returns whether the server has never been promoted from replica to primary since its process started.
+    pub(crate) fn was_never_promoted(&self) -> bool {
+        self.history.ends_with(" -1")
+    }
+
+    /// Returns whether `slot` is `MIGRATING` on this node.
+    #[must_use]
+    pub fn migrates(&self, slot: Slot) -> bool {
+        matches!(self.view.flag(slot), Some(Flag::Migrating(_)))
+    }
+
+    /// Returns whether any slot is `IMPORTING` on this node.
+    #[must_use]
+    pub(crate) fn imports(&self) -> bool {
+        let open = self.view.myself().into_iter().flat_map(|me| &me.open);
+        open.into_iter().any(|open| matches!(open.flag, Flag::Importing(_)))
+    }
+
+    /// Returns whether this node sees every node of `shard` as a replica.
+    pub(crate) fn sees_as_replicas(&self, shard: &TopologyShard) -> bool {
+        let is_replica = |id: &NodeId| self.view.node(id).is_some_and(|node| matches!(node.role, Role::ReplicaOf(_)));
+        member_ids(shard).iter().all(is_replica)
+    }
+
+    /// Returns the slots that this node claims.
+    pub(crate) fn owned(&self) -> impl Iterator<Item = Slot> {
+        self.view.myself().into_iter().flat_map(|me| &me.ranges).flat_map(|range| range.slots())
+    }
+
+    /// Returns whether the node reports itself as the owner of `slot`.
+    pub(crate) fn owns(&self, slot: Slot) -> bool {
+        self.view.myself().is_some_and(|me| me.ranges.iter().any(|range| range.contains(slot)))
+    }
+
+    /// Returns a primary of `shard` that has a higher config epoch than this node according to `view`.
+    fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v NodeEntry> {
+        view.nodes.iter().find(|node| {
+            node.role == Role::Master
+                && node.id != self.id
+                && node.config_epoch > self.config_epoch()
+                && members(shard).any(|member| member.id == node.id)
+        })
+    }
+
+    /// Returns whether this node knows that it was replaced: it sees another primary of `shard` with a higher config
+    /// epoch and more slots.
+    fn is_former_primary(&self, shard: &TopologyShard) -> bool {
+        let slot_count = |node: &NodeEntry| node.ranges.iter().map(|range| range.count()).sum::<usize>();
+        self.successor(&self.view, shard).is_some_and(|node| slot_count(node) > self.owned().count())
+    }
+
+    /// Returns whether this node knows any node of `shard`.
+    pub(crate) fn knows(&self, shard: &TopologyShard) -> bool {
+        members(shard).any(|node| self.view.node(&node.id).is_some())
+    }
+
+    /// Returns whether this node was reset or joined another cluster: it owns none of its assigned slots and knows at
+    /// most half of the shards that have slots.
+    pub(crate) fn has_left_cluster(&self, topology: &Topology) -> bool {
+        let own_shard = topology.shards.iter().find(|shard| member_ids(shard).contains(&self.id));
+        if own_shard.is_some_and(|own_shard| self.owned().any(|slot| topology.table.owner(slot) == Some(&own_shard.id)))
+        {
+            return false;
+        }
+        let with_slots = live_shards(topology).filter(|shard| topology.table.count_of(&shard.id) > 0);
+        let known: Vec<bool> = with_slots.map(|shard| self.knows(shard)).collect();
+        !known.is_empty() && 2 * known.iter().filter(|known| **known).count() <= known.len()
+    }
+
+    /// Returns the error for a source and a target that are no longer in the same cluster.
+    pub(crate) fn separation_error(&self, other: &Self, ending: bool) -> NodeError {
+        let reason =
+            format!("{} and {} do not know each other: one was removed from the cluster", self.node, other.node);
+        let hint = if ending { Hint::fix(hints::REIMPORT) } else { hints::abort_and_reimport() };
+        NodeError::Permanent(Reason::new(reason, hint))
+    }
+
+    /// Returns whether this node knows `node` and has not marked it as failed.
+    pub(crate) fn sees_as_running(&self, node: &NodeId) -> bool {
+        self.view.node(node).is_some_and(|entry| entry.health < Health::Failed)
+    }
+
+    /// Returns the config epoch, which orders competing slot claims.
+    #[must_use]
+    pub fn config_epoch(&self) -> u64 {
+        self.view.myself().map_or(0, |myself| myself.config_epoch)
+    }
+
+    /// Returns whether this node would have a higher config epoch than `other` after taking ownership of a slot. A node
+    /// that takes a slot raises its epoch above all epochs that it knows, unless its own is already the highest
+    /// (`clusterBumpConfigEpochWithoutConsensus` in Redis 7.0).
+    #[must_use]
+    pub fn would_win_against(&self, other: &Self) -> bool {
+        let known_epoch = self.view.node(&other.id).map_or(0, |entry| entry.config_epoch);
+        known_epoch >= other.config_epoch() && self.config_epoch() != other.config_epoch()
+    }
+
+    fn is_ping_overdue(&self, node: &NodeEntry) -> bool {
+        self.clock_ms.is_some_and(|now| node.ping_sent_ms > 0 && node.ping_sent_ms + PING_OVERDUE_MS < now)
+    }
+
+    /// Returns whether `node` is healthy and replies to this node's pings.
+    pub(crate) fn is_in_contact(&self, node: &NodeEntry) -> bool {
+        node.health == Health::Good && node.connected && node.pong_received_ms > 0 && !self.is_ping_overdue(node)
+    }
+
+    /// Returns a message if most other primaries with slots do not reply to this node's pings. This detects a partition
+    /// of the cluster bus that does not affect client connections.
+    #[must_use]
+    pub fn partition_reason(&self) -> Option<String> {
+        let others = || {
+            let is_other = |node: &&NodeEntry| node.role == Role::Master && !node.myself && !node.ranges.is_empty();
+            self.view.nodes.iter().filter(is_other).filter(|node| node.health < Health::Failed)
+        };
+        let unresponsive = others().filter(|node| self.is_ping_overdue(node)).count();
+        (2 * unresponsive > others().count())
+            .then(|| format!("{} has lost contact with {unresponsive} other primaries", self.node))
+    }
+
+    /// Returns a message if `other` reports that this node has failed or was replaced as the primary of `shard`.
+    /// Another node must be asked, because a partitioned primary does not know that it was replaced.
+    #[must_use]
+    pub fn disputed_by(&self, other: &Self, shard: &TopologyShard) -> Option<String> {
+        let entry = other.view.node(&self.id)?;
+        if let Some(newer) = self.successor(&other.view, shard) {
+            return Some(format!("{} reports that {} took over from {}", other.node, newer.id, self.node));
+        }
+        let fails_over = entry.health == Health::Failed && members(shard).count() > 1;
+        fails_over.then(|| format!("{} reports that {} failed", other.node, self.node))
+    }
+}
+
+/// Returns whether a server holds keys in any database, including slots that it does not own.
+pub(crate) async fn has_keys(conn: &Connection) -> Result<bool, NodeError> {
+    let info = conn.call(&command(&["INFO", "keyspace"])).await?;
+    Ok(text(&info).ok_or_else(|| conn.unexpected("INFO"))?.lines().any(|line| line.starts_with("db")))
+}
+
+/// Returns the primary and the replicas of a shard.
+pub fn members(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
+    std::iter::once(&shard.primary).chain(&shard.replicas)
+}
+
+/// Returns the ids of a shard's nodes.
+#[must_use]
+pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
+    members(shard).map(|node| node.id.clone()).collect()
+}
+
+/// Probes the current primary of a shard. That is `last_primary` if it has not been replaced. Otherwise it is the
+/// shard's primary with the highest config epoch, preferring one that owns slots.
+///
+/// # Errors
+/// Fails if no node reports itself as a primary. The message includes each node's result.
+pub async fn probe_primary(
+    pool: &ConnectionPool,
+    cluster: Option<&ClusterName>,
+    shard: &TopologyShard,
+    last_primary: &NodeId,
+    slots: &[Slot],
+) -> Result<NodeProbe, NodeError> {
+    let probe_node = async |node: &Node| -> Result<NodeProbe, NodeError> {
+        let conn = pool.shared_at(cluster, &node.host, node.port).await?;
+        let probe = NodeProbe::fetch(&conn, node, slots).await?;
+        if probe.id != node.id {
+            let address = node.to_string();
+            let expected = node.id.clone();
+            return Err(ConnectionError::OtherNode { address, expected, found: probe.id }.into());
+        }
+        Ok(probe)
+    };
+    let probe_and_record = async |node: &Node| {
+        let node = &cluster.map_or_else(|| node.clone(), |cluster| pool.locate(cluster, node));
+        let probe = probe_node(node).await;
+        if !matches!(probe, Err(NodeError::Permanent(_))) {
+            pool.record_probe(node, probe.is_ok());
+        }
+        probe
+    };
+    let mut messages = Vec::new();
+    let mut node_hints = BTreeSet::new();
+    let mut is_permanent = true;
+    let preferred = members(shard).find(|node| node.id == *last_primary).unwrap_or(&shard.primary);
+    let mut record = |node: &Node, result: &Result<NodeProbe, NodeError>| match result {
+        Ok(_) => {
+            is_permanent = false;
+            node_hints.insert(hints::unreachable_node());
+            messages.push(format!("{node} is a replica"));
+        }
+        Err(error) => {
+            is_permanent &= matches!(error, NodeError::Permanent(_));
+            let reason = error.reason().clone().or_hint(hints::unreachable_node());
+            node_hints.insert(reason.hint);
+            messages.push(reason.message);
+        }
+    };
+    let mut candidates = Vec::new();
+    match probe_and_record(preferred).await {
+        Ok(probe) if probe.is_primary && !probe.is_former_primary(shard) => return Ok(probe),
+        Ok(probe) if probe.is_primary => candidates.push(probe),
+        result => record(preferred, &result),
+    }
+    let others: Vec<&Node> = members(shard).filter(|node| node.id != preferred.id).collect();
+    let results = join_all(others.iter().map(|node| probe_and_record(node))).await;
+    for (node, result) in others.into_iter().zip(results) {
+        match result {
+            Ok(probe) if probe.is_primary => candidates.push(probe),
+            result => record(node, &result),
+        }
+    }
+    if let Some(newest) =
+        candidates.into_iter().max_by_key(|probe| (probe.owned().next().is_some(), probe.config_epoch()))
+    {
+        return Ok(newest);
+    }
+    let reason = format!("shard {} has no reachable primary: {}", shard.id, messages.join("; "));
+    // If all nodes of the shard failed with the same hint, use it. Otherwise use the generic hint for an unreachable
+    // node.
+    let hint = node_hints.pop_first().filter(|_| node_hints.is_empty());
+    let reason = Reason::new(reason, hint.unwrap_or_else(hints::unreachable_node));
+    Err(if is_permanent { NodeError::Permanent(reason) } else { NodeError::Transient(reason) })
+}
+
+/// Runs [`probe_primary`] concurrently for each shard.
+pub async fn probe_primaries<'a>(
+    pool: &ConnectionPool,
+    cluster: Option<&ClusterName>,
+    shards: impl IntoIterator<Item = &'a TopologyShard>,
+    slots: &[Slot],
+) -> Vec<Result<NodeProbe, NodeError>> {
+    let mut pending: Vec<BoxFuture<'_, _>> = Vec::new();
+    for shard in shards {
+        let lookup = probe_primary(pool, cluster, shard, &shard.primary.id, slots);
+        if !members(shard).all(|node| node.state == NodeState::Lost) {
+            pending.push(Box::pin(lookup));
+            continue;
+        }
+        // The operator has declared this shard's nodes lost. Use a short timeout, because a dead host may drop packets
+        // instead of refusing the connection.
+        pending.push(Box::pin(async move {
+            let timed_out =
+                || Err(NodeError::Transient(format!("shard {} was declared lost and is unreachable", shard.id).into()));
+            timeout(LOST_NODE_TIMEOUT, lookup).await.unwrap_or_else(|_| timed_out())
+        }));
+    }
+    join_all(pending).await
+}
+
+/// Probes the primaries of all shards except `excluded`. Omits a shard if it has no slots and its primary has left the
+/// cluster, because that node's `CLUSTER NODES` output describes another cluster.
+pub(crate) async fn probe_topology<'a>(
+    pool: &ConnectionPool,
+    cluster: Option<&ClusterName>,
+    topology: &'a Topology,
+    excluded: Option<&ShardId>,
+    slots: &[Slot],
+) -> Vec<(&'a TopologyShard, Result<NodeProbe, NodeError>)> {
+    let shards: Vec<&TopologyShard> = topology.shards.iter().filter(|shard| Some(&shard.id) != excluded).collect();
+    let results = probe_primaries(pool, cluster, shards.clone(), slots).await;
+    let mut results: Vec<_> = shards.into_iter().zip(results).collect();
+    results.retain(|(shard, result)| {
+        topology.table.count_of(&shard.id) > 0 || !result.as_ref().is_ok_and(|probe| probe.has_left_cluster(topology))
+    });
+    results
+}
+
+/// Returns whether `target` owns all `slots` with no migration flag left, and all nodes of the shard `from` have become
+/// replicas. With `cluster-allow-replica-migration`, that happens when a shard loses its last slot.
+pub(crate) fn has_absorbed(target: &NodeProbe, from: &TopologyShard, mut slots: impl Iterator<Item = Slot>) -> bool {
+    let arrived = |slot: Slot| {
+        let state = target.slot_state(slot);
+        state.owner.as_ref() == Some(&state.me) && state.flag.is_none()
+    };
+    slots.all(arrived) && target.sees_as_replicas(from)
+}
+
+impl From<NodeError> for DriverError {
+    fn from(error: NodeError) -> Self {
+        match error {
+            NodeError::Transient(reason) => Self::Retry(reason),
+            NodeError::Permanent(reason) => Self::Pause(reason),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Command execution and client redirection in the model, following `cluster.c` in Redis 7.0.
+
+use super::{
+    FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, State, Step, TARGET, TARGET_REPLICA, THIRD_PRIMARY,
+};
+
+impl Move {
+    /// Executes a step on a server, unless the server would reject it.
+    pub(super) fn execute(state: &mut State, step: Step, node: Id, peer: Id, dies: bool) {
+        if !state.servers[node].up || !state.servers[node].is_primary {
+            return;
+        }
+        let owns = state.servers[node].owns(node);
+        let holds = state.servers[node].values.iter().any(Option::is_some);
+        if matches!(step, Step::Migrate | Step::CloseSource)
+            && state.servers[node].flag == Some(Flag::Migrating(THIRD_PRIMARY))
+        {
+            // Before the source stops redirecting clients to the third primary, the driver discards the delayed
+            // `MIGRATE` and deletes the stale copies on the target.
+            state.late = None;
+            for key in (0..KEYS).filter(|&key| std::mem::take(&mut state.in_doubt[key])) {
+                state.servers[peer].values[key] = None;
+            }
+        }
+        match step {
+            Step::Import if !owns => {
+                state.servers[node].flag = Some(Flag::Importing(peer));
+                // If the importing node has an outdated owner for the slot, the driver corrects it with `SETSLOT NODE`.
+                if state.servers[node].owner != peer {
+                    state.servers[node].owner = peer;
+                    state.servers[node].claim = state.servers[peer].epoch;
+                }
+            }
+            Step::Migrate if owns => state.servers[node].flag = Some(Flag::Migrating(peer)),
+            Step::Own => {
+                if matches!(state.servers[node].flag, Some(Flag::Importing(_))) {
+                    state.current_epoch += 1;
+                    state.servers[node].epoch = state.current_epoch;
+                    state.servers[node].flag = None;
+                }
+                state.servers[node].owner = node;
+                state.servers[node].claim = state.servers[node].epoch;
+            }
+            Step::Release if !(owns && holds) => {
+                // The driver first sends `CLUSTER BUMPEPOCH` to the new owner if its config epoch is not above the old
+                // owner's.
+                if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[node].epoch {
+                    state.current_epoch += 1;
+                    state.servers[peer].epoch = state.current_epoch;
+                    state.servers[peer].claim = state.current_epoch;
+                }
+                if matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !holds {
+                    state.servers[node].flag = None;
+                }
+                state.servers[node].owner = peer;
+                state.servers[node].claim = state.servers[peer].epoch;
+            }
+            Step::CloseSource | Step::CloseTarget => state.servers[node].flag = None,
+            Step::MoveKeys => Self::migrate(state, node, peer, dies),
+            Step::Import | Step::Migrate | Step::Release | Step::Done => {}
+        }
+    }
+
+    /// Migrates one key. Overwrites a different value on the receiver only if the sender's copy is known to be newer.
+    pub(super) fn migrate(state: &mut State, node: Id, peer: Id, dies: bool) {
+        let open = state.servers[node].flag.is_some() || state.servers[node].owns(node);
+        let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
+        let receives = state.servers[peer].accepts_asking(peer)
+            // A migrating server replies with `ASK` for a key that it does not have.
+            && !(state.servers[peer].values[key].is_none()
+                && matches!(state.servers[peer].flag, Some(Flag::Migrating(_))));
+        let Some(value) = state.servers[node].values[key].filter(|_| open && receives) else { return };
+        let authoritative =
+            matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !state.servers[node].was_promoted;
+        match state.servers[peer].values[key] {
+            // Conflicting values block the slot until an operator intervenes.
+            Some(other) if other != value && !authoritative => return,
+            _ => state.servers[peer].values[key] = Some(value),
+        }
+        if dies {
+            state.servers[node].up = false;
+        } else {
+            state.servers[node].values[key] = None;
+            if state.failovers > 0 {
+                state.behind = Some((node, key, value));
+            }
+        }
+    }
+
+    /// Models a `MIGRATE` timeout. The Lua script around `MIGRATE` then atomically marks the slot as migrating to a
+    /// third primary.
+    pub(super) fn migrate_with_timeout(&self, state: &mut State, node: Id, peer: Id) {
+        let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
+        let value = state.servers[node].values[key].expect("the key exists");
+        state.late = Some((key, value, peer));
+        if self.flaw != Flaw::NoGuard && matches!(state.servers[node].flag, Some(Flag::Migrating(_))) {
+            state.servers[node].flag = Some(Flag::Migrating(THIRD_PRIMARY));
+            state.in_doubt[key] = true;
+        }
+    }
+
+    /// Follows redirects to the server that handles a command for `key`.
+    pub(super) fn route(state: &State, key: usize) -> Route {
+        let Some(mut node) = Self::primary(state, FROM) else { return Route::Down };
+        for _ in 0..4 {
+            let server = &state.servers[node];
+            if !server.up {
+                return Route::Down;
+            }
+            if !server.owns(node) {
+                node = server.owner;
+                continue;
+            }
+            return match &server.flag {
+                // The source and the third primary redirect the client to each other until the target is reachable
+                // again.
+                Some(Flag::Migrating(THIRD_PRIMARY)) if server.values[key].is_none() => Route::Down,
+                Some(Flag::Migrating(to)) if server.values[key].is_none() => {
+                    if !state.servers[*to].up {
+                        Route::Down
+                    } else if state.servers[*to].accepts_asking(*to) {
+                        Route::Served(*to)
+                    } else {
+                        Route::Unserved
+                    }
+                }
+                _ => Route::Served(node),
+            };
+        }
+        Route::Unserved
+    }
+
+    /// Promotes a replica. The model assumes that the replica knows the slot's latest owner, because ownership changes
+    /// are broadcast immediately and a failover takes at least the node timeout. A replica that missed the change would
+    /// take the slot back, which the driver cannot prevent.
+    pub(super) fn fail_over(&self, state: &mut State, id: Id, behind: bool) {
+        // Drop the coordinators' probes and pending commands, because they expire long before a failover completes (see
+        // `deadline.rs`).
+        for coordinator in &mut state.coordinators {
+            coordinator.pending = None;
+            coordinator.source = None;
+        }
+        let mut values = state.servers[id].values;
+        if let Some((_, key, value)) = state.behind.take().filter(|_| behind) {
+            values[key].get_or_insert(value);
+        }
+        let claims = |node: &Id| state.servers[*node].is_primary && state.servers[*node].owns(*node);
+        let newest_claimant = (0..4).filter(claims).max_by_key(|&node| state.servers[node].epoch);
+        let owner = newest_claimant.unwrap_or(state.servers[id].owner);
+        state.failovers -= 1;
+        state.current_epoch += 1;
+        let epoch = state.current_epoch;
+        let (owner, claim) = if owner == id { (id + 1, epoch) } else { (owner, state.servers[owner].epoch) };
+        state.servers[id].is_primary = false;
+        let was_promoted = self.flaw != Flaw::TrustedReplica;
+        state.servers[id + 1] =
+            Server { up: true, is_primary: true, owner, claim, epoch, flag: None, values, was_promoted };
+    }
+
+    pub(super) fn fail_over_at_hand_over(state: &mut State, source_notified: bool) {
+        let epoch = state.current_epoch + 1;
+        state.servers[TARGET] =
+            Server { up: false, owner: TARGET, claim: epoch, epoch, ..state.servers[SOURCE].clone() };
+        if source_notified {
+            Self::gossip(state, TARGET, SOURCE);
+        }
+        state.current_epoch = epoch + 1;
+        let replica = &mut state.servers[TARGET_REPLICA];
+        replica.is_primary = true;
+        replica.was_promoted = true;
+        replica.epoch = epoch + 1;
+    }
+
+    /// Models `withdraw_losing_claims`: if both nodes claim the slot and the receiver's config epoch is not higher, the
+    /// receiver imports the slot instead. Returns whether that happened.
+    pub(super) fn withdraw_losing_claim(state: &mut State, sender: Id, receiver: Id) -> bool {
+        let owns = state.servers[sender].owns(sender);
+        let epoch = state.servers[sender].epoch;
+        let server = &mut state.servers[receiver];
+        let is_losing = owns && server.owns(receiver) && server.epoch <= epoch;
+        if is_losing {
+            server.owner = sender;
+            server.claim = epoch;
+            server.flag = Some(Flag::Importing(sender));
+        }
+        is_losing
+    }
+
+    pub(super) fn gossip(state: &mut State, from: Id, to: Id) {
+        let epoch = state.servers[from].epoch;
+        let receiver = &mut state.servers[to];
+        // An importing node ignores gossip about the slot.
+        if matches!(receiver.flag, Some(Flag::Importing(_))) || receiver.claim >= epoch {
+            return;
+        }
+        if receiver.owns(to) {
+            // A node that loses the slot through gossip deletes its keys in the slot but keeps its `MIGRATING` flag.
+            receiver.values = [None; KEYS];
+        }
+        receiver.owner = from;
+        receiver.claim = epoch;
+    }
+}

@@ -1,0 +1,184 @@
+//! Builds `CLUSTER SETSLOT` commands and claims slots in batches. A node *claims* a slot by assigning it to itself.
+//!
+//! Claiming an importing slot broadcasts a `PONG`, and every receiver then scans all slots and syncs `nodes.conf`. That
+//! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
+//! `clusterCommand` and `clusterUpdateSlotsConfigWith` in Redis 6.2 to 8.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use redis::Cmd;
+use slotkeeper_core::domain::{NodeId, SLOT_COUNT, Slot};
+use tokio::time::{Instant, sleep};
+
+use super::conn::connection::Connection;
+use super::conn::error::{ConnectionError, Reply};
+use super::conn::reply::command;
+use super::deadline::{self, deadline_check, deadline_ms, is_late};
+use super::probe::NodeProbe;
+use super::throttle::pipeline_size;
+use crate::Lease;
+
+/// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.
+const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A Lua script that bumps the config epoch and claims the slots. Only the last slot is still `IMPORTING` when it is
+/// claimed, so the server broadcasts only once. `MULTI` would not work, because a server above `maxmemory` rejects
+/// every command in a transaction.
+const SCRIPT: &str = concat!(
+    deadline_check!("2"),
+    "\
+redis.call('CLUSTER', 'BUMPEPOCH')
+for at = 3, #ARGV - 1 do
+  redis.call('CLUSTER', 'SETSLOT', ARGV[at], 'STABLE')
+  redis.call('CLUSTER', 'SETSLOT', ARGV[at], 'NODE', ARGV[1])
+end
+return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
+);
+
+/// The estimated server time for one `SETSLOT`.
+pub(crate) const SETSLOT_COST: Duration = Duration::from_micros(3);
+/// The estimated server time for a `SETSLOT NODE` that makes the server the owner, including the broadcast to other
+/// nodes.
+const CLAIM_COST: Duration = Duration::from_micros(25);
+
+/// A `CLUSTER SETSLOT` subcommand.
+#[derive(Clone, Copy)]
+pub(crate) enum SetSlot<'a> {
+    Importing(&'a NodeId),
+    Migrating(&'a NodeId),
+    Node(&'a NodeId),
+    Stable,
+}
+
+pub(crate) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
+    let mut set = command(&["CLUSTER", "SETSLOT"]);
+    set.arg(slot.get());
+    match state {
+        SetSlot::Importing(node) => set.arg("IMPORTING").arg(node.as_str()),
+        SetSlot::Migrating(node) => set.arg("MIGRATING").arg(node.as_str()),
+        SetSlot::Node(node) => set.arg("NODE").arg(node.as_str()),
+        SetSlot::Stable => set.arg("STABLE"),
+    };
+    set
+}
+
+/// Makes a server the owner of slots that it imports. Returns one reply per slot.
+pub(crate) async fn claim_slots(
+    conn: &Connection,
+    server: &NodeProbe,
+    slots: &[Slot],
+    max_block_time: Duration,
+) -> Result<Vec<Reply>, ConnectionError> {
+    // If the server has no slots yet, claim the first slot separately. A primary that loses all its slots at once to a
+    // previously empty node becomes that node's replica, regardless of `cluster-allow-replica-migration`.
+    let owns_nothing = server.view.myself().is_none_or(|me| me.ranges.is_empty());
+    let (first, rest) = slots.split_at(usize::from(owns_nothing).min(slots.len()));
+    // Compute one deadline for all chunks, because a single probe showed that taking these slots is safe, and it
+    // becomes outdated.
+    let deadline_ms = deadline_ms(server);
+    let mut replies = claim_each(conn, server, deadline_ms, first, max_block_time).await?;
+    for chunk in rest.chunks(pipeline_size(max_block_time, 2 * SETSLOT_COST)) {
+        replies.extend(match claim_in_script(conn, server, deadline_ms, chunk).await? {
+            Some(reply) => vec![reply; chunk.len()],
+            // The batch script was skipped or failed. Send one command per slot, which works without Lua and reports
+            // each slot's error separately.
+            None => claim_each(conn, server, deadline_ms, chunk, max_block_time).await?,
+        });
+    }
+    Ok(replies)
+}
+
+/// Waits up to `GOSSIP_TIMEOUT` until the source has learned through gossip that `owner` now owns `slot`.
+///
+/// If the source gets `SETSLOT NODE` before that, it can still receive an older gossip message in which the new owner
+/// does not list the slot. Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3 then set `owner_not_claiming_slot` permanently. If
+/// the slot later moves back, one delayed message makes them delete its keys
+/// (<https://github.com/redis/redis/pull/12564>).
+pub(crate) async fn wait_for_gossip(
+    conn: &Connection,
+    lease: &Lease,
+    slot: Slot,
+    owner: &NodeId,
+) -> Result<(), ConnectionError> {
+    let started = Instant::now();
+    while still_owns(conn, slot, owner).await? && started.elapsed() < GOSSIP_TIMEOUT {
+        // Gossip usually arrives within a round trip, so do not sleep at first.
+        if started.elapsed() > POLL_INTERVAL {
+            sleep(POLL_INTERVAL).await;
+        }
+        lease.held().await;
+    }
+    lease.held().await;
+    Ok(())
+}
+
+/// Returns whether the source still considers itself the owner of a migrating slot. Looks up a key in the slot and
+/// checks for `MOVED`, which is much cheaper than `CLUSTER NODES`.
+async fn still_owns(conn: &Connection, slot: Slot, owner: &NodeId) -> Result<bool, ConnectionError> {
+    let mut usage = command(&["MEMORY", "USAGE"]);
+    usage.arg(&PROBE_KEYS[usize::from(slot.get())]);
+    match conn.request(&usage, conn.timeout()).await? {
+        Ok(_) => Ok(true),
+        Err(error_reply) if error_reply.code() == "ASK" => Ok(true),
+        Err(error_reply) if error_reply.code() == "MOVED" => Ok(false),
+        // The key lookup is denied or the cluster is down. Repeat `SETSLOT MIGRATING` instead, which changes nothing
+        // and succeeds only on the slot's owner.
+        Err(_) => Ok(conn.request(&set_slot(slot, SetSlot::Migrating(owner)), conn.timeout()).await?.is_ok()),
+    }
+}
+
+/// For each slot, a two-byte key name that hashes to that slot.
+static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
+    let mut names = vec![[0; 2]; SLOT_COUNT];
+    for name in (0..=u16::MAX).map(u16::to_be_bytes) {
+        names[usize::from(Slot::of_key(&name).get())] = name;
+    }
+    names
+});
+
+/// Claims all slots with one Lua script. Returns `None` if they must be claimed individually instead.
+async fn claim_in_script(
+    conn: &Connection,
+    server: &NodeProbe,
+    deadline_ms: u64,
+    slots: &[Slot],
+) -> Result<Option<Reply>, ConnectionError> {
+    // Valkey's `SETSLOT` blocks until replicas acknowledge it, which is not allowed in a script.
+    if slots.len() < 2 || server.is_valkey {
+        return Ok(None);
+    }
+    let mut eval = command(&["EVAL", SCRIPT, "0", server.id.as_str()]);
+    eval.arg(deadline_ms);
+    for slot in slots {
+        eval.arg(slot.get());
+    }
+    let reply = conn.request(&eval, conn.timeout()).await?;
+    Ok(Some(reply).filter(|reply| reply.as_ref().err().is_none_or(is_late)))
+}
+
+async fn claim_each(
+    conn: &Connection,
+    server: &NodeProbe,
+    deadline_ms: u64,
+    slots: &[Slot],
+    max_block_time: Duration,
+) -> Result<Vec<Reply>, ConnectionError> {
+    let mut replies = Vec::with_capacity(slots.len());
+    for chunk in slots.chunks(pipeline_size(max_block_time, CLAIM_COST)) {
+        let commands = chunk.iter().map(|slot| set_slot(*slot, SetSlot::Node(&server.id))).collect();
+        replies.extend(deadline::pipeline_with_deadline(conn, server, deadline_ms, commands).await?);
+    }
+    Ok(replies)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_slot_has_a_probe_key() {
+        assert!(Slot::all().all(|slot| Slot::of_key(&PROBE_KEYS[usize::from(slot.get())]) == slot));
+    }
+}

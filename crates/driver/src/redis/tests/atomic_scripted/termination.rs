@@ -1,0 +1,163 @@
+//! Migrations that cannot complete: retries are bounded, and abandoned tasks do not remain on the servers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ActionKind, ShardId};
+use tokio::time::{sleep, timeout};
+
+use super::super::fenced::driver_with_lease_expiring_at;
+use super::super::fixture::{TIMEOUT, driver};
+use super::{SOURCE, Shared, TARGET, job, migrate, start, task};
+use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::{Settings, hints};
+use crate::{Driver as _, DriverError, Hint, Job, Reason};
+
+const DIALECTS: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
+
+/// Servers keep tasks only in memory, so a server that crashes on every attempt never lists a failed task. The driver
+/// must count the missing tasks as failures, or it would retry forever.
+#[tokio::test(flavor = "multi_thread")]
+async fn disappearing_tasks_count_as_failed_attempts() {
+    for dialect in DIALECTS {
+        let fake = start(Some(dialect), |tasks, _, _| tasks.clear());
+        let DriverError::Failed(reason) = migrate(&fake).await.unwrap_err() else { panic!("expected Failed") };
+        assert!(reason.message.starts_with("atomic migration failed 5 times: the task has disappeared: "), "{reason}");
+        assert_eq!(fake.lock().unwrap().commands.len(), 5);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ending_rollout_starts_no_task() {
+    for dialect in DIALECTS {
+        let fake = start(Some(dialect), |_, _, _| {});
+        let result = driver(Settings::default()).execute(&Job { ending: true, ..job(&fake) }).await;
+        assert_eq!(result, Err(DriverError::Failed("the rollout ended before the migration started".into())));
+        assert_eq!(fake.lock().unwrap().commands, [""; 0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_lease_starts_no_task() {
+    for dialect in DIALECTS {
+        let fake = start(Some(dialect), |_, _, _| {});
+        let (driver, lease) = driver_with_lease_expiring_at("before-ask");
+        let job = Job { lease, ..job(&fake) };
+        let lease_expired = async {
+            while job.lease.holds() {
+                sleep(Duration::from_millis(10)).await;
+            }
+            sleep(Duration::from_millis(200)).await;
+        };
+        tokio::select! {
+            result = driver.execute(&job) => panic!("{result:?}"),
+            () = lease_expired => {}
+        }
+        assert_eq!(fake.lock().unwrap().commands, [""; 0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_for_another_snapshot_is_reported() {
+    let assert_reported = async |dialect: Dialect, state: &'static str| {
+        let fake = start(Some(dialect), move |tasks, _, _| {
+            for task in tasks {
+                task.state = state;
+            }
+        });
+        let (job, driver) = (job(&fake), driver(Settings::default()));
+        let first = async {
+            tokio::select! {
+                result = driver.execute(&job) => panic!("{result:?}"),
+                () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
+            }
+        };
+        let message = timeout(TIMEOUT, first).await.unwrap();
+        assert!(message.contains(&format!("the task is not progressing: {state}; hint: ")), "{message}");
+    };
+    tokio::join!(
+        assert_reported(Dialect::Valkey, "waiting-to-snapshot"),
+        assert_reported(Dialect::Redis, "init-rdbchannel")
+    );
+}
+
+fn job_with_ranges(fake: &Shared, ranges: &[&str]) -> Job {
+    let mut job = job(fake);
+    let (from, to) = (ShardId::new(SOURCE).unwrap(), ShardId::new(TARGET).unwrap());
+    let ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
+    job.action.kind = ActionKind::MoveSlots { from, to, ranges };
+    job
+}
+
+/// A partially migrated action continues during an abort, and has to wait because Redis runs one task at a time.
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_action_does_not_busy_poll_during_abort() {
+    let fake = start(Some(Dialect::Redis), |tasks, moved, _| {
+        moved.insert(0);
+        for task in tasks {
+            task.state = "accumulate-buffer";
+        }
+    });
+    let driver = Arc::new(driver(Settings::default()));
+    let (shared_driver, other) = (Arc::clone(&driver), job_with_ranges(&fake, &["1-3"]));
+    let other = tokio::spawn(async move { shared_driver.execute(&other).await });
+    while fake.lock().unwrap().commands.is_empty() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let (job, before) = (job_with_ranges(&fake, &["0", "10"]), fake.lock().unwrap().polls);
+    job.progress.mark_ending();
+    assert!(timeout(Duration::from_secs(1), driver.execute(&job)).await.is_err(), "the job must stay queued");
+    let polls = fake.lock().unwrap().polls - before;
+    assert!(polls < 100, "{polls} polls in one second");
+    other.abort();
+}
+
+/// A new leader knows neither the target's capabilities nor the tasks that its predecessor started.
+#[tokio::test(flavor = "multi_thread")]
+async fn inherited_task_with_unreachable_target_is_cancelled_or_reported() {
+    let run = async |dialect: Dialect| {
+        let fake = start(Some(dialect), |_, _, _| {});
+        fake.lock().unwrap().tasks.push(task(7, "0-3 5-9", "snapshotting"));
+        let mut job = job(&fake);
+        let shards = &mut Arc::make_mut(&mut job.topology).shards;
+        // Nothing listens on this port.
+        shards.iter_mut().find(|shard| shard.id.as_str() == TARGET).unwrap().primary.port = 1;
+        let result = driver(Settings::default()).execute(&job).await;
+        let commands = fake.lock().unwrap().commands.clone();
+        (result, commands)
+    };
+    let (valkey, redis) = tokio::join!(run(Dialect::Valkey), run(Dialect::Redis));
+    assert!(matches!(valkey.0, Err(DriverError::Failed(_))), "{valkey:?}");
+    assert_eq!(valkey.1, ["source: CLUSTER CANCELSLOTMIGRATIONS"]);
+    // On Redis only the target can cancel the task.
+    let expected = "is still migrating the slots: ";
+    assert!(matches!(&redis.0, Err(DriverError::Incomplete(reason)) if reason.contains(expected)), "{redis:?}");
+    assert_eq!(redis.1, [""; 0]);
+}
+
+/// A hint must not suggest an immediate `rollout resume` while the rollout is running, aborting or rolling back,
+/// because the command would be rejected.
+#[tokio::test(flavor = "multi_thread")]
+async fn hint_matches_the_rollout_state() {
+    let job = job(&start(None, |_, _, _| {}));
+    let hint = |error: DriverError| hints::add_follow_up(&job, error).reason().hint.to_string();
+    let down = || Reason::new("node is down", Hint::fix("start it"));
+    let big = || Reason::new("key is too large", hints::big_key());
+    let (fix, alternative) = (
+        "delete or shrink the key",
+        "run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`",
+    );
+    assert_eq!(hint(DriverError::Incomplete(down())), "start it, then run `rollout resume`");
+    assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then run `rollout resume`; or {alternative}"));
+    let later = "then run `rollout resume` after the other actions have finished";
+    assert_eq!(hint(DriverError::Failed(down())), format!("start it, {later}"));
+    assert_eq!(hint(DriverError::Failed(big())), format!("{fix}, {later}; or {alternative}"));
+
+    // The rollout is aborted while the action runs.
+    job.progress.mark_ending();
+    assert_eq!(hint(DriverError::Incomplete(down())), "start it; the rollout then ends automatically");
+    assert_eq!(hints::add_follow_up(&job, DriverError::Failed(down())), DriverError::Failed(down()));
+    for error in [DriverError::Incomplete(big()), DriverError::Failed(big())] {
+        assert!(!hint(error).contains("rollout resume"));
+    }
+}

@@ -1,0 +1,124 @@
+//! Recovery after a target saves its new slots to `nodes.conf`, fails before it tells other nodes, and restarts after
+//! its replica was promoted.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use redis::cmd;
+use slotkeeper_core::domain::{ActionKind, LOST_NODE_ACK, NodeId, Slot};
+use slotkeeper_test_support::{Flavor, test_on};
+
+use super::fixture::{Cluster, Server, key_in};
+use crate::{Direction, DriverError, Job};
+
+const SOURCE: usize = 0;
+const FORMER: usize = 2;
+const PROMOTED: usize = 5;
+const SLOTS: [u16; 3] = [0, 1, 2];
+const KEYS: usize = 12;
+
+fn keys() -> impl Iterator<Item = Vec<u8>> {
+    SLOTS.into_iter().flat_map(|slot| (0..KEYS).map(move |number| key_in(slot, number)))
+}
+
+fn set_slots(server: &Server, state: &[&str]) {
+    for slot in SLOTS {
+        server.call(&[&["CLUSTER", "SETSLOT", &slot.to_string()], state].concat());
+    }
+}
+
+/// Runs `command` for every test key, with the key's name as both arguments. The server does not own the slots, so they
+/// are set to `IMPORTING` first.
+fn write_as_importer(server: &Server, owner: &NodeId, command: &str) {
+    set_slots(server, &["IMPORTING", owner.as_str()]);
+    let mut connection = server.connect().unwrap();
+    for key in keys() {
+        cmd("ASKING").exec(&mut connection).unwrap();
+        cmd(command).arg(&key).arg(&key).exec(&mut connection).unwrap();
+    }
+    set_slots(server, &["STABLE"]);
+}
+
+/// Returns a cluster in which the former primary has the only copy of the slots, and the interrupted job. A real crash
+/// would have to hit a window of microseconds, so this function adds the slots to the node's `nodes.conf` instead.
+fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
+    let mut cluster =
+        Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, FORMER, &[(0, 2)]);
+    let source = cluster.servers[SOURCE].id();
+    write_as_importer(&cluster.servers[FORMER], &source, "SET");
+    cluster.settle_replicas(FORMER);
+    let (_, dir): (String, String) =
+        redis::from_redis_value(cluster.servers[FORMER].call(&["CONFIG", "GET", "dir"])).unwrap();
+    assert_eq!(cluster.fail_over(FORMER), PROMOTED);
+    cluster.settle();
+    write_as_importer(&cluster.servers[PROMOTED], &source, "DEL");
+
+    let path = Path::new(&dir).join("nodes.conf");
+    let config = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(path, config.replace(" 0-5460", " 3-5460").replace(" 10922-16383", " 0-2 10922-16383")).unwrap();
+    restart_former_primary(&mut cluster);
+    cluster.assert_owned(0, FORMER);
+    assert_keys_readable(&cluster);
+    (cluster, job)
+}
+
+fn restart_former_primary(cluster: &mut Cluster) {
+    cluster.servers[FORMER].run();
+    let owned =
+        || cluster.servers[FORMER].view().myself().unwrap().ranges.iter().map(|range| range.count()).sum::<usize>();
+    cluster.wait("the former primary owns only the new slots", || owned() == SLOTS.len());
+    cluster.settle();
+}
+
+fn assert_keys_readable(cluster: &Cluster) {
+    for key in keys() {
+        assert_eq!(cluster.on_owner::<Option<Vec<u8>>>(&key, cmd("GET").arg(&key)), Some(key));
+    }
+}
+
+async fn move_recovers_slots_and_reattaches_node(flavor: Flavor) {
+    let (cluster, job) = split_target_shard(flavor);
+    cluster.execute(&job).await.unwrap();
+    cluster.assert_owned(0, PROMOTED);
+    assert_keys_readable(&cluster);
+    assert!(!cluster.servers[FORMER].is_primary());
+    assert_eq!(job.progress.pending_data_loss(), None);
+}
+test_on!(move_recovers_slots_and_reattaches_node: redis7, redis8, valkey);
+
+async fn rollback_recovers_slots(flavor: Flavor) {
+    let (cluster, job) = split_target_shard(flavor);
+    cluster.execute(&Job { direction: Direction::Back, ending: true, ..job }).await.unwrap();
+    cluster.assert_owned(0, SOURCE);
+    assert_keys_readable(&cluster);
+}
+test_on!(rollback_recovers_slots: redis7, redis8, valkey);
+
+async fn assert_blocked(cluster: &Cluster, job: &Job) {
+    let result = cluster.execute(job).await;
+    assert!(matches!(&result, Err(DriverError::Incomplete(cause)) if cause.contains(LOST_NODE_ACK)), "{result:?}");
+}
+
+async fn move_waits_for_unreachable_owner(flavor: Flavor) {
+    let (mut cluster, job) = split_target_shard(flavor);
+    cluster.servers[FORMER].kill();
+    assert_blocked(&cluster, &job).await;
+    restart_former_primary(&mut cluster);
+    cluster.execute(&job).await.unwrap();
+    cluster.assert_owned(0, PROMOTED);
+    assert_keys_readable(&cluster);
+}
+test_on!(move_waits_for_unreachable_owner: redis7, redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreachable_owner_loses_slots_only_when_acknowledged() {
+    let (mut cluster, job) = split_target_shard(Flavor::Redis7);
+    let former = cluster.servers[FORMER].id();
+    let repair = ActionKind::RepairSlot { slot: Slot::at(0), owner: cluster.shard(SOURCE) };
+    cluster.servers[FORMER].kill();
+    assert_blocked(&cluster, &cluster.job_for(&job.topology, repair)).await;
+    cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job.clone() }).await.unwrap();
+    assert_eq!(job.progress.pending_data_loss().unwrap().1.to_string(), "0-2");
+    cluster.assert_owned(0, PROMOTED);
+}

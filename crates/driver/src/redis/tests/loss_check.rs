@@ -1,0 +1,185 @@
+//! The check for lost keys after each action, on real servers.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use redis::{Connection, cmd};
+use slotkeeper_test_support::{Flavor, test_on};
+
+use super::fixture::{Cluster, driver, key_in};
+use crate::redis::{Failpoints, Settings};
+use crate::{Driver as _, Job, ProgressReporter};
+
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+const KEYS: usize = 20;
+
+/// The failpoints at the start (`BEFORE`) and end (`AFTER`) of a migration, each as `[classic, atomic]`.
+const BEFORE: [&str; 2] = ["before-import", "before-ask"];
+const AFTER: [&str; 2] = ["after-release", "after-task"];
+
+fn run(connection: &mut Connection, line: &str) {
+    let args: Vec<&str> = line.split(' ').collect();
+    cmd(args[0]).arg(&args[1..]).exec(connection).unwrap();
+}
+
+fn fill(cluster: &Cluster, slot: u16, options: &[&str]) {
+    let mut connection = cluster.servers[SOURCE].connect().unwrap();
+    for number in 0..KEYS {
+        cmd("SET").arg(key_in(slot, number)).arg(number).arg(options).exec(&mut connection).unwrap();
+    }
+}
+
+/// Migrates `slot` and `slot + 1`, and runs `interfere` on `server` at the first of `failpoints` that is reached.
+async fn migrate_with(
+    cluster: &Cluster,
+    slot: u16,
+    failpoints: [&'static str; 2],
+    server: usize,
+    interfere: impl FnOnce(&mut Connection) + Send + 'static,
+) -> Job {
+    let pending = Arc::new(Mutex::new(Some((cluster.servers[server].connect().unwrap(), interfere))));
+    let hook = Arc::clone(&pending);
+    let failpoints = Failpoints::new(move |name| {
+        if let Some((mut connection, interfere)) = hook.lock().unwrap().take_if(|_| failpoints.contains(&name)) {
+            interfere(&mut connection);
+        }
+        Box::pin(async {})
+    });
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(slot, slot + 1)]);
+    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    assert!(pending.lock().unwrap().is_none(), "no failpoint was reached");
+    job
+}
+
+/// The test reloads an old snapshot to simulate a key loss that no server statistic records.
+async fn unexplained_loss_names_the_slots(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    cluster.servers[TARGET].call(&["SAVE"]);
+    fill(&cluster, 100, &[]);
+    let job = migrate_with(&cluster, 100, AFTER, TARGET, |target| {
+        run(target, "DEBUG RELOAD NOSAVE");
+        // The check must not attribute the missing keys to reads, or to writes that cannot delete keys.
+        run(target, "SET a 1");
+        run(target, "GET a");
+    })
+    .await;
+    let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
+    assert_eq!(slots.to_string(), "100");
+    assert!(message.contains("20 fewer keys"), "{message}");
+}
+test_on!(unexplained_loss_names_the_slots: redis7, redis8, valkey);
+
+async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    let assert_quiet = |job: Job| {
+        assert_eq!(job.progress.pending_data_loss(), None);
+        assert_eq!(job.progress.warning(), None);
+    };
+    for (slot, failpoints, server) in [(100, BEFORE, SOURCE), (200, AFTER, TARGET)] {
+        fill(&cluster, slot, &[]);
+        let delete = move |connection: &mut Connection| {
+            let keys: Vec<_> = (0..KEYS).map(|number| key_in(slot, number)).collect();
+            cmd("EVAL").arg("return redis.call('DEL', unpack(KEYS))").arg(KEYS).arg(keys).exec(connection).unwrap();
+        };
+        assert_quiet(migrate_with(&cluster, slot, failpoints, server, delete).await);
+
+        fill(&cluster, slot + 2, &[]);
+        let evict = |connection: &mut Connection| {
+            run(connection, "CONFIG SET maxmemory-policy allkeys-random maxmemory 1");
+            while cmd("DBSIZE").query::<u64>(connection).unwrap() > 0 {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            run(connection, "CONFIG SET maxmemory-policy noeviction maxmemory 0");
+        };
+        assert_quiet(migrate_with(&cluster, slot + 2, failpoints, server, evict).await);
+
+        fill(&cluster, slot + 4, &["PX", "700"]);
+        let expire = |_: &mut Connection| std::thread::sleep(Duration::from_millis(1200));
+        assert_quiet(migrate_with(&cluster, slot + 4, failpoints, server, expire).await);
+    }
+    // Keys that have already expired but are still in the initial key count must not be reported as lost.
+    cluster.servers[SOURCE].call(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
+    fill(&cluster, 300, &["PX", "50"]);
+    assert_quiet(migrate_with(&cluster, 300, BEFORE, SOURCE, |_| std::thread::sleep(Duration::from_millis(100))).await);
+}
+test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
+
+/// The test uses `CONFIG RESETSTAT` to simulate a restart, which resets the server's delete and expiry counters.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_counters_are_estimated_from_earlier_deletes() {
+    let cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &[]);
+    for (slot, failpoints, server, removed) in
+        [(100, BEFORE, SOURCE, 2), (200, AFTER, TARGET, 2), (300, AFTER, TARGET, 15)]
+    {
+        fill(&cluster, slot, &[]);
+        for number in KEYS - 3..KEYS {
+            cmd("DEL").arg(key_in(slot, number)).exec(&mut cluster.servers[SOURCE].connect().unwrap()).unwrap();
+        }
+        let job = migrate_with(&cluster, slot, failpoints, server, move |connection| {
+            for number in 0..removed {
+                cmd("DEL").arg(key_in(slot, number)).exec(connection).unwrap();
+            }
+            run(connection, "CONFIG RESETSTAT");
+        })
+        .await;
+        if removed == 2 {
+            assert_eq!(job.progress.pending_data_loss(), None);
+            let warning = format!("{:?}", job.progress.warning());
+            assert!(warning.contains("key counts could not be verified"), "{warning}");
+        } else {
+            let (_, _, message) = job.progress.pending_data_loss().expect("six earlier deletes do not explain 15");
+            assert!(message.contains("15 fewer keys"), "{message}");
+        }
+    }
+}
+
+/// The target starts to reject writes after the driver has chosen atomic migration, so only the key loss check after
+/// the migration can notice it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires Redis 8"]
+async fn rejected_import_is_reported_on_redis8() {
+    let cluster = Cluster::start_with(&Flavor::Redis8.binary(), (2, 0, 0), &[]);
+    fill(&cluster, 100, &[]);
+    let job =
+        migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;
+    assert_eq!(cluster.servers[TARGET].keys_in(100), 0);
+    let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
+    assert_eq!(slots.to_string(), "100-101");
+    assert!(message.contains("unexpected_error_replies"), "{message}");
+}
+
+/// The target rejects an import while there is no leader, so the next leader has no key counts from before it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires Redis 8"]
+async fn resumed_action_warns_of_rejected_imports_on_redis8() {
+    let cluster = Cluster::start_with(&Flavor::Redis8.binary(), (2, 0, 0), &[]);
+    fill(&cluster, 100, &[]);
+    let job =
+        migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;
+    cluster.servers[TARGET].call(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    let job = Job { resumed: true, progress: ProgressReporter::default(), ..job };
+    cluster.execute(&job).await.unwrap();
+    let warning = job.progress.warning().expect("the possible loss is reported");
+    assert!(warning.contains("slots 100-101: keys may be missing"), "{warning}");
+}
+
+/// No later action involves the target, so only the check at the end of the rollout can find the loss.
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_after_the_last_action_is_reported_once() {
+    let mut cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &["--appendonly", "no"]);
+    fill(&cluster, 100, &[]);
+    let (driver, job) =
+        (driver(Settings::default()), cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 101)]));
+    driver.execute(&job).await.unwrap();
+    cluster.servers[TARGET].kill();
+    cluster.servers[TARGET].run();
+    cluster.settle();
+    for expected in [Some("100".to_owned()), None] {
+        let (topology, progress) = (cluster.topology(), ProgressReporter::default());
+        let check = || driver.check_moved_keys(&job.cluster, &job.plan, &topology, &progress);
+        // The first attempt can use a connection from before the restart.
+        assert!(check().await.is_ok() || check().await.is_ok());
+        assert_eq!(progress.pending_data_loss().map(|(_, slots, _)| slots.to_string()), expected);
+    }
+}

@@ -1,0 +1,78 @@
+//! A test driver that runs a script and records its calls.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::{ActionId, DriverKind, SlotSet, Topology};
+
+use super::{Direction, Driver, DriverError, Job};
+
+/// Computes a call's result from the job and the number of earlier calls for the same action and direction.
+pub type Script = dyn Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync;
+
+/// A driver controlled by a [`Script`]. Clones share their state.
+#[derive(Clone)]
+pub struct Scripted {
+    kind: DriverKind,
+    script: Arc<Script>,
+    calls: Arc<Mutex<Vec<(ActionId, Direction)>>>,
+    verify_result: Arc<Mutex<Result<(), DriverError>>>,
+    closed: Arc<Mutex<Result<(), DriverError>>>,
+}
+
+impl Scripted {
+    /// Creates a driver that reports itself as `kind`.
+    pub fn new(
+        kind: DriverKind,
+        script: impl Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync + 'static,
+    ) -> Self {
+        let ok = || Arc::new(Mutex::new(Ok(())));
+        Self { kind, script: Arc::new(script), calls: Arc::default(), verify_result: ok(), closed: ok() }
+    }
+
+    /// Sets the result of future `verify` calls.
+    pub fn set_verify_result(&self, verify_result: Result<(), DriverError>) {
+        *self.verify_result.lock().unwrap_or_else(PoisonError::into_inner) = verify_result;
+    }
+
+    /// Sets the result of future checks for open slots.
+    pub fn set_closed(&self, closed: Result<(), DriverError>) {
+        *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = closed;
+    }
+
+    /// Returns all `execute` calls so far.
+    #[must_use]
+    pub fn calls(&self) -> Vec<(ActionId, Direction)> {
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Driver for Scripted {
+    fn kind(&self) -> DriverKind {
+        self.kind
+    }
+
+    fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
+        let call = (job.action.id, job.direction);
+        let earlier = {
+            let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+            calls.push(call);
+            calls.iter().filter(|earlier| **earlier == call).count() - 1
+        };
+        (self.script)(job, earlier)
+    }
+
+    fn verify_slots_closed<'a>(
+        &'a self,
+        _topology: &'a Topology,
+        _slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        let closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Box::pin(std::future::ready(closed))
+    }
+
+    fn verify<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
+        let verify_result = self.verify_result.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Box::pin(std::future::ready(verify_result))
+    }
+}

@@ -1,0 +1,142 @@
+//! Evaluates each hash family independently, so that callers can run them in parallel, and combines the results.
+
+use slotkeeper_core::domain::{
+    Comparison, Evenness, Family, FamilyMetrics, Millionths, Outcome, PlacedNode, SLOT_COUNT,
+};
+
+use super::build;
+use super::error::HashingError;
+use super::event::describe;
+use super::key::Key;
+use super::metrics::{hot, measure, misses, takeover};
+use super::placement::{Member, Placement};
+use super::recommendation::{advice, imbalance_note};
+use super::sample::Sample;
+use super::scenario::Scenario;
+
+/// Evaluates one family. `clock` returns monotonic nanoseconds and is used only to time lookups.
+#[must_use]
+pub fn evaluate(scenario: &Scenario, sample: &Sample, family: Family, clock: &dyn Fn() -> u64) -> Outcome {
+    let figures = compute_metrics(scenario, sample, family, clock).map_err(|error| error.to_string());
+    Outcome { family, figures }
+}
+
+fn compute_metrics(
+    scenario: &Scenario,
+    sample: &Sample,
+    family: Family,
+    clock: &dyn Fn() -> u64,
+) -> Result<FamilyMetrics, HashingError> {
+    let before = build(family, &scenario.before, scenario.options.tuning, scenario.table.as_ref())?;
+    let after = before.with_members(&scenario.after)?;
+    let old = before.place(&sample.keys);
+    let new = after.place(&sample.keys);
+    let (keys_moved, stray_moves) = measure::moves(scenario, &old, &new);
+    let least = measure::least_moves(scenario, sample.len());
+    let tally = measure::tally(&new, None, scenario.node_count);
+    let requests = measure::tally(&new, Some(&sample.counts), scenario.node_count);
+    let subset = sample.subsample(measure::COPY_KEYS);
+    let step_ms = misses::step_ms(scenario, sample, least);
+    Ok(FamilyMetrics {
+        keys_moved,
+        moved_to_least: (least > 0).then(|| Millionths::ratio(keys_moved, least)),
+        stray_moves,
+        balance: measure::balance(&scenario.after, &tally),
+        heaviest_requests: measure::heaviest(&scenario.after, &requests),
+        views: measure::views(scenario, &*after),
+        takeover: takeover::takeover(scenario, &*before),
+        copies: measure::copies(scenario, &*before, &*after, &subset),
+        lookup_ps: lookup_ps(&*before, &subset, clock),
+        memory_bytes: after.memory_bytes(),
+        metadata_bytes: list_bytes(&scenario.after) + after.metadata_bytes(),
+        misses: misses::curve(scenario, sample, &old, &new, after.moved_slots(), step_ms),
+    })
+}
+
+/// Times one lookup in picoseconds, taking the best of several rounds to exclude noise.
+fn lookup_ps(placement: &dyn Placement, keys: &[Key], clock: &dyn Fn() -> u64) -> u64 {
+    const ROUNDS: usize = 8;
+    let round = |_| {
+        let started = clock();
+        std::hint::black_box(placement.place(std::hint::black_box(keys)));
+        clock().saturating_sub(started)
+    };
+    let best_ns = (0..ROUNDS).map(round).min().expect("at least one round is timed");
+    best_ns * 1000 / u64::try_from(keys.len()).expect("the key count fits in u64")
+}
+
+/// Returns the size in bytes of the node list that a client needs. Each node takes its name, a terminator byte and a
+/// 16-bit weight.
+fn list_bytes(members: &[Member]) -> u64 {
+    members.iter().map(|member| u64::try_from(member.name().len()).expect("a name's length fits in u64") + 3).sum()
+}
+
+/// Combines the outcomes, given in any order, into a comparison with a recommendation.
+#[must_use]
+pub fn summarize(scenario: &Scenario, sample: &Sample, mut outcomes: Vec<Outcome>) -> Comparison {
+    outcomes.sort_unstable_by_key(|outcome| outcome.family);
+    let nodes = |members: &[Member]| -> Vec<PlacedNode> { members.iter().map(|member| member.node.clone()).collect() };
+    let before = nodes(&scenario.before);
+    let after = nodes(&scenario.after);
+    let mut comparison = Comparison {
+        event: describe(&before, &after),
+        before,
+        after,
+        keys: u64::try_from(sample.len()).expect("the key count fits in u64"),
+        requests: sample.requests,
+        requests_per_second: scenario.options.requests_per_second,
+        slots_per_second: scenario.options.slots_per_second,
+        least_keys: measure::least_moves(scenario, sample.len()),
+        outcomes,
+        evenness: evenness(scenario, sample),
+        hot: hot::analyze(scenario, sample),
+        advice: Vec::new(),
+    };
+    comparison.advice = imbalance_note(scenario).into_iter().chain(advice(&comparison)).collect();
+    comparison
+}
+
+/// Measures how evenly the sampled keys are spread over the slots, and over the shards before the scaling event. Both
+/// results are reduced χ² statistics, which are near 1 for uniformly random keys.
+fn evenness(scenario: &Scenario, sample: &Sample) -> Evenness {
+    let mut counts = vec![0_u64; SLOT_COUNT];
+    sample.keys.iter().for_each(|key| counts[usize::from(key.slot)] += 1);
+    let slots = vec![1_u64; SLOT_COUNT];
+    let per_shard = build(Family::Slots, &scenario.before, scenario.options.tuning, scenario.table.as_ref())
+        .ok()
+        .and_then(|placement: Box<dyn Placement>| {
+            let mut keys = vec![0; scenario.node_count];
+            let mut sizes = vec![0; scenario.node_count];
+            for (slot, count) in (0_u16..).zip(&counts) {
+                let owner = usize::from(placement.owner(&Key { hash: 0, ketama: 0, slot }));
+                keys[owner] += count;
+                sizes[owner] += 1;
+            }
+            reduced_chi_squared(&keys, &sizes)
+        });
+    Evenness {
+        per_slot: reduced_chi_squared(&counts, &slots).expect("χ² is defined because there is more than one slot"),
+        per_shard,
+    }
+}
+
+/// Computes the reduced χ² statistic, `Σ (count − expected)² / expected / (classes − 1)`. A class is one entry of
+/// `counts`, such as a slot or a shard, and its expected count is proportional to its entry in `sizes`. Ignores classes
+/// of size 0.
+fn reduced_chi_squared(counts: &[u64], sizes: &[u64]) -> Option<Millionths> {
+    let total: u128 = counts.iter().map(|&count| u128::from(count)).sum();
+    let span: u128 = sizes.iter().map(|&size| u128::from(size)).sum();
+    let classes = sizes.iter().filter(|&&size| size > 0).count();
+    let freedom = u128::try_from(classes.checked_sub(1)?).expect("the number of slots or shards fits in u128");
+    // With e = total·size/span, (c − e)²/e equals (c·span − total·size)² / (total·size·span).
+    let term = |(&count, &size): (&u64, &u64)| {
+        let observed = u128::from(count) * span;
+        let expected = total * u128::from(size);
+        let difference = observed.abs_diff(expected);
+        // Compute each term in billionths, to limit the rounding error of the sum, which is reported in millionths.
+        difference * difference / (expected * span).max(1) * 1_000_000_000
+            + difference * difference % (expected * span).max(1) * 1_000_000_000 / (expected * span).max(1)
+    };
+    let sum: u128 = counts.iter().zip(sizes).filter(|(_, size)| **size > 0).map(term).sum();
+    Some(Millionths(u64::try_from((sum.checked_div(freedom)? + 500) / 1000).unwrap_or(u64::MAX)))
+}

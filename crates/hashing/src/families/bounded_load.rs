@@ -1,0 +1,112 @@
+//! Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2016): a node that holds (1 + ε) times its
+//! share passes further keys to the next node on the ring.
+
+use slotkeeper_core::domain::{Family, Millionths};
+
+use crate::Tuning;
+use crate::circle::Circle;
+use crate::error::HashingError;
+use crate::families::ring::weighted_circle;
+use crate::key::Key;
+use crate::ownership::{ALL_KEYS, Ownership};
+use crate::placement::{Member, Placement};
+
+/// Work limit of [`BoundedLoad::full_at`], in ring points visited.
+const FILL_WORK: usize = 3_000_000;
+
+#[derive(Clone, Debug)]
+pub struct BoundedLoad {
+    circle: Circle,
+    tuning: Tuning,
+    weights: Vec<u32>,
+}
+
+impl BoundedLoad {
+    pub fn new(members: &[Member], tuning: Tuning) -> Result<Self, HashingError> {
+        let circle = weighted_circle(Family::BoundedLoad, members, tuning)?;
+        let mut weights = vec![0; members.iter().map(|member| usize::from(member.id) + 1).max().unwrap_or(0)];
+        for member in members {
+            weights[usize::from(member.id)] = member.node.weight;
+        }
+        Ok(Self { circle, tuning, weights })
+    }
+
+    /// Returns each node's capacity: `⌈(1 + ε) · keys · w / Σw⌉`.
+    fn capacities(&self, keys: usize) -> Vec<u64> {
+        let keys = u128::try_from(keys).expect("the key count fits in u128");
+        let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
+        let factor = u128::from(Millionths::ONE.0 + self.tuning.epsilon.0);
+        let max = |&weight: &u32| (factor * keys * u128::from(weight)).div_ceil(total * 1_000_000);
+        self.weights.iter().map(|weight| u64::try_from(max(weight)).unwrap_or(u64::MAX)).collect()
+    }
+
+    /// Models the insertion of [`ALL_KEYS`] uniformly distributed keys. Returns, for each node, the total number of
+    /// keys inserted when that node reaches its capacity, or `u64::MAX` if it never does. Returns `None` if the
+    /// computation would visit more than [`FILL_WORK`] ring points.
+    fn full_at(&self) -> Option<Vec<u64>> {
+        let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
+        let unit = (u128::from(ALL_KEYS) << 64) / (total * 1_000_000);
+        let capacity =
+            |node: usize| unit * u128::from(self.weights[node]) * u128::from(Millionths::ONE.0 + self.tuning.epsilon.0);
+        let mut full_at = vec![u64::MAX; self.weights.len()];
+        let mut loads = vec![0; self.weights.len()];
+        let mut time = 0;
+        for _ in 0..=FILL_WORK / self.circle.len() {
+            let flows = self.circle.lengths(|node| full_at[usize::from(node)] == u64::MAX);
+            let flowing = flows.iter().enumerate().filter(|(_, flow)| **flow > 0);
+            let (wait, next) =
+                flowing.map(|(node, flow)| (capacity(node).saturating_sub(loads[node]) / flow, node)).min()?;
+            let until = u128::from(time) + wait;
+            if until >= u128::from(ALL_KEYS) {
+                return Some(full_at);
+            }
+            loads.iter_mut().zip(&flows).for_each(|(loads, flow)| *loads += flow * wait);
+            time = u64::try_from(until).expect("`until` is below `ALL_KEYS`, so it fits in u64");
+            full_at[next] = time;
+        }
+        None
+    }
+}
+
+impl Placement for BoundedLoad {
+    fn owner(&self, key: &Key) -> u16 {
+        self.circle.owner(key.hash)
+    }
+
+    /// Assigns each key to the first node on the ring that still has capacity. The result depends on the order of
+    /// `keys`, so pass the same order before and after a scaling event.
+    fn place(&self, keys: &[Key]) -> Vec<u16> {
+        let mut capacity = self.capacities(keys.len());
+        let place = |key: &Key| {
+            let mut index = self.circle.first(key.hash);
+            while capacity[usize::from(self.circle.node(index))] == 0 {
+                index = self.circle.next(index);
+            }
+            let node = self.circle.node(index);
+            capacity[usize::from(node)] -= 1;
+            node
+        };
+        keys.iter().map(place).collect()
+    }
+
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+        Ok(Box::new(Self::new(members, self.tuning)?))
+    }
+
+    fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        let _ = self.circle.clockwise(key.hash).all(visit);
+    }
+
+    fn ownership(&self) -> Option<Ownership> {
+        Some(Ownership::Circle(self.circle.clone(), self.full_at()?))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        // A lookup also needs each node's current load.
+        self.circle.bytes() + 8 * u64::try_from(self.weights.len()).expect("the node count fits in u64")
+    }
+
+    fn metadata_bytes(&self) -> u64 {
+        8 * u64::try_from(self.weights.len()).expect("the node count fits in u64")
+    }
+}

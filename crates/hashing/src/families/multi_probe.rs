@@ -1,0 +1,76 @@
+//! Multi-probe consistent hashing (Appleton and O'Reilly 2015). Each node has one point on a ring, and each key is
+//! hashed to several positions, called probes. The probe that is closest to a point determines the owner.
+
+use slotkeeper_core::domain::Family;
+
+use crate::circle::Circle;
+use crate::error::HashingError;
+use crate::fixed::{ONE, power};
+use crate::key::{Key, point};
+use crate::ownership::Ownership;
+use crate::placement::{Member, Placement, require_equal_weights};
+
+#[derive(Clone, Debug)]
+pub struct MultiProbe {
+    circle: Circle,
+    probes: u32,
+}
+
+impl MultiProbe {
+    /// `probes` must be at least 1.
+    pub fn new(members: &[Member], probes: u32) -> Result<Self, HashingError> {
+        require_equal_weights(Family::MultiProbe, members)?;
+        let points = members.iter().map(|member| (point(member.name(), 0), member.id)).collect();
+        Ok(Self { circle: Circle::new(points), probes })
+    }
+}
+
+impl Placement for MultiProbe {
+    fn owner(&self, key: &Key) -> u16 {
+        let probe = |number| self.circle.distance(key.rehash(number).hash);
+        (0..u64::from(self.probes)).map(probe).min().expect("`probes` is at least 1").1
+    }
+
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+        Ok(Box::new(Self::new(members, self.probes)?))
+    }
+
+    fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // Visit the nodes clockwise, starting from the hash position (probe) that determines the key's owner.
+        let probe = |number| (self.circle.distance(key.rehash(number).hash), number);
+        let closest = (0..u64::from(self.probes)).map(probe).min().expect("`probes` is at least 1").1;
+        let _ = self.circle.clockwise(key.rehash(closest).hash).all(visit);
+    }
+
+    /// Computes each node's expected share of the keys. A node's arc is the fraction of the ring that ends at its
+    /// point. One probe is farther than `x` from the next point with probability `S(x) = Σ max(arc − x, 0)`, so all `k`
+    /// probes are with probability `S(x)^k`. If the closest probe is at distance `x`, every node whose arc is longer
+    /// than `x` is equally likely to own the key.
+    fn ownership(&self) -> Option<Ownership> {
+        if self.probes == 1 {
+            return Some(Ownership::Circle(self.circle.clone(), Vec::new()));
+        }
+        let lengths = self.circle.lengths(|_| true);
+        let mut arcs: Vec<(u128, u16)> = lengths.into_iter().zip(0..).filter(|(arc, _)| *arc > 0).collect();
+        arcs.sort_unstable();
+        let mut reached = 0;
+        let mut beyond = 1_u128 << 64;
+        let mut probability = ONE;
+        let mut share = 0;
+        let shares = (0..arcs.len()).map(|index| {
+            let (arc, node) = arcs[index];
+            let longer = u128::try_from(arcs.len() - index).expect("the node count fits in u128");
+            beyond -= longer * (arc - reached);
+            let farther = power(beyond >> 2, self.probes.into());
+            share += (probability - farther) / longer;
+            reached = arc;
+            probability = farther;
+            (node, u64::try_from(share).expect("a node's share is at most 2^62"))
+        });
+        Some(Ownership::Ranked(shares.collect()))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.circle.bytes()
+    }
+}

@@ -1,0 +1,123 @@
+//! Fixed slots: keys hash to slots, a table maps slots to shards, and the planner updates it with the fewest moves.
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{
+    DriverKind, Goal, NodeId, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotTable, Tolerance, Weight,
+};
+use slotkeeper_planner::{Input, plan};
+
+use crate::error::HashingError;
+use crate::key::Key;
+use crate::ownership::Ownership;
+use crate::placement::{Member, Placement, bytes_of};
+
+#[derive(Clone, Debug)]
+pub struct Slots {
+    table: SlotTable,
+    owners: Vec<u16>,
+    /// Ids of the members that own slots, sorted.
+    active: Vec<u16>,
+    moved: Vec<u16>,
+}
+
+impl Slots {
+    /// Creates a placement from `table`, whose shard IDs must be the names of `members`. Without a table, plans a
+    /// balanced one.
+    pub fn new(members: &[Member], table: Option<&SlotTable>) -> Result<Self, HashingError> {
+        match table {
+            None => Self::rebalance(&SlotTable::new(), members),
+            Some(table) => Ok(Self::of(table.clone(), members, Vec::new())),
+        }
+    }
+
+    /// Rebalances `table` over `members`.
+    fn rebalance(table: &SlotTable, members: &[Member]) -> Result<Self, HashingError> {
+        let mut after = table.clone();
+        let mut shards = Vec::new();
+        for member in members {
+            let id = ShardId::new(member.name())?;
+            after.insert_shard(id.clone());
+            shards.push(Shard::new(id, NodeId::new(member.name())?, Weight::new(member.node.weight)?));
+        }
+        for id in table.shards().iter().filter(|id| members.iter().all(|member| member.name() != id.as_str())) {
+            let mut shard = Shard::new(id.clone(), NodeId::new(id.as_str())?, Weight::ONE);
+            shard.state = ShardState::Draining;
+            shards.push(shard);
+        }
+        shards.sort_unstable_by(|a, b| a.id.cmp(&b.id));
+        let lost = BTreeSet::new();
+        let input = Input { table: &after, shards: &shards, lost: &lost, statistics: None };
+        let body = plan(&input, Goal::Balance { tolerance: Tolerance(0) }, &DriverKind::Flip.default_limits())?;
+        let mut moved = Vec::new();
+        let mut applied = after.clone();
+        for action in &body.actions {
+            for &range in action.kind.ranges() {
+                applied.assign(range, action.kind.target()).expect("every target shard is in the slot table");
+                if action.kind.source().is_some() {
+                    moved.extend(range.slots().map(Slot::get));
+                }
+            }
+        }
+        for shard in shards.iter().filter(|shard| shard.state == ShardState::Draining) {
+            applied.remove_shard(&shard.id)?;
+        }
+        Ok(Self::of(applied, members, moved))
+    }
+
+    fn of(table: SlotTable, members: &[Member], moved: Vec<u16>) -> Self {
+        let owners = owner_ids(&table, members);
+        let mut active = owners.clone();
+        active.sort_unstable();
+        active.dedup();
+        Self { table, owners, active, moved }
+    }
+}
+
+/// Returns the member id of each slot's owner.
+fn owner_ids(table: &SlotTable, members: &[Member]) -> Vec<u16> {
+    let number_of = |id: &ShardId| {
+        let member = members.iter().find(|member| member.name() == id.as_str());
+        member.expect("every shard in the slot table is named after a member").id
+    };
+    let by_index: Vec<u16> = table.shards().iter().map(number_of).collect();
+    table.owners().iter().map(|&owner| by_index[usize::from(owner)]).collect()
+}
+
+impl Placement for Slots {
+    fn owner(&self, key: &Key) -> u16 {
+        self.owners[usize::from(key.slot)]
+    }
+
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+        Ok(Box::new(Self::rebalance(&self.table, members)?))
+    }
+
+    /// Visits the key's owner, then the other shards in id order, wrapping around. All keys of a shard get the same
+    /// order, because replication is per shard rather than per slot.
+    fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        let owner = self.owner(key);
+        let first = self.active.partition_point(|&id| id < owner);
+        let (before, from) = self.active.split_at(first);
+        let _ = from.iter().chain(before).copied().all(visit);
+    }
+
+    fn moved_slots(&self) -> &[u16] {
+        &self.moved
+    }
+
+    fn ownership(&self) -> Option<Ownership> {
+        Some(Ownership::Table(self.owners.clone()))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        bytes_of(&self.owners)
+    }
+
+    /// Returns the size of the slot table. Each slot range takes three 16-bit values: first slot, last slot and owner.
+    fn metadata_bytes(&self) -> u64 {
+        6 * u64::try_from(self.table.range_count()).expect("a table has at most 16384 slot ranges")
+    }
+}
+
+const _: () = assert!(SLOT_COUNT == 1 << 14, "`Key::rehash` assumes 14-bit slot numbers");

@@ -1,0 +1,166 @@
+//! Simulates requests for hot keys that are cached in a random tree of nodes (Karger et al. 1997). After a miss, either
+//! the node or the client asks the parent in the tree.
+
+use slotkeeper_core::domain::{HotKeys, Millionths, tree::Tree};
+
+use crate::key::{Key, SplitMix64, combine, scale};
+use crate::placement::Member;
+use crate::sample::Sample;
+use crate::scenario::Scenario;
+
+const KEYS_MAX: usize = 64;
+/// Simulated requests per node, enough that noise does not determine the busiest node.
+const REQUESTS_PER_NODE: u64 = 200;
+
+/// Simulates requests for the sample's most requested keys, using the nodes that exist after the scaling event.
+pub fn analyze(scenario: &Scenario, sample: &Sample) -> HotKeys {
+    let nodes = scenario.after.iter().filter(|member| member.node.weight > 0).count();
+    let hot = hottest(sample, nodes);
+    let (_, max) = hot[0];
+    let counts: Vec<u64> = hot.iter().map(|(_, count)| *count).collect();
+    let keys: Vec<Key> = hot.iter().map(|(key, _)| *key).collect();
+    let mut result = simulate(&scenario.after, scenario.options.arity, &keys, &counts);
+    result.hottest = Millionths::ratio(max, sample.requests);
+    result
+}
+
+/// Returns the keys that each receive more than `1 / nodes` of all requests, with their request counts, highest first.
+/// If there are none, returns the most requested key.
+fn hottest(sample: &Sample, nodes: usize) -> Vec<(Key, u64)> {
+    let nodes = u64::try_from(nodes).expect("the node count fits in u64");
+    let is_hot = |count: u64| u128::from(count) * u128::from(nodes) > u128::from(sample.requests);
+    let mut hot: Vec<(u64, usize)> = sample
+        .counts
+        .iter()
+        .enumerate()
+        .filter(|(_, count)| is_hot(**count))
+        .map(|(index, count)| (*count, index))
+        .collect();
+    if hot.is_empty() {
+        let first = sample.counts.iter().enumerate().max_by_key(|(index, count)| (**count, std::cmp::Reverse(*index)));
+        hot.extend(first.map(|(index, count)| (*count, index)));
+    }
+    hot.sort_unstable_by_key(|&(count, index)| (std::cmp::Reverse(count), index));
+    hot.truncate(KEYS_MAX);
+    hot.into_iter().map(|(count, index)| (sample.keys[index], count)).collect()
+}
+
+/// Simulates requests for `keys`, in proportion to `counts`. Each key has its own tree of caches, built from the
+/// members of non-zero weight, with `arity` children per tree node.
+pub fn simulate(members: &[Member], arity: u32, keys: &[Key], counts: &[u64]) -> HotKeys {
+    let nodes = members.iter().filter(|member| member.node.weight > 0).count();
+    let positions = u32::try_from(nodes).expect("the node count fits in u32");
+    let tree = Tree::new(positions, arity).expect("node count and arity were validated");
+    let requests = u64::from(positions) * REQUESTS_PER_NODE;
+    let mut simulation = Simulation { tree, nodes, requests: draw(counts, requests), keys };
+    let peak_load = |loads: Vec<u64>| {
+        let heaviest = loads.into_iter().max().unwrap_or(0);
+        Millionths::ratio(heaviest * u64::from(positions), requests)
+    };
+    HotKeys {
+        hottest: Millionths(0),
+        keys: u32::try_from(keys.len()).expect("the key count fits in u32"),
+        arity,
+        requests,
+        owner_alone: peak_load(simulation.owner_alone()),
+        nodes_climb: peak_load(simulation.nodes_climb()),
+        clients_climb_warm: peak_load(simulation.clients_climb(false)),
+        clients_climb_cold: peak_load(simulation.clients_climb(true)),
+        bound: Millionths(bound(positions)),
+    }
+}
+
+/// Returns the expected upper bound on the busiest node's load, in millionths of the average load per node. The bound
+/// is `2 · (⌊log₂ nodes⌋ + 1)` times the average, where the factor 2 allows for random variation.
+fn bound(nodes: u32) -> u64 {
+    2_000_000 * u64::from(nodes.ilog2() + 1)
+}
+
+/// Picks a random key for each of `requests` requests, weighted by `counts`. Returns indexes into `counts`.
+fn draw(counts: &[u64], requests: u64) -> Vec<usize> {
+    let mut ends = Vec::with_capacity(counts.len());
+    let mut total = 0;
+    for count in counts {
+        total += count;
+        ends.push(total);
+    }
+    let mut rng = SplitMix64::seeded(total);
+    (0..requests).map(|_| rng.below(total)).map(|drawn| ends.partition_point(|&end| end <= drawn)).collect()
+}
+
+struct Simulation<'a> {
+    tree: Tree,
+    nodes: usize,
+    requests: Vec<usize>,
+    keys: &'a [Key],
+}
+
+impl Simulation<'_> {
+    fn node(&self, key: usize, position: u32) -> usize {
+        let hash = combine(self.keys[key].hash, u64::from(position));
+        usize::try_from(scale(hash, u64::try_from(self.nodes).expect("the node count fits in u64")))
+            .expect("a node index fits in usize")
+    }
+
+    fn owner_alone(&self) -> Vec<u64> {
+        let mut loads = vec![0; self.nodes];
+        self.requests.iter().for_each(|&key| loads[self.node(key, 0)] += 1);
+        loads
+    }
+
+    /// Returns the requests per node if a node that lacks the key fetches it once from its parent in the tree. The
+    /// response fills each cache on the path.
+    fn nodes_climb(&mut self) -> Vec<u64> {
+        let mut loads = vec![0; self.nodes];
+        let mut cached = self.only_owners();
+        self.for_each_request(|simulation, key, leaf| {
+            let mut forwards = true;
+            for node in simulation.path(key, leaf) {
+                if forwards {
+                    loads[node] += 1;
+                }
+                // A node that has the key, or is already fetching it, does not forward.
+                forwards = forwards && !std::mem::replace(&mut cached[key][node], true);
+            }
+        });
+        loads
+    }
+
+    /// Returns the requests per node if each client walks from a leaf toward the root until it finds the key. With
+    /// `cold`, all requests arrive before any cache is filled, so only the owner has the key.
+    fn clients_climb(&mut self, cold: bool) -> Vec<u64> {
+        let mut loads = vec![0; self.nodes];
+        let mut cached = self.only_owners();
+        self.for_each_request(|simulation, key, leaf| {
+            for node in simulation.path(key, leaf) {
+                loads[node] += 1;
+                let found = if cold { cached[key][node] } else { std::mem::replace(&mut cached[key][node], true) };
+                if found {
+                    break;
+                }
+            }
+        });
+        loads
+    }
+
+    fn only_owners(&self) -> Vec<Vec<bool>> {
+        let owned = |key: usize| (0..self.nodes).map(|node| node == self.node(key, 0)).collect();
+        (0..self.keys.len()).map(owned).collect()
+    }
+
+    /// Returns the nodes from a leaf to the root, without consecutive duplicates.
+    fn path(&self, key: usize, leaf: u32) -> Vec<usize> {
+        let mut path: Vec<usize> = self.tree.path(leaf).map(|position| self.node(key, position)).collect();
+        path.dedup();
+        path
+    }
+
+    /// Calls `visit` for each request with its key and a random leaf.
+    fn for_each_request(&self, mut visit: impl FnMut(&Self, usize, u32)) {
+        let mut rng = SplitMix64::seeded(self.requests.len().try_into().expect("the request count fits in u64"));
+        for &key in &self.requests {
+            let number = u32::try_from(rng.below(self.tree.leaves().into())).expect("a leaf index fits in u32");
+            visit(self, key, self.tree.leaf(number));
+        }
+    }
+}

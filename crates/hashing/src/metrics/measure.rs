@@ -1,0 +1,201 @@
+//! Metrics for one hash family: moved keys, balance, the effect of outdated client node lists, and replica placement.
+
+use slotkeeper_core::domain::{Balance, Millionths, ReplicaMetrics, ViewMetrics, Zone};
+
+use crate::key::{Key, SplitMix64, synthetic_keys};
+use crate::placement::{Member, Placement, preference};
+use crate::scenario::Scenario;
+
+/// These three constants size the key sample for simulating clients with stale node lists: keys per node, minimum
+/// number of keys, and maximum lookups over all clients.
+const VIEW_KEYS_PER_NODE: usize = 400;
+const VIEW_KEYS_MIN: usize = 10_000;
+const VIEW_WORK: usize = 4_000_000;
+/// The number of sampled keys on which replica placement and lookup time are measured.
+pub const COPY_KEYS: usize = 2_000;
+
+/// Returns the number of keys on each node, indexed by node id. If `counts` gives the requests per key, returns the
+/// number of requests instead.
+pub fn tally(owners: &[u16], counts: Option<&[u64]>, node_count: usize) -> Vec<u64> {
+    let mut tally = vec![0; node_count];
+    match counts {
+        None => owners.iter().for_each(|&owner| tally[usize::from(owner)] += 1),
+        Some(counts) => owners.iter().zip(counts).for_each(|(&owner, count)| tally[usize::from(owner)] += count),
+    }
+    tally
+}
+
+/// Returns each node's count in `tally` divided by its fair share by weight, in millionths. Omits nodes of weight 0.
+fn loads(members: &[Member], tally: &[u64]) -> Vec<u64> {
+    let total: u64 = tally.iter().sum();
+    let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
+    let load = |member: &Member| {
+        let share = u128::from(total) * u128::from(member.node.weight);
+        let scaled = u128::from(tally[usize::from(member.id)]) * u128::from(weights) * 1_000_000;
+        u64::try_from((scaled + share / 2) / share).unwrap_or(u64::MAX)
+    };
+    members.iter().filter(|member| member.node.weight > 0).map(load).collect()
+}
+
+pub fn heaviest(members: &[Member], tally: &[u64]) -> Millionths {
+    Millionths(loads(members, tally).into_iter().max().unwrap_or(0))
+}
+
+pub fn balance(members: &[Member], tally: &[u64]) -> Balance {
+    let loads = loads(members, tally);
+    let count = u128::try_from(loads.len()).expect("the node count fits in u128");
+    let squares: u128 = loads.iter().map(|&load| u128::from(load.abs_diff(Millionths::ONE.0)).pow(2)).sum();
+    let variation = u64::try_from((squares / count).isqrt()).expect("the square root of a u128 fits in u64");
+    let bound = |bound: Option<&u64>| Millionths(*bound.expect("at least one node has a weight above 0"));
+    Balance {
+        heaviest: bound(loads.iter().max()),
+        lightest: bound(loads.iter().min()),
+        variation: Millionths(variation),
+    }
+}
+
+/// Returns the number of keys whose owner changed, and how many of those moved between two nodes that the scaling event
+/// neither added, removed nor reweighted.
+pub fn moves(scenario: &Scenario, before: &[u16], after: &[u16]) -> (u64, u64) {
+    let weight = |members: &[Member], id: usize| {
+        members.iter().find(|member| usize::from(member.id) == id).map(|member| member.node.weight)
+    };
+    let steady: Vec<bool> = (0..scenario.node_count)
+        .map(|id| {
+            let old = weight(&scenario.before, id);
+            let new = weight(&scenario.after, id);
+            old.is_some() && old == new
+        })
+        .collect();
+    let mut moved = 0;
+    let mut stray = 0;
+    for (&from, &to) in before.iter().zip(after).filter(|(from, to)| from != to) {
+        moved += 1;
+        stray += u64::from(steady[usize::from(from)] && steady[usize::from(to)]);
+    }
+    (moved, stray)
+}
+
+/// Returns the minimum number of keys that must move to keep the nodes balanced. Each node whose fair share shrinks
+/// must give up the difference.
+pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
+    let total = |members: &[Member]| members.iter().map(|member| u128::from(member.node.weight)).sum::<u128>();
+    let before = total(&scenario.before);
+    let after = total(&scenario.after);
+    let shrinks = |member: &Member| {
+        let old = u128::from(member.node.weight) * after;
+        let new = scenario.after.iter().find(|other| other.id == member.id);
+        old.saturating_sub(new.map_or(0, |new| u128::from(new.node.weight) * before))
+    };
+    let shrunk: u128 = scenario.before.iter().map(shrinks).sum();
+    let denominator = before * after;
+    let keys = u128::try_from(keys).expect("the key count fits in u128");
+    u64::try_from((keys * shrunk + denominator / 2) / denominator).expect("the number of moved keys fits in u64")
+}
+
+/// Simulates clients that each know a random subset of at least `1 / view_part` of the nodes. Measures how many nodes a
+/// key is sent to (spread) and how many keys a node is sent (load), as in Karger et al. 1997. Uses synthetic keys,
+/// because the user's sample may have too few per node.
+pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
+    let members = &scenario.after;
+    let options = &scenario.options;
+    let mut rng = SplitMix64::seeded(u64::from(options.view_part));
+    let clients: Vec<Vec<Member>> = (0..options.views).map(|_| view(members, options.view_part, &mut rng)).collect();
+    let max = (VIEW_WORK / clients.len()).max(VIEW_KEYS_MIN);
+    let keys = synthetic_keys((VIEW_KEYS_PER_NODE * members.len()).clamp(VIEW_KEYS_MIN, max));
+    let owners = placement.place_by_clients(&clients, &keys);
+    let mut max = 0_u32;
+    let mut total = 0_u64;
+    let mut halves = [vec![0_u64; scenario.node_count], vec![0_u64; scenario.node_count]];
+    let mut of_key: Vec<u16> = Vec::with_capacity(owners.len());
+    for index in 0..keys.len() {
+        of_key.clear();
+        of_key.extend(owners.iter().map(|owners| owners[index]));
+        of_key.sort_unstable();
+        of_key.dedup();
+        let spread = u32::try_from(of_key.len()).expect("a key is sent to at most one node per client");
+        max = max.max(spread);
+        total += u64::from(spread);
+        for &node in &of_key {
+            halves[index % 2][usize::from(node)] += 1;
+        }
+    }
+    let count = u64::try_from(keys.len()).expect("the key count fits in u64");
+    ViewMetrics {
+        spread_max: max,
+        spread_mean: Millionths::ratio(total, count),
+        load_max: max_view_load(members, &halves, count),
+    }
+}
+
+/// Estimates how many keys the busiest node is sent, relative to its fair share. `halves` holds the counts per node for
+/// two halves of the keys. The busiest node is chosen from one half and measured on the other, because the plain
+/// maximum of many noisy counts would be too high.
+fn max_view_load(members: &[Member], halves: &[Vec<u64>; 2], keys: u64) -> Millionths {
+    let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
+    let load = |half: &[u64], member: &Member| {
+        Millionths::ratio(half[usize::from(member.id)] * weights * 2, keys * u64::from(member.node.weight)).0
+    };
+    let chosen = |selection: &[u64], holdout: &[u64]| {
+        let active = members.iter().filter(|member| member.node.weight > 0);
+        active.max_by_key(|member| load(selection, member)).map_or(0, |member| load(holdout, member))
+    };
+    Millionths(u64::midpoint(chosen(&halves[0], &halves[1]), chosen(&halves[1], &halves[0])))
+}
+
+/// Returns one client's partial node list: a random subset of at least `1 / part` of `members`, in their original
+/// order. Returns all members if the subset has only nodes of weight 0.
+fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
+    let count = u64::try_from(members.len()).expect("the node count fits in u64");
+    let least = count.div_ceil(part.into());
+    let size = least + rng.below(count - least + 1);
+    let mut order: Vec<(u64, usize)> = (0..members.len()).map(|index| (rng.next(), index)).collect();
+    order.sort_unstable();
+    let mut chosen: Vec<usize> =
+        order.into_iter().map(|(_, index)| index).take(usize::try_from(size).expect("node count is bounded")).collect();
+    chosen.sort_unstable();
+    let known: Vec<Member> = chosen.into_iter().map(|index| members[index].clone()).collect();
+    if known.iter().any(|member| member.node.weight > 0) { known } else { members.to_vec() }
+}
+
+/// Measures how often a key's copies are on distinct nodes and in distinct zones, and the fraction of copies that the
+/// scaling event moves.
+pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> ReplicaMetrics {
+    let side = |members: &[Member]| {
+        let mut zones: Vec<Option<Zone>> = vec![None; scenario.node_count];
+        for member in members {
+            zones[usize::from(member.id)].clone_from(&member.node.zone);
+        }
+        let active = members.iter().filter(|member| member.node.weight > 0);
+        let mut distinct: Vec<&Zone> = active.clone().filter_map(|member| member.node.zone.as_ref()).collect();
+        distinct.sort_unstable();
+        distinct.dedup();
+        let copies = active.count().min(scenario.options.copies as usize);
+        (copies, distinct.len(), zones)
+    };
+    let old = side(&scenario.before);
+    let new = side(&scenario.after);
+    let mut apart = 0;
+    let mut in_zones = 0;
+    let mut moved = 0;
+    let mut placed = 0;
+    for key in keys {
+        let old_nodes = preference(before, key, old.0, &old.2, old.1);
+        let new_nodes = preference(after, key, new.0, &new.2, new.1);
+        apart += u64::from(new_nodes.len() >= new.0);
+        let mut zones: Vec<&Zone> = new_nodes.iter().filter_map(|&node| new.2[usize::from(node)].as_ref()).collect();
+        zones.sort_unstable();
+        zones.dedup();
+        in_zones += u64::from(zones.len() >= new.0.min(new.1));
+        let fresh = new_nodes.iter().filter(|node| !old_nodes.contains(node)).count();
+        moved += u64::try_from(fresh).expect("the replica count fits in u64");
+        placed += u64::try_from(new_nodes.len()).expect("the replica count fits in u64");
+    }
+    let count = u64::try_from(keys.len()).expect("the key count fits in u64");
+    ReplicaMetrics {
+        copies: u32::try_from(new.0).expect("the replica count fits in u32"),
+        distinct_nodes: Millionths::ratio(apart, count),
+        distinct_zones: (new.1 > 0).then(|| Millionths::ratio(in_zones, count)),
+        moved: Millionths::ratio(moved, placed),
+    }
+}

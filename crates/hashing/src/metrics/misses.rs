@@ -1,0 +1,97 @@
+//! Expected cache misses over time after keys change node.
+//!
+//! A moved key misses once, on its first request at the new node. Requests are drawn at random from the sample. If a
+//! key has `c` of the sample's `T` requests, it is still uncached after `r` requests with probability `(1 − c/T)^r`.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{MissCurve, SLOT_COUNT};
+
+use crate::fixed::{BITS, ONE, power};
+use crate::sample::Sample;
+use crate::scenario::Scenario;
+
+pub const STEPS: u32 = 40;
+
+/// Returns the length of one time step, which all miss curves share. A curve covers 1.5 to 4 times the duration of a
+/// minimal rollout (closer to 4 if the cache warms slowly), but at least 10 s and at most one day.
+pub fn step_ms(scenario: &Scenario, sample: &Sample, least_keys: u64) -> u64 {
+    let keys = u128::try_from(sample.len()).expect("the key count fits in u128");
+    let slots = u128::from(least_keys) * 16_384 / keys;
+    let rollout_ms = slots * 1000 / u128::from(scenario.options.slots_per_second);
+    let pass_ms = u128::from(sample.requests) * 1000 / u128::from(scenario.options.requests_per_second);
+    let horizon = pass_ms.clamp(rollout_ms * 3 / 2, rollout_ms * 4).clamp(10_000, 86_400_000);
+    u64::try_from(horizon / u128::from(STEPS)).expect("a time step is at most one day, so it fits in u64")
+}
+
+/// Computes one hash family's expected cache misses per time step. `before` and `after` hold each key's node.
+/// `moved_slots` is in migration order, and empty if all keys move at once.
+pub fn curve(
+    scenario: &Scenario,
+    sample: &Sample,
+    before: &[u16],
+    after: &[u16],
+    moved_slots: &[u16],
+    step_ms: u64,
+) -> MissCurve {
+    let starts = starts(moved_slots, scenario.options.slots_per_second, step_ms);
+    // Group moved keys by request count and by the step in which they move.
+    let mut groups: BTreeMap<(u64, u32), u64> = BTreeMap::new();
+    for (index, key) in sample.keys.iter().enumerate().filter(|(index, _)| before[*index] != after[*index]) {
+        let start = starts.as_ref().map_or(0, |starts| starts[usize::from(key.slot)]);
+        *groups.entry((sample.counts[index], start)).or_default() += 1;
+    }
+    let until = |step: u64| step * scenario.options.requests_per_second * step_ms / 1000;
+    // The number of requests per time step may be fractional. Round it down, and record in `has_more` which steps get
+    // one extra request.
+    let per_step = until(1);
+    let has_more: Vec<bool> = (0..u64::from(STEPS)).map(|step| until(step + 1) - until(step) > per_step).collect();
+    let mut expected = vec![0_u128; STEPS as usize];
+    let mut cached_count = 0;
+    let mut decay = [0; 2];
+    let mut total_decay = 0;
+    // For `total`, count each key's misses over `STEPS` time steps from its own move, even past the end of the curve.
+    // Otherwise, a family that moves keys later would appear to cause fewer misses.
+    let mut total = 0;
+    for ((count, start), keys) in groups {
+        if count != cached_count {
+            cached_count = count;
+            decay = [per_step, per_step + 1].map(|per_step| cold_probability(count, sample.requests, per_step));
+            total_decay = cold_probability(count, sample.requests, until(STEPS.into()));
+        }
+        total += (ONE - total_decay) * u128::from(keys);
+        let mut cold = ONE;
+        for (step, has_more) in expected.iter_mut().zip(&has_more).skip(start as usize) {
+            let still = (cold * decay[usize::from(*has_more)]) >> BITS;
+            *step += (cold - still) * u128::from(keys);
+            cold = still;
+        }
+    }
+    let half = ONE / 2;
+    let round = |misses: u128| u64::try_from((misses + half) >> BITS).expect("the number of misses fits in u64");
+    let peak = expected.iter().copied().max().unwrap_or(0);
+    MissCurve {
+        step_ms,
+        peak_per_second: round(peak * 1000 / u128::from(step_ms)),
+        total: round(total),
+        misses: expected.into_iter().map(round).collect(),
+    }
+}
+
+/// Returns the time step of the miss curve in which each slot moves, indexed by slot, or `None` if no slot moves.
+fn starts(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Vec<u32>> {
+    if moved_slots.is_empty() {
+        return None;
+    }
+    let mut starts = vec![0; SLOT_COUNT];
+    for (order, &slot) in (0_u64..).zip(moved_slots) {
+        let step = order * 1000 / slots_per_second / step_ms;
+        starts[usize::from(slot)] = u32::try_from(step).unwrap_or(STEPS).min(STEPS);
+    }
+    Some(starts)
+}
+
+/// Returns the fixed-point probability that none of `requests` requests asks for a key: `(1 − count/total)^requests`.
+fn cold_probability(count: u64, total: u64, requests: u64) -> u128 {
+    power((u128::from(total - count) << BITS) / u128::from(total), requests)
+}

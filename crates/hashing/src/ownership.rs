@@ -1,0 +1,103 @@
+//! Describes exactly which node owns each part of the key space. A sample is not enough: when one of a thousand nodes
+//! leaves, it would take a very large sample to find every node that receives some of its keys.
+
+use std::collections::BTreeMap;
+
+use super::circle::Circle;
+use super::fixed::ONE;
+
+/// The total number of keys that [`Ownership::Circle`] assumes when it records at which point each node becomes full.
+pub const ALL_KEYS: u64 = 1 << 32;
+
+#[derive(Clone, Debug)]
+pub enum Ownership {
+    /// The owner of each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
+    /// their lengths are equal or coprime.
+    Table(Vec<u16>),
+    /// A hash ring, and a list indexed by node id for bounded-load hashing. Each entry is the total number of inserted
+    /// keys at which that node becomes full, so that later keys skip it. Nodes without an entry never become full.
+    Circle(Circle, Vec<u64>),
+    /// Each node's share in units of 2⁻⁶². Every key has its own ranking of the nodes, so the keys of a removed node
+    /// spread over all other nodes.
+    Ranked(BTreeMap<u16, u64>),
+}
+
+impl Ownership {
+    /// Gives each `(node id, weight)` in `nodes` a share of the key space in proportion to its weight.
+    #[must_use]
+    pub fn by_weight(nodes: impl Iterator<Item = (u16, u32)> + Clone) -> Self {
+        let total: u128 = nodes.clone().map(|(_, weight)| u128::from(weight)).sum();
+        let share =
+            |weight: u32| u64::try_from(ONE * u128::from(weight) / total).expect("a node's share is at most 2^62");
+        Self::Ranked(nodes.filter(|(_, weight)| *weight > 0).map(|(node, weight)| (node, share(weight))).collect())
+    }
+
+    /// Calls `visit(relative size, old owner, new owner)` for each part of the key space. `self` is the ownership
+    /// before node `removed` leaves, and `after` is the ownership afterwards, under the same hash family.
+    pub fn for_each_transfer(&self, after: &Self, removed: u16, mut visit: impl FnMut(u128, u16, u16)) {
+        match (self, after) {
+            (Self::Table(old), Self::Table(new)) if old.len() == new.len() => {
+                old.iter().zip(new).for_each(|(&from, &to)| visit(1, from, to));
+            }
+            (Self::Table(old), Self::Table(new)) => {
+                // A key's entry is its hash modulo the table length. The two lengths are coprime, so every combination
+                // of an old and a new entry is equally likely.
+                let old = count_entries(old);
+                let new = count_entries(new);
+                for (&from, entries) in &old {
+                    for (&to, others) in &new {
+                        visit(entries * others, from, to);
+                    }
+                }
+            }
+            (Self::Circle(old, old_full), Self::Circle(new, new_full)) => {
+                let mut times: Vec<u64> = old_full.iter().chain(new_full).copied().collect();
+                times.retain(|&time| time < ALL_KEYS);
+                times.extend([0, ALL_KEYS]);
+                times.sort_unstable();
+                times.dedup();
+                for time in times.windows(2) {
+                    let has_capacity =
+                        |full: &[u64], node: u16| full.get(usize::from(node)).is_none_or(|&at| at > time[0]);
+                    let old = old.arcs(|node| has_capacity(old_full, node));
+                    let new = new.arcs(|node| has_capacity(new_full, node));
+                    overlay(old, new, |length, from, to| visit(length * u128::from(time[1] - time[0]), from, to));
+                }
+            }
+            (Self::Ranked(old), Self::Ranked(new)) => {
+                for (&node, &share) in new {
+                    let old_share = old.get(&node).copied().unwrap_or(0);
+                    visit(old_share.min(share).into(), node, node);
+                    visit(share.saturating_sub(old_share).into(), removed, node);
+                }
+            }
+            _ => unreachable!("both values come from one hash family, so they are the same `Ownership` variant"),
+        }
+    }
+}
+
+fn count_entries(table: &[u16]) -> BTreeMap<u16, u128> {
+    let mut counts = BTreeMap::new();
+    for &node in table {
+        *counts.entry(node).or_default() += 1;
+    }
+    counts
+}
+
+/// Intersects two rings, calling `visit(length, old owner, new owner)` for each segment.
+fn overlay(
+    old: impl Iterator<Item = (u128, u16)>,
+    new: impl Iterator<Item = (u128, u16)>,
+    mut visit: impl FnMut(u128, u16, u16),
+) {
+    let mut old = old.peekable();
+    let mut new = new.peekable();
+    let mut start = 0;
+    while let (Some(&(old_end, from)), Some(&(new_end, to))) = (old.peek(), new.peek()) {
+        let end = old_end.min(new_end);
+        visit(end - start, from, to);
+        start = end;
+        old.next_if(|(arc, _)| *arc == end);
+        new.next_if(|(arc, _)| *arc == end);
+    }
+}

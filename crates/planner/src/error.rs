@@ -1,0 +1,383 @@
+//! Planner errors and the setting changes that resolve them.
+
+use std::fmt;
+
+use slotkeeper_core::domain::{Host, Invalid, LoadMetric, NodeId, ShardId, Slot, Zone};
+
+/// The reason that a plan could not be created.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// The goal or objective requires slot statistics, but none were provided.
+    #[error(
+        "{needed_by} requires per-slot {}; provide statistics with the columns slot and {}",
+        .metric.as_str(), .metric.as_str()
+    )]
+    StatisticsMissing {
+        /// The required metric.
+        metric: LoadMetric,
+        /// The goal or objective that requires it.
+        needed_by: &'static str,
+    },
+    /// The statistics lack the required metric.
+    #[error(
+        "{needed_by} requires per-slot {}, but the statistics have no column {}",
+        .metric.as_str(), .metric.as_str()
+    )]
+    ColumnMissing {
+        /// The required metric.
+        metric: LoadMetric,
+        /// The goal or objective that requires it.
+        needed_by: &'static str,
+    },
+    /// The per-slot statistics have no entry for some slots that have an owner.
+    #[error(
+        "the statistics list {listed} slots but omit {missing} assigned slots, starting at slot {first}; list every \
+         assigned slot, using 0 for empty ones"
+    )]
+    SlotsMissing {
+        /// The number of omitted slots.
+        missing: usize,
+        /// The number of slots in the statistics.
+        listed: usize,
+        /// The first omitted slot.
+        first: Slot,
+    },
+    /// The `bytes` objective was combined with the `balance_load` goal. Both decide which slots move, so they conflict.
+    #[error("the objective `bytes` cannot be combined with the goal balance_load, which selects slots by load")]
+    ObjectiveMismatch,
+    /// The `balance_load` goal gives no slots to a shard of weight 0, but the shard's `min_slots` requires some.
+    #[error(
+        "cannot balance load: {shard} has weight 0 but min_slots {min}; lower min_slots to {pins}, or raise its weight"
+    )]
+    NoShareOfLoad {
+        /// The shard.
+        shard: ShardId,
+        /// Its `min_slots`.
+        min: u32,
+        /// The number of pinned slots that it owns.
+        pins: u32,
+    },
+    /// Replica placement is infeasible.
+    #[error("placement: {0}")]
+    Placement(#[from] PlacementError),
+    /// A rollout limit is out of range.
+    #[error("limits: {0}")]
+    Limits(#[source] Invalid),
+    /// The shard list does not match the slot table.
+    #[error("the shards and the slot table differ: {shard} {reason}; list every shard of the table once, sorted by id")]
+    ShardListMismatch {
+        /// The first shard that differs.
+        shard: ShardId,
+        /// A description of the mismatch.
+        reason: &'static str,
+    },
+    /// A shard listed as lost is unknown or is not draining.
+    #[error("{shard} is listed as lost but {reason}; only a draining shard of the cluster can be lost")]
+    LostMismatch {
+        /// The shard.
+        shard: ShardId,
+        /// A description of the mismatch.
+        reason: &'static str,
+    },
+    /// No shard can receive slots.
+    #[error(
+        "none of the {shards} shards is active with a weight above 0, so {unplaced} slots cannot be placed; add a \
+         shard or cancel a drain{}",
+        alternative_suffix(.remedy)
+    )]
+    NoActiveShard {
+        /// Number of shards.
+        shards: usize,
+        /// The number of slots that need an owner.
+        unplaced: u32,
+        /// The changes that make the goal feasible.
+        remedy: Remedy,
+    },
+    /// A shard's `min_slots` exceeds its `max_slots`.
+    #[error("{shard} has min_slots {min} above max_slots {max}; {}", format_remedies(.remedies))]
+    MinAboveMax {
+        /// The shard.
+        shard: ShardId,
+        /// Its `min_slots`.
+        min: u32,
+        /// Its `max_slots`.
+        max: u32,
+        /// Alternative remedies, each sufficient on its own.
+        remedies: Vec<Remedy>,
+    },
+    /// A shard has more pinned slots than its `max_slots`.
+    #[error("{shard} owns {pinned} pinned slots above its max_slots {max}; {}", format_remedies(.remedies))]
+    PinsAboveMax {
+        /// The shard.
+        shard: ShardId,
+        /// The number of pinned slots that it owns.
+        pinned: u32,
+        /// Its `max_slots`.
+        max: u32,
+        /// Alternative remedies, each sufficient on its own.
+        remedies: Vec<Remedy>,
+    },
+    /// The shards' minimum slot counts add up to more slots than exist.
+    #[error(
+        "min_slots and pins require {required} slots, but only {total} exist ({}); lower them by {} in total{}",
+        format_bounds(.bounds), .required - .total, example_suffix(.remedy)
+    )]
+    TooManyRequired {
+        /// The sum of the shards' minimum slot counts, which result from `min_slots` and pinned slots.
+        required: u32,
+        /// The total number of slots.
+        total: u32,
+        /// Each shard's minimum slot count, largest first. Omits shards whose minimum is 0.
+        bounds: Vec<(ShardId, u32)>,
+        /// The changes that make the goal feasible.
+        remedy: Remedy,
+    },
+    /// The shards' maximum slot counts do not cover all slots.
+    #[error(
+        "the shards can hold only {capacity} of {total} slots ({2}); raise max_slots by {0} in total, or add capacity \
+         for {0} slots{1}",
+        .total - .capacity, example_suffix(.remedy), format_bounds(.bounds)
+    )]
+    InsufficientCapacity {
+        /// The sum of the shards' maximum slot counts.
+        capacity: u32,
+        /// The total number of slots.
+        total: u32,
+        /// Each active shard's maximum slot count, smallest first.
+        bounds: Vec<(ShardId, u32)>,
+        /// The changes that make the goal feasible.
+        remedy: Remedy,
+    },
+    /// The remaining shards cannot hold the drained slots.
+    #[error(
+        "cannot drain {slots} slots: the remaining shards have capacity for only {capacity} ({2}); raise max_slots by \
+         {0} in total, or add capacity for {0} slots{1}",
+        .slots - .capacity, example_suffix(.remedy), format_bounds(.bounds)
+    )]
+    InsufficientDrainCapacity {
+        /// The number of slots to drain.
+        slots: u32,
+        /// The total free capacity, in slots.
+        capacity: u32,
+        /// How many more slots each remaining shard can take, smallest first.
+        bounds: Vec<(ShardId, u32)>,
+        /// The changes that make the goal feasible.
+        remedy: Remedy,
+    },
+    /// A plan cannot be reverted, because a shard that it took slots from has been removed or is lost.
+    #[error("{slots} slots cannot be returned to {shard}, which {reason}; create a balance plan instead")]
+    CannotRevert {
+        /// The source shard.
+        shard: ShardId,
+        /// The number of slots that the failing action would move back.
+        slots: u32,
+        /// The reason that the shard cannot receive them.
+        reason: &'static str,
+    },
+}
+
+fn format_remedies(remedies: &[Remedy]) -> String {
+    if remedies.is_empty() {
+        return "add a shard or cancel a drain".to_owned();
+    }
+    remedies.iter().map(ToString::to_string).collect::<Vec<_>>().join(", or ")
+}
+
+fn alternative_suffix(remedy: &Remedy) -> String {
+    if remedy.0.is_empty() { String::new() } else { format!(", or {remedy}") }
+}
+
+fn example_suffix(remedy: &Remedy) -> String {
+    if remedy.0.is_empty() { String::new() } else { format!(": {remedy}") }
+}
+
+impl PlanError {
+    /// Returns a minimal change to shard settings that makes the goal feasible, if one exists.
+    #[must_use]
+    pub fn remedy(&self) -> Option<Remedy> {
+        match self {
+            Self::NoActiveShard { remedy, .. }
+            | Self::TooManyRequired { remedy, .. }
+            | Self::InsufficientCapacity { remedy, .. }
+            | Self::InsufficientDrainCapacity { remedy, .. } => {
+                Some(remedy.clone()).filter(|remedy| !remedy.0.is_empty())
+            }
+            Self::MinAboveMax { remedies, .. } | Self::PinsAboveMax { remedies, .. } => remedies.first().cloned(),
+            Self::NoShareOfLoad { shard, pins, .. } => Some(Remedy::one(shard, Setting::MinSlots, *pins)),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the field in the plan request that caused the error: `placement` or `goal`.
+    #[must_use]
+    pub const fn field(&self) -> &'static str {
+        if matches!(self, Self::Placement(_)) { "placement" } else { "goal" }
+    }
+}
+
+/// Formats `(shard, slot count)` pairs for an error message. Lists at most five, to keep the message short.
+fn format_bounds(bounds: &[(ShardId, u32)]) -> String {
+    let shown: Vec<String> = bounds.iter().take(5).map(|(shard, slots)| format!("{shard} {slots}")).collect();
+    let rest = bounds.len().saturating_sub(5);
+    if rest == 0 { shown.join(", ") } else { format!("{} and {rest} more", shown.join(", ")) }
+}
+
+/// A shard setting that a remedy can change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    /// The shard's `min_slots`.
+    MinSlots,
+    /// The shard's `max_slots`.
+    MaxSlots,
+    /// The shard's weight.
+    Weight,
+    /// The number of slots that are pinned to the shard.
+    Pins,
+}
+
+/// A suggested value for one shard setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The shard.
+    pub shard: ShardId,
+    /// The setting to change.
+    pub setting: Setting,
+    /// The new value.
+    pub to: u32,
+}
+
+/// Suggested changes to shard settings that together make the goal feasible. Each changes its setting no further than
+/// necessary. The list is empty if the only fix is to add a shard or cancel a drain.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Remedy(pub Vec<Change>);
+
+impl Remedy {
+    /// Creates a remedy that changes a single setting.
+    pub(super) fn one(shard: &ShardId, setting: Setting, to: u32) -> Self {
+        Self(vec![Change { shard: shard.clone(), setting, to }])
+    }
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (i, Change { shard, setting, to }) in self.0.iter().enumerate() {
+            f.write_str(if i > 0 { " and " } else { "" })?;
+            match setting {
+                Setting::MinSlots => write!(f, "lower min_slots of {shard} to {to}")?,
+                Setting::MaxSlots => write!(f, "raise max_slots of {shard} to {to}")?,
+                Setting::Weight => write!(f, "raise the weight of {shard} to {to}")?,
+                Setting::Pins => write!(f, "leave only {to} slots of {shard} pinned")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The reason that replicas could not be placed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlacementError {
+    /// The goal requests zero replicas.
+    #[error("replicas must be at least 1")]
+    NoReplicas,
+    /// A shard refers to an unknown node.
+    #[error("the address of node {node} is unknown; placement requires an address for every node")]
+    UnknownNode {
+        /// The node.
+        node: NodeId,
+    },
+    /// Spreading by zone requires a zone for every active node.
+    #[error(
+        "the zone of {} is not known ({}); set it with `node set --zone`, or spread over hosts",
+        nodes_text(.nodes.len()), format_nodes(.nodes)
+    )]
+    ZonesUnknown {
+        /// The active nodes without a zone, ascending.
+        nodes: Vec<NodeId>,
+    },
+    /// Nodes on the same host have different zones.
+    #[error(
+        "the nodes of host {host} have different zones ({}); assign them the same zone with `node set --zone`",
+        zones_text(.nodes.as_slice())
+    )]
+    ZonesDiffer {
+        /// The host address.
+        host: Host,
+        /// Two conflicting nodes and their zones.
+        nodes: Box<[(NodeId, Option<Zone>); 2]>,
+    },
+    /// There are fewer hosts than the replication factor.
+    #[error(
+        "{copies} nodes per shard require as many hosts, but the active nodes are on {hosts}; add {} or request {}",
+        hosts_text(*.copies as usize - .hosts), replicas_text(.hosts.saturating_sub(1))
+    )]
+    TooFewHosts {
+        /// The replication factor, including the primary.
+        copies: u32,
+        /// The number of hosts with active nodes.
+        hosts: usize,
+    },
+    /// There are too few nodes for the replication factor.
+    #[error(
+        "{shards} shards of {copies} nodes each require {} active nodes, but there are {nodes}; add {} or request \
+         fewer replicas",
+        .shards * *.copies as usize, nodes_text(.shards * *.copies as usize - .nodes)
+    )]
+    TooFewNodes {
+        /// The number of active shards.
+        shards: usize,
+        /// The replication factor, including the primary.
+        copies: u32,
+        /// The number of active nodes.
+        nodes: usize,
+    },
+    /// There are enough nodes, but they are spread too unevenly over zones or hosts.
+    #[error(
+        "{missing} of {wanted} replicas cannot be placed on distinct hosts with at most {per_zone} per shard and zone \
+         ({}); add at least {} to the smaller zones",
+        format_zone_sizes(.zones), nodes_text(*.missing as usize)
+    )]
+    Uneven {
+        /// The number of replicas that cannot be placed.
+        missing: u32,
+        /// The total number of replicas requested.
+        wanted: u32,
+        /// Maximum nodes of one shard per zone.
+        per_zone: u32,
+        /// Active node counts by zone, in ascending order.
+        zones: Vec<(String, usize)>,
+    },
+}
+
+fn format_nodes(nodes: &[NodeId]) -> String {
+    let shown: Vec<&str> = nodes.iter().take(5).map(NodeId::as_str).collect();
+    let rest = nodes.len().saturating_sub(5);
+    if rest == 0 { shown.join(", ") } else { format!("{} and {rest} more", shown.join(", ")) }
+}
+
+fn zones_text(nodes: &[(NodeId, Option<Zone>)]) -> String {
+    let zone = |zone: &Option<Zone>| zone.as_ref().map_or_else(|| "no zone".to_owned(), |zone| format!("zone {zone}"));
+    let shown: Vec<String> = nodes.iter().map(|(node, of)| format!("{node}: {}", zone(of))).collect();
+    shown.join(", ")
+}
+
+fn format_zone_sizes(zones: &[(String, usize)]) -> String {
+    let shown: Vec<String> = zones.iter().take(5).map(|(zone, nodes)| format!("{zone} has {nodes}")).collect();
+    let rest = zones.len().saturating_sub(5);
+    if rest == 0 { shown.join(", ") } else { format!("{} and {rest} more zones", shown.join(", ")) }
+}
+
+fn nodes_text(count: usize) -> String {
+    if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") }
+}
+
+fn hosts_text(count: usize) -> String {
+    if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
+}
+
+fn replicas_text(count: usize) -> String {
+    match count {
+        0 => "no placement".to_owned(),
+        1 => "1 replica".to_owned(),
+        count => format!("{count} replicas"),
+    }
+}

@@ -1,0 +1,169 @@
+//! Computes the slot moves that take a cluster to a goal. The planner is deterministic, uses only integer arithmetic
+//! and performs no I/O.
+//!
+//! A shard's *share* `q` is its exact fraction of the slots, and its *band* is the range of counts that the goal
+//! accepts. *Donors* give slots to *receivers*. The *imbalance* is Σ(t−q)²/w over slot counts `t` and weights `w`.
+//!
+//! 1. `model` decides how many slots each shard should own.
+//! 2. `select` and `ranges` decide which slots move. For load goals, `load` makes both decisions.
+//! 3. `schedule` groups the moves into actions and waves.
+//! 4. `verify` checks the result independently, and `review` reports operational risks.
+//!
+//! `placement` assigns replicas and primaries to hosts. See `docs/internals/planner.md` for the guarantees.
+
+use std::collections::BTreeSet;
+
+use model::goal::{self, TargetCounts};
+use model::index::IndexedInput;
+use model::targets::Bands;
+use select::{affinity, objective};
+use slotkeeper_core::domain::{
+    Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
+};
+
+mod error;
+mod explain;
+mod load;
+mod min_cost_flow;
+mod model;
+mod placement;
+mod ranges;
+mod repair;
+mod revert;
+mod review;
+mod schedule;
+mod select;
+mod tolerance_curve;
+mod verify;
+
+pub use error::{Change, PlacementError, PlanError, Remedy, Setting};
+pub use explain::{SlotHistory, explain_shard, explain_slot};
+pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
+pub use repair::repair;
+pub use revert::{revert, with_leading_actions, with_leading_waves};
+pub use review::facts::{DriftFact, Facts, NodeFacts, SampleFacts};
+pub use review::migration::{METHOD_CHECK, NO_ROLLBACK_CHECK};
+pub use review::preflight::{obstacles, unacknowledged};
+pub use review::{ReviewInput, checks};
+pub use schedule::eta::eta_seconds;
+pub use select::affinity::OwnerHistory;
+pub use verify::{check, check_placement, check_repair, check_revert};
+
+/// The cluster state to plan from.
+#[derive(Clone, Copy, Debug)]
+pub struct Input<'a> {
+    /// The current slot owners.
+    pub table: &'a SlotTable,
+    /// Every shard of the table, ascending by id, with its desired state.
+    pub shards: &'a [Shard],
+    /// Draining shards that are permanently down. All of their slots, even pinned ones, are reassigned without their
+    /// keys.
+    pub lost: &'a BTreeSet<ShardId>,
+    /// Per-slot statistics, if available.
+    pub statistics: Option<&'a Statistics>,
+}
+
+/// Plans the slot moves that reach `goal` and groups them into waves (sets of actions that can run concurrently).
+///
+/// Goals based on slot counts use the minimum number of moves. [`Goal::BalanceLoad`] is heuristic and reports a lower
+/// bound. Reassigning a lost shard's slot counts as a move; assigning an unassigned slot does not. Actions that reduce
+/// the imbalance most come first, as far as the waves allow.
+///
+/// # Errors
+/// Returns [`PlanError`] if the input or limits are invalid, required statistics are missing, or the goal is
+/// infeasible.
+pub fn plan(input: &Input<'_>, goal: Goal, limits: &Limits) -> Result<PlanBody, PlanError> {
+    plan_for(input, goal, Objective::Ranges, limits)
+}
+
+/// Like [`plan`], but `objective` decides which slots move. The objective changes the number of moves only if `goal`
+/// balances load.
+///
+/// # Errors
+/// As for [`plan`]. [`Objective::Bytes`] also requires byte statistics and cannot be combined with a load goal.
+pub fn plan_for(input: &Input<'_>, goal: Goal, objective: Objective, limits: &Limits) -> Result<PlanBody, PlanError> {
+    plan_with_history(input, goal, objective, limits, &OwnerHistory::default())
+}
+
+/// Like [`plan_for`], but prefers to move slots back to their previous owners in `history`, as long as that needs no
+/// extra move. It does so even if the table ends with more slot ranges. [`Objective::Bytes`] and load goals ignore
+/// `history`.
+///
+/// # Errors
+/// As for [`plan_for`].
+pub fn plan_with_history(
+    input: &Input<'_>,
+    goal: Goal,
+    objective: Objective,
+    limits: &Limits,
+    history: &OwnerHistory,
+) -> Result<PlanBody, PlanError> {
+    limits.validate().map_err(PlanError::Limits)?;
+    let indexed = IndexedInput::new(input)?;
+    if let Goal::BalanceLoad { metric, tolerance } = goal {
+        return match objective {
+            Objective::Ranges | Objective::Moves => load::plan(&indexed, metric, tolerance, objective, limits),
+            Objective::Bytes => Err(PlanError::ObjectiveMismatch),
+        };
+    }
+    let objective = if objective == Objective::Moves { Objective::Ranges } else { objective };
+    if objective == Objective::Bytes {
+        indexed.slot_metric(LoadMetric::Bytes, "the objective bytes")?;
+    }
+    let preferred = TargetCounts::of(goal, &indexed)?;
+    let mut adjusted = preferred.clone();
+    let restored =
+        if objective == Objective::Ranges { affinity::owners(&indexed, &mut adjusted, history) } else { None };
+    let restored = restored.map(|after| (adjusted, after));
+    let (desired, after, costs) = objective::choose(&indexed, &preferred, objective, restored);
+    let mut body = schedule::build_body(&indexed, &desired, &after, limits);
+    body.figures.costs = costs;
+    body.figures.curve = tolerance_curve::of(goal, &indexed);
+    if body.actions.is_empty() {
+        let reason = empty_reason(goal, &indexed);
+        let owner = |slot: Slot| usize::from(indexed.owners[slot.index()]);
+        let kept = indexed.pinned.iter().filter(|slot| indexed.draining(owner(*slot))).count();
+        body.no_plan_reason = Some(match kept {
+            0 => reason,
+            _ if goal == Goal::DrainOnly => reason,
+            kept => format!("{reason}; draining shards keep {kept} pinned slots until these are unpinned"),
+        });
+    }
+    Ok(body)
+}
+
+fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {
+    match goal {
+        Goal::DrainOnly => {
+            let pinned: u32 = schedule::draining_shards(indexed).map(|i| indexed.counts[i]).sum();
+            match (schedule::draining_shards(indexed).count(), pinned) {
+                (0, _) => "no shard is draining".to_owned(),
+                (_, 0) => "the draining shards are already empty".to_owned(),
+                (_, pinned) => format!("the draining shards own only {pinned} pinned slots, which stay"),
+            }
+        }
+        Goal::Budget { max_moves } => {
+            let exact = Bands::exact(&indexed.shares).lower_bound(&indexed.counts, indexed.unassigned).moves;
+            match (exact, max_moves) {
+                (0, _) => "every shard already owns its exact share".to_owned(),
+                (moves, 0) => format!("max_moves is 0; {} would reach exact balance", plural(moves, "move")),
+                (moves, most) => format!(
+                    "the balance cannot be improved within max_moves {most}; {} would reach exact balance",
+                    plural(moves, "move")
+                ),
+            }
+        }
+        Goal::Balance { tolerance } if tolerance > Tolerance(0) => {
+            format!("every shard is already within {} % of its share", tolerance.percent())
+        }
+        Goal::BalanceAbove { trigger } if !goal::is_triggered(indexed, trigger) => {
+            format!("no shard deviates from its share by more than {} % of its slots", trigger.percent())
+        }
+        Goal::Balance { .. } | Goal::BalanceAbove { .. } | Goal::BalanceLoad { .. } => {
+            "every shard already owns its exact share".to_owned()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,184 @@
+//! Balances keys, bytes or operations instead of slot counts.
+//!
+//! Minimizing the moves is NP-hard, so the plan reports a proven lower bound next to its heuristic result:
+//!
+//! 1. [`bands`] computes each shard's allowed load. A *hot slot* has more load than any available shard may hold.
+//! 2. [`bound`] computes the lower bound on slot moves.
+//! 3. [`search`] finds an assignment of slots to shards.
+//! 4. [`compact`] reduces the number of slot ranges without adding moves.
+//! 5. [`contiguous`] finds an alternative with more moves and fewer ranges. The objective selects one of the two.
+//! 6. [`order`] orders the moves.
+
+use assignment::Assignment;
+use bands::LoadBands;
+use bound::Bound;
+use ranking::Ranking;
+use search::branch_and_bound::ProvenBound;
+use slotkeeper_core::domain::{
+    HotSlot, Limits, LoadCosts, LoadMetric, LoadReport, Objective, PlanBody, ShardLoad, Slot, Tolerance,
+};
+
+use super::explain::no_load_message;
+use super::model::goal::TargetCounts;
+use super::model::index::IndexedInput;
+use super::model::targets::Bands;
+use super::{PlanError, schedule, tolerance_curve};
+
+mod assignment;
+mod bands;
+mod bound;
+mod compact;
+mod contiguous;
+mod order;
+mod ranking;
+mod search;
+mod sets;
+mod sweep;
+
+pub(super) fn plan(
+    indexed: &IndexedInput<'_>,
+    metric: LoadMetric,
+    tolerance: Tolerance,
+    objective: Objective,
+    limits: &Limits,
+) -> Result<PlanBody, PlanError> {
+    let loads = indexed.slot_metric(metric, "the goal balance_load")?;
+    check_unweighted_shards(indexed)?;
+    let ranking = Ranking::new(indexed, loads);
+    let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
+    let bound = Bound::of(indexed, loads, &ranking, &bands);
+    let mut proven = ProvenBound { moves: bound.moves, cases: 0 };
+    let after = search::owners(indexed, loads, &ranking, &bands, &mut proven);
+    let mut few_moves = compact::owners(indexed, loads, &bands, after);
+    let few_ranges = contiguous::owners(indexed, loads, &bands, &few_moves);
+    let cost = |owners: &[u16]| contiguous::cost(indexed, owners);
+    if cost(&few_ranges).slots <= cost(&few_moves).slots {
+        few_moves.clone_from(&few_ranges);
+    }
+    let costs = LoadCosts { objective, ranges: cost(&few_ranges), moves: cost(&few_moves) };
+    let after = if objective == Objective::Moves { few_moves } else { few_ranges };
+    let mut targets = vec![0_u32; indexed.shards.len()];
+    after.iter().filter(|&&owner| owner != indexed.no_owner).for_each(|&owner| targets[usize::from(owner)] += 1);
+    let within = indexed.bounds.iter().map(|b| (b.lb, b.ub)).unzip();
+    let desired = TargetCounts { bands: Bands { lo: within.0, hi: within.1 }, targets, left_unassigned: 0 };
+    let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
+    let mut body = schedule::body_from_steps(indexed, &desired, &after, &steps, limits);
+    body.summary.lower_bound = proven.moves;
+    let before = Assignment::loads(indexed, loads, &indexed.owners);
+    let after = Assignment::loads(indexed, loads, &after);
+    let floor = bands.floor(indexed, loads, &ranking);
+    let mut figures = figures(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&before, &after]);
+    figures.cases = proven.cases;
+    figures.costs = costs;
+    body.figures.curve = tolerance_curve::sample(|wide| {
+        let narrow = LoadBands::new(indexed, loads, &ranking, wide);
+        // If the allowed load ranges at this tolerance lie within those of the requested goal, this goal is at least as
+        // strict. The lower bound on moves that was proven for the requested goal then applies here too.
+        let known = if wide <= tolerance && narrow.are_within(&bands) { proven.moves } else { 0 };
+        Bound::fast(indexed, loads, &ranking, &narrow).max(known)
+    });
+    if body.actions.is_empty() {
+        body.no_plan_reason = Some(match &figures.unreached {
+            _ if figures.total == 0 => format!("{}: there is nothing to balance", no_load_message(&figures)),
+            Some(reason) => format!("no move improves the balance of {}: {reason}", metric.as_str()),
+            None => {
+                format!("every shard's {} are already within {} % of its share", metric.as_str(), tolerance.percent())
+            }
+        });
+    }
+    body.figures.load = Some(figures);
+    Ok(body)
+}
+
+/// Rejects a shard of weight 0 whose `min_slots` requires more than its pinned slots.
+fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> {
+    for (i, (shard, bounds)) in
+        indexed.shards.iter().zip(&indexed.bounds).enumerate().filter(|(_, (_, b))| b.weight == 0)
+    {
+        let pins = indexed.pinned.iter().filter(|slot| usize::from(indexed.owners[slot.index()]) == i).count();
+        let pins = u32::try_from(pins).expect("a slot count is at most 16384");
+        if bounds.lb > pins {
+            return Err(PlanError::NoShareOfLoad { shard: shard.id.clone(), min: bounds.lb, pins });
+        }
+    }
+    Ok(())
+}
+
+fn figures(
+    indexed: &IndexedInput<'_>,
+    metric: LoadMetric,
+    [tolerance, floor]: [Tolerance; 2],
+    loads: &[u64],
+    bands: &LoadBands,
+    bound: &Bound,
+    [before, after]: [&[u64]; 2],
+) -> LoadReport {
+    let (reached, farthest) = bands.farthest(after);
+    let hot = bands.hot.iter().map(|&(slot, shard)| HotSlot {
+        slot: Slot::at(usize::from(slot)),
+        load: loads[usize::from(slot)],
+        shard: indexed.shards[usize::from(shard)].id.clone(),
+    });
+    let shard = |i: usize| ShardLoad {
+        shard: indexed.shards[i].id.clone(),
+        before: before[i],
+        after: after[i],
+        lo: bands.lo[i],
+        hi: bands.hi[i],
+        shed: bound.shed[i],
+        fill: bound.fill[i],
+    };
+    let mut figures = LoadReport {
+        metric,
+        total: loads.iter().sum(),
+        requested: tolerance,
+        before: bands.farthest(before).0,
+        reached,
+        floor,
+        unreached: None,
+        hot: hot.collect(),
+        cases: 0,
+        costs: LoadCosts::default(),
+        shards: (0..indexed.shards.len()).map(shard).collect(),
+    };
+    // `reached` is the largest deviation of any shard from its fair share by weight. It can exceed the tolerance even
+    // if all shards are within their allowed ranges, because pinned and hot slots shift those ranges.
+    if reached > tolerance {
+        figures.unreached = Some(unreached_reason(indexed, &figures, farthest));
+    }
+    figures
+}
+
+fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: usize) -> String {
+    let metric = figures.metric.as_str();
+    let tolerance = figures.requested.percent();
+    let floor = figures.floor.percent();
+    if let Some(hot) = figures.hot.first() {
+        let more = match figures.hot.len() {
+            1 => String::new(),
+            count => format!(" ({count} slots exceed a band)"),
+        };
+        return format!(
+            "slot {} alone has {} of {} {metric}, which exceeds every shard's band at {tolerance} % tolerance{more}; no \
+             assignment can reach a tolerance below {floor} %; read the slot's keys from replicas or split its \
+             hottest key",
+            hot.slot, hot.load, figures.total
+        );
+    }
+    let shard = &indexed.shards[farthest].id;
+    let reached = figures.reached.percent();
+    if figures.floor > figures.requested {
+        return format!(
+            "no assignment can reach a tolerance below {floor} % because individual slots or pinned loads are too \
+             large; read the hottest slots' keys from replicas or split them; the least balanced shard, {shard}, ends \
+             {reached} % from its share"
+        );
+    }
+    format!(
+        "the planner found no assignment within {tolerance} %: the slots are too few or too unequal, or min_slots and \
+         max_slots are too restrictive; the least balanced shard, {shard}, ends {reached} % from its share"
+    )
+}
+
+#[cfg(test)]
+mod tests;

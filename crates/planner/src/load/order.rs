@@ -1,0 +1,81 @@
+//! Orders the steps of a load plan. Steps with the most urgent source, such as a lost or draining shard, come first.
+//! Among those, the next step is the one that reduces the imbalance Σ(load − share)²/weight fastest.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use super::assignment::Assignment;
+use super::bands::LoadBands;
+use crate::model::gain::Urgency;
+use crate::model::index::IndexedInput;
+use crate::schedule::actions::{Step, pairs};
+
+/// Splits the moves from the current slot owners to `after` into steps of at most `slots_per_step` slots, and returns
+/// the steps in execution order.
+pub(super) fn steps(
+    indexed: &IndexedInput<'_>,
+    loads: &[u64],
+    bands: &LoadBands,
+    after: &[u16],
+    slots_per_step: u32,
+) -> Vec<Step> {
+    let mut load = Assignment::loads(indexed, loads, &indexed.owners);
+    let mut pairs = pairs(&indexed.owners, after, slots_per_step);
+    let gain = |load: &[u64], step: &Step| Gain::of(indexed, loads, bands, load, step);
+    let mut queue = BinaryHeap::with_capacity(pairs.len());
+    for (pair, steps) in pairs.iter_mut().enumerate() {
+        steps.reverse();
+        queue.push((gain(&load, &steps[steps.len() - 1]), Reverse(pair)));
+    }
+    let mut ordered = Vec::new();
+    while let Some((cached, Reverse(pair))) = queue.pop() {
+        let steps = &mut pairs[pair];
+        let step = steps.last().expect("a source and target pair is queued only while it has steps left");
+        let current = gain(&load, step);
+        // A step's gain (how much it reduces the imbalance) falls as other steps balance its shards. If the gain has
+        // fallen since the step was queued, requeue the step, because another may now be better.
+        if current < cached {
+            queue.push((current, Reverse(pair)));
+            continue;
+        }
+        let amount = amount(loads, step);
+        if step.from != indexed.no_owner {
+            load[usize::from(step.from)] -= amount;
+        }
+        load[usize::from(step.to)] += amount;
+        ordered.push(steps.pop().expect("`steps.last()` returned a step above"));
+        if let Some(next) = steps.last() {
+            queue.push((gain(&load, next), Reverse(pair)));
+        }
+    }
+    ordered
+}
+
+fn amount(loads: &[u64], step: &Step) -> u64 {
+    step.sub_ranges.iter().flat_map(|&(first, last)| &loads[first as usize..=last as usize]).sum()
+}
+
+/// The priority of a step; higher runs first. Compares how urgently slots must leave the source shard, and then how
+/// much the step reduces the imbalance Σ(load − share)²/weight per unit of load moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Gain(Urgency, i128);
+
+impl Gain {
+    fn of(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, load: &[u64], step: &Step) -> Self {
+        let moved = i128::from(amount(loads, step));
+        let deviation = |shard: usize| i128::from(load[shard]) - i128::from(bands.mid[shard]);
+        let weight = |shard: usize| i128::from(indexed.bounds[shard].weight.max(1));
+        // Let `d` be a shard's load minus its share. Moving load `a` raises the target's `d²` by `a·(2d + a)` and
+        // lowers the source's by `a·(2d − a)`. The gain is per unit of load, so `cost` and `saved` omit the factor `a`.
+        // Deviations are below 2^54, so the products cannot overflow.
+        let to = usize::from(step.to);
+        let cost = 2 * deviation(to) + moved;
+        if step.from == indexed.no_owner {
+            return Self(Urgency::Unserved, (-cost).div_euclid(weight(to)));
+        }
+        let from = usize::from(step.from);
+        let saved = 2 * deviation(from) - moved;
+        let gain = saved * weight(to) - cost * weight(from);
+        Self(indexed.urgency(from), gain.div_euclid(weight(from) * weight(to)))
+    }
+}

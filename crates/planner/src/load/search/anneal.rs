@@ -1,0 +1,607 @@
+//! Improves a slot assignment by simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983). It runs if the assignment
+//! uses more moves than the lower bound, or leaves a shard outside its *band* (its allowed load range).
+//!
+//! Each round randomly reassigns the large slots, then moves small slots greedily to fix the remaining imbalance. A
+//! round that worsens the assignment is reverted. The seed and step counts are fixed, so results are deterministic.
+
+use std::ops::RangeInclusive;
+
+use super::branch_and_bound::{EFFORT, ProvenBound};
+use super::{fixup, merge_moves};
+use crate::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
+use crate::load::ranking::Ranking;
+use crate::load::sets::SparseSet;
+
+struct Round {
+    /// How many random moves or swaps the round tries.
+    steps: usize,
+    /// Decides which slots are large enough for this round to reassign: those with a load of at least `1 / part` of the
+    /// mean width of the shards' allowed load ranges.
+    part: u64,
+    /// The initial annealing temperature, in cost units where one slot move costs [`MOVE`]. A higher temperature
+    /// accepts more changes that worsen the assignment.
+    temperature: i64,
+    /// Whether to start from the original owners instead of the best assignment so far.
+    restart: bool,
+}
+
+/// The annealing rounds that run first. 100,000 steps take about 10 ms.
+const ROUNDS: [Round; 5] = [
+    Round { steps: 200_000, part: 1, temperature: 700, restart: true },
+    Round { steps: 100_000, part: 1, temperature: 350, restart: false },
+    Round { steps: 50_000, part: 4, temperature: 100, restart: false },
+    restart_round(2, 700),
+    restart_round(4, 300),
+];
+
+/// The annealing rounds that run in a cycle after [`ROUNDS`]. A round with a lower temperature penalizes load outside a
+/// shard's allowed range more heavily.
+const RESTART_ROUNDS: [Round; 11] = [
+    restart_round(1, 300),
+    restart_round(4, 100),
+    restart_round(2, 400),
+    restart_round(1, 700),
+    restart_round(1, 700),
+    restart_round(2, 700),
+    restart_round(4, 1000),
+    restart_round(1, 700),
+    restart_round(2, 1000),
+    restart_round(8, 400),
+    restart_round(2, 500),
+];
+
+/// Returns a round that starts again from the original slot owners. Restarting escapes a poor local minimum more
+/// reliably than annealing for longer does.
+const fn restart_round(part: u64, temperature: i64) -> Round {
+    Round { steps: 400_000, part, temperature, restart: true }
+}
+
+/// The maximum number of annealing rounds while any shard is outside its allowed load range. The limit is low because
+/// there may be no solution.
+const ROUNDS_WHEN_INFEASIBLE: usize = 8;
+
+/// The maximum number of rounds while the move count is more than 10% above the lower bound.
+const ROUNDS_MAX: usize = 49;
+
+/// The maximum number of rounds for a plan with fewer than [`FEW_MOVES`] moves. One extra move already puts such a plan
+/// more than 10% above the lower bound, and further rounds rarely help.
+const ROUNDS_WHEN_FEW: usize = ROUNDS_WHEN_INFEASIBLE + 2;
+const FEW_MOVES: u32 = 10;
+
+/// The annealing rounds for clusters with more than [`FULL_SEARCH_SHARDS_MAX`] shards.
+const WITH_MANY_SHARDS: [Round; 2] = [
+    Round { steps: 100_000, part: 1, temperature: 500, restart: false },
+    Round { steps: 200_000, part: 1, temperature: 700, restart: true },
+];
+const WITH_MANY_SHARDS_WHEN_HOT: [Round; 1] = [Round { steps: 50_000, part: 1, temperature: 700, restart: true }];
+
+/// The maximum number of rounds once the move count is within 10% of the lower bound.
+const ROUNDS_WHEN_NEAR: usize = 3;
+
+/// The only annealing round that runs if some slot has more load than any shard may hold. The lower bound on moves is
+/// then too far below the optimum to show whether more rounds would help.
+const WHEN_HOT: [Round; 1] = [Round { steps: 100_000, part: 1, temperature: 700, restart: true }];
+
+/// An annealing round runs at most this many steps per slot in the table, so that small tables finish quickly.
+const STEPS_PER_SLOT: usize = 500;
+
+/// An annealing round cools in `STAGES` stages. Each lowers the temperature by `1 / COOLING` of its current value, so
+/// the round ends at about a tenth of its initial temperature.
+const STAGES: usize = 32;
+const COOLING: i64 = 14;
+
+/// The temperature is stored multiplied by this factor, so that integer division loses little precision during cooling.
+const TEMPERATURE_SCALE: i64 = 256;
+
+/// Sets the penalty for load outside a shard's allowed range that moving small slots cannot correct. At this
+/// temperature, being off by a quarter of the mean width of the allowed ranges costs as much as one move. The penalty
+/// grows as the temperature falls.
+const REFERENCE_TEMPERATURE: i64 = 700;
+
+/// How many random slots `fixing_swap` examines when it looks for a slot to swap with.
+const TRIES: usize = 4;
+
+/// Runs annealing rounds until the assignment's move count reaches the lower bound `proven`, or no rounds are left. The
+/// bound may be below the true minimum, so a branch-and-bound search tries to raise it between rounds.
+pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, proven: &mut ProvenBound) {
+    let shards =
+        (0_u16..).take(assignment.load.len()).filter(|&shard| assignment.is_weighted(usize::from(shard))).collect();
+    let mut search = Search { shards, rng: 0x9E37_79B9_7F4A_7C15 };
+    let is_hot = !assignment.bands.hot.is_empty();
+    let is_full_search = assignment.load.len() <= FULL_SEARCH_SHARDS_MAX;
+    let (rounds, more) = match (is_full_search, is_hot) {
+        (true, false) => (&ROUNDS[..], ROUNDS_MAX - ROUNDS.len()),
+        (true, true) => (&WHEN_HOT[..], 0),
+        (false, false) => (&WITH_MANY_SHARDS[..], 0),
+        (false, true) => (&WITH_MANY_SHARDS_WHEN_HOT[..], 0),
+    };
+    for (nth, round) in rounds.iter().chain(RESTART_ROUNDS.iter().cycle().take(more)).enumerate() {
+        if nth == 1 && assignment.is_feasible() && !assignment.is_optimal(proven.moves) {
+            proven.tighten(assignment, ranking, assignment.moves(), EFFORT);
+        }
+        if nth == ROUNDS_WHEN_INFEASIBLE && assignment.is_feasible() {
+            proven.tighten(assignment, ranking, acceptable_bound(assignment), 32 * EFFORT);
+        }
+        if assignment.is_optimal(proven.moves) || nth >= round_limit(assignment, proven.moves) {
+            return;
+        }
+        let before = assignment.cost();
+        let mark = assignment.journal.len();
+        if round.restart {
+            fixup::revert_all(assignment);
+        }
+        let owner = search.anneal(Candidate::new(assignment, ranking, round.part), round);
+        for (slot, owner) in (0_u16..).zip(owner) {
+            if owner != assignment.owner[usize::from(slot)] {
+                assignment.transfer(slot, usize::from(owner));
+            }
+        }
+        assignment.level();
+        fixup::counts(assignment);
+        fixup::revert_redundant(assignment);
+        merge_moves::join(assignment);
+        fixup::revert_redundant(assignment);
+        if assignment.cost() > before {
+            assignment.revert(mark);
+            if nth == 0 {
+                merge_moves::join(assignment);
+                fixup::revert_redundant(assignment);
+            }
+        }
+    }
+    if is_hot && is_full_search && assignment.is_feasible() {
+        proven.tighten(assignment, ranking, acceptable_bound(assignment), EFFORT / 4);
+    }
+}
+
+/// Returns how high the lower bound must be to prove that the assignment's move count is within 10% of the minimum.
+fn acceptable_bound(assignment: &Assignment<'_>) -> u32 {
+    (10 * assignment.moves()).div_ceil(11)
+}
+
+fn round_limit(assignment: &Assignment<'_>, bound: u32) -> usize {
+    match () {
+        () if !assignment.is_feasible() => ROUNDS_WHEN_INFEASIBLE,
+        () if bound < acceptable_bound(assignment) && assignment.moves() < FEW_MOVES => ROUNDS_WHEN_FEW,
+        () if bound < acceptable_bound(assignment) => ROUNDS_MAX,
+        () if assignment.load.len() > FULL_SEARCH_SHARDS_MAX => 1,
+        () => ROUNDS_WHEN_NEAR,
+    }
+}
+
+struct Search {
+    /// The shards with a positive weight.
+    shards: Vec<u16>,
+    rng: u64,
+}
+
+impl Search {
+    /// Runs one annealing round and returns the final slot owners. A change that does not raise the cost is always
+    /// accepted; other changes are accepted with a probability that falls with the temperature (the Metropolis rule).
+    fn anneal(&mut self, mut candidate: Candidate, round: &Round) -> Vec<u16> {
+        let steps = round.steps.min(STEPS_PER_SLOT * candidate.moved.limit()) / STAGES;
+        let mut temperature = round.temperature * TEMPERATURE_SCALE;
+        for _ in 0..STAGES {
+            candidate.set_granularity(4 * REFERENCE_TEMPERATURE * TEMPERATURE_SCALE / temperature, &self.shards);
+            for step in 0..steps {
+                if let Some(change) = self.change(&candidate, step) {
+                    let cost_delta = candidate.cost_delta(&change);
+                    if cost_delta <= 0
+                        || cost_delta * MOVE < temperature / TEMPERATURE_SCALE * self.acceptance_threshold()
+                    {
+                        candidate.apply(&change);
+                    }
+                }
+            }
+            temperature -= temperature / COOLING;
+        }
+        candidate.owners()
+    }
+
+    /// Returns the next pseudo-random number (xorshift*).
+    fn next(&mut self) -> u64 {
+        self.rng ^= self.rng << 13;
+        self.rng ^= self.rng >> 7;
+        self.rng ^= self.rng << 17;
+        self.rng.wrapping_mul(0x2545_F491_4F6C_DD1D)
+    }
+
+    fn below(&mut self, n: usize) -> usize {
+        usize::try_from(((self.next() >> 32) * n as u64) >> 32).expect("the random number is less than `n`")
+    }
+
+    fn one_of(&mut self, list: &[u16]) -> Option<u16> {
+        (!list.is_empty()).then(|| list[self.below(list.len())])
+    }
+
+    fn random_shard(&mut self) -> Option<usize> {
+        let at = self.below(self.shards.len());
+        self.shards.get(at).map(|&shard| usize::from(shard))
+    }
+
+    /// Returns a random factor that, scaled by the temperature, limits how much an accepted change may raise the cost.
+    /// It is approximately `-log₂(U) · MOVE` for uniform `U` in (0, 1).
+    fn acceptance_threshold(&mut self) -> i64 {
+        let bits = self.next() | 1;
+        let zeros = bits.leading_zeros();
+        let fraction = (bits << zeros << 1) >> 54;
+        (i64::from(zeros) + 1) * MOVE - fraction.cast_signed()
+    }
+
+    /// Proposes a random slot move or swap. On even steps, first looks for a swap that brings a shard into its allowed
+    /// load range.
+    fn change(&mut self, candidate: &Candidate, step: usize) -> Option<Change> {
+        if step.is_multiple_of(2)
+            && let Some(change) = self.fixing_swap(candidate)
+        {
+            return Some(change);
+        }
+        match step % 5 {
+            0 | 1 => self.random_move(candidate),
+            2 => self.random_redirect(candidate),
+            _ => self.random_revert(candidate),
+        }
+    }
+
+    /// Proposes a swap that brings a randomly chosen shard into its allowed load range. The first slot is one that has
+    /// moved to or from that shard. The second is either another moved slot, or an unmoved slot of the first slot's
+    /// original owner.
+    fn fixing_swap(&mut self, candidate: &Candidate) -> Option<Change> {
+        let shard = usize::from(self.one_of(candidate.fixable.entries())?);
+        let slot = self.one_of(&candidate.slots[shard].moves)?;
+        let state = &candidate.shards[shard];
+        let is_above = state.load > state.hi;
+        let (least, most) = if is_above {
+            (state.load - state.hi, state.load - state.lo)
+        } else {
+            (state.lo - state.load, state.hi - state.load)
+        };
+        let load = candidate.load(slot);
+        let is_here = candidate.owner(slot) == shard;
+        // To bring the shard into its allowed range, the loads of the two swapped slots must differ by `least..=most`.
+        let smaller = is_here == is_above;
+        let fitting =
+            if smaller { load.saturating_sub(most)..=load.checked_sub(least)? } else { load + least..=load + most };
+        let other = if self.below(2) == 0 {
+            candidate.between(candidate.return_shard(slot)?, &fitting, self.below(3))?
+        } else {
+            let fits = |&other: &u16| {
+                let owner = candidate.owner(other);
+                let origin = candidate.return_shard(other);
+                let apart = owner != shard && origin != Some(shard) && candidate.return_shard(slot) != Some(owner);
+                apart && fitting.contains(&candidate.load(other))
+            };
+            (0..TRIES).filter(|_| is_here).find_map(|_| self.one_of(candidate.moved.entries()).filter(fits))?
+        };
+        Some(if smaller { candidate.swap_slots(slot, other) } else { candidate.swap_slots(other, slot) })
+    }
+
+    /// Proposes moving a random slot away from its original owner. Favors larger slots, and shards that are outside
+    /// their allowed load range.
+    fn random_move(&mut self, candidate: &Candidate) -> Option<Change> {
+        let mut from = self.random_shard()?;
+        let mut to = self.random_shard()?;
+        if self.below(4) > 0
+            && let Some(shard) = self.one_of(candidate.outside.entries()).map(usize::from)
+        {
+            *if candidate.shards[shard].load > candidate.shards[shard].hi { &mut from } else { &mut to } = shard;
+        }
+        let own = &candidate.slots[from].own;
+        let slot = *own.get(self.below(own.len()).min(self.below(own.len())))?;
+        (from != to && candidate.is_at_origin(slot)).then(|| candidate.move_slot(slot, to, 1))
+    }
+
+    /// Proposes sending a slot that has already moved to a different target shard.
+    fn random_redirect(&mut self, candidate: &Candidate) -> Option<Change> {
+        let slot = self.one_of(candidate.moved.entries())?;
+        let to = self.random_shard()?;
+        (to != candidate.owner(slot) && candidate.return_shard(slot) != Some(to))
+            .then(|| candidate.move_slot(slot, to, 0))
+    }
+
+    /// Proposes returning a moved slot to its original owner.
+    fn random_revert(&mut self, candidate: &Candidate) -> Option<Change> {
+        let slot = self.one_of(candidate.moved.entries())?;
+        Some(candidate.move_slot(slot, candidate.return_shard(slot)?, -1))
+    }
+}
+
+/// The annealing cost of one slot move. Costs are scaled by this value so that integers can express fractions of a
+/// move.
+const MOVE: i64 = 1 << 10;
+
+/// Caps the cost of a shard's remaining imbalance in `Candidate::count`, so that the sum over all shards cannot
+/// overflow.
+const PART_MAX: u64 = 1 << 36;
+
+/// A constant that is added to the cost of each shard whose load is outside its allowed range.
+const OUT_OF_BAND_PENALTY: i64 = MOVE / 8;
+
+/// The cost of imbalance is summed separately for overloaded and for underloaded shards. One move often helps both an
+/// overloaded and an underloaded shard, so the smaller sum is divided by this value before the two are added. It is not
+/// dropped entirely, because a slot that suits both shards does not always exist.
+const MINOR_SIDE_DIVISOR: i64 = 4;
+
+/// The annealing state: owners for the large slots, and an estimate of the resulting move count.
+///
+/// A slot is small if its load is less than the width of a shard's allowed load range, so that moving it cannot jump
+/// over the range. Small slots are moved greedily after annealing; this state only estimates how many such moves each
+/// shard needs.
+struct Candidate {
+    slot_states: Vec<SlotState>,
+    shards: Vec<ShardState>,
+    slots: Vec<ShardSlots>,
+    /// Slots that are not at their original owner.
+    moved: SparseSet,
+    /// The shards whose load is outside their allowed range.
+    outside: SparseSet,
+    /// The shards in `outside` that are the source or target of a move.
+    fixable: SparseSet,
+    /// The estimated cost of the moves that would fix all overloaded shards (`above`) and all underloaded ones
+    /// (`below`).
+    above: i64,
+    below: i64,
+    /// `small[k]` is the total load of the `k` largest small slots on any shard. The list ends once it reaches the most
+    /// load that a shard could lack.
+    small: Vec<u64>,
+    /// If the small slots are not enough to bring a shard into its allowed range, each `grain` of load by which it is
+    /// still off counts as one more move.
+    grain: u64,
+    /// The mean width (`hi - lo`) of the shards' allowed load ranges.
+    width: u64,
+}
+
+/// One slot's load and owners. They are kept in one struct so that looking up a random slot touches one cache line.
+struct SlotState {
+    load: u64,
+    owner: u16,
+    /// The original owner, or [`NO_SHARD`] if the slot cannot return there.
+    origin: u16,
+}
+
+const NO_SHARD: u16 = u16::MAX;
+
+/// One shard's load and its allowed range `lo..=hi`. Every step reads these, so they are stored separately from
+/// [`ShardSlots`] to fit in the CPU cache.
+struct ShardState {
+    load: u64,
+    lo: u64,
+    hi: u64,
+    /// The estimated cost of the moves that bring `load` into `lo..=hi`, negated if the shard is underloaded.
+    cost: i64,
+}
+
+struct ShardSlots {
+    /// The large slots that the shard originally owned, by descending load.
+    own: Vec<u16>,
+    /// `small[k]` is the total load of the `k` largest of this shard's small slots.
+    small: Vec<u64>,
+    /// The slots moved from or to the shard.
+    moves: Vec<u16>,
+}
+
+/// A move or swap that shifts a net `load` between two shards.
+struct Change {
+    from: usize,
+    to: usize,
+    load: u64,
+    /// How the plan's move count changes if this is applied: -1, 0 or 1.
+    moves: i64,
+    slot: u16,
+    /// The second slot of a swap.
+    back: Option<u16>,
+}
+
+impl Candidate {
+    /// Builds the annealing state from `assignment`. Annealing reassigns only the large slots: those that have already
+    /// moved, or whose load is at least `1 / part` of the mean width of the allowed load ranges.
+    fn new(assignment: &Assignment<'_>, ranking: &Ranking, part: u64) -> Self {
+        let loads = assignment.loads;
+        let bands = assignment.bands;
+        let count = assignment.load.len();
+        let open = (0..count).filter(|&i| assignment.is_weighted(i));
+        let width = open.clone().map(|i| bands.hi[i] - bands.lo[i]).sum::<u64>() / open.count().max(1) as u64;
+        let large = (width / part).max(1);
+        let shard_state = |i: usize| ShardState { load: assignment.load[i], lo: bands.lo[i], hi: bands.hi[i], cost: 0 };
+        let slots = |i: usize| {
+            let (small, large) =
+                assignment.own[i].split_at(assignment.own[i].partition_point(|(load, _)| *load < large));
+            ShardSlots {
+                own: large.iter().rev().map(|(_, slot)| *slot).collect(),
+                small: prefix_sums(small.iter().rev().map(|(load, _)| *load)),
+                moves: Vec::new(),
+            }
+        };
+        // Collect only enough small slots to cover the largest possible deficit, which is the highest minimum load of
+        // any shard. A shorter list speeds up the binary searches.
+        let mut missing_load = bands.lo.iter().max().copied().unwrap_or(0);
+        let loads_of =
+            ranking.slots.iter().filter(|slot| assignment.is_own(**slot)).map(|slot| loads[usize::from(*slot)]);
+        let small = loads_of.skip_while(|load| *load >= large).take_while(|load| {
+            let is_needed = missing_load > 0;
+            missing_load = missing_load.saturating_sub(*load);
+            is_needed
+        });
+        let small = prefix_sums(small);
+        let return_shard =
+            |origin: u16| origin != assignment.indexed.no_owner && assignment.is_weighted(usize::from(origin));
+        let state = |((&load, &owner), &origin): ((&u64, &u16), &u16)| {
+            let origin = if return_shard(origin) { origin } else { NO_SHARD };
+            SlotState { load, owner, origin }
+        };
+        let mut candidate = Self {
+            slot_states: loads.iter().zip(&assignment.owner).zip(&assignment.indexed.owners).map(state).collect(),
+            shards: (0..count).map(shard_state).collect(),
+            slots: (0..count).map(slots).collect(),
+            moved: SparseSet::new(loads.len()),
+            outside: SparseSet::new(count),
+            fixable: SparseSet::new(count),
+            above: 0,
+            below: 0,
+            small,
+            grain: 1,
+            width,
+        };
+        for &slot in assignment.moved.iter().filter(|&&slot| !fixup::is_fixed(assignment, slot)) {
+            candidate.moved.set(slot, true);
+            let owner = candidate.owner(slot);
+            candidate.slots[owner].moves.push(slot);
+            if let Some(origin) = candidate.return_shard(slot) {
+                let origin = &mut candidate.slots[origin];
+                origin.moves.push(slot);
+                let load = loads[usize::from(slot)];
+                let at = origin.own.partition_point(|other| loads[usize::from(*other)] > load);
+                origin.own.insert(at, slot);
+            }
+        }
+        candidate
+    }
+
+    /// Sets `grain`, the imbalance that costs as much as one move, to `self.width / parts`. Then recomputes the costs
+    /// of the shards in `open`.
+    fn set_granularity(&mut self, parts: i64, open: &[u16]) {
+        self.grain = (self.width / parts.unsigned_abs().max(1)).max(1);
+        for &shard in open {
+            self.refresh(usize::from(shard));
+        }
+    }
+
+    fn load(&self, slot: u16) -> u64 {
+        self.slot_states[usize::from(slot)].load
+    }
+
+    fn owner(&self, slot: u16) -> usize {
+        usize::from(self.slot_states[usize::from(slot)].owner)
+    }
+
+    fn owners(self) -> Vec<u16> {
+        self.slot_states.into_iter().map(|state| state.owner).collect()
+    }
+
+    fn is_at_origin(&self, slot: u16) -> bool {
+        let state = &self.slot_states[usize::from(slot)];
+        state.owner == state.origin
+    }
+
+    fn return_shard(&self, slot: u16) -> Option<usize> {
+        Some(self.slot_states[usize::from(slot)].origin).filter(|origin| *origin != NO_SHARD).map(usize::from)
+    }
+
+    /// Returns one of the shard's unmoved large slots with a load in `fitting`: the match at index `after` in
+    /// descending order of load, or the last match if there are fewer.
+    fn between(&self, shard: usize, fitting: &RangeInclusive<u64>, after: usize) -> Option<u16> {
+        let own = &self.slots[shard].own;
+        let start = own.partition_point(|&slot| self.load(slot) > *fitting.end());
+        let fits = own[start..].iter().take_while(|&&slot| self.load(slot) >= *fitting.start());
+        fits.filter(|slot| self.is_at_origin(**slot)).take(after + 1).last().copied()
+    }
+
+    fn move_slot(&self, slot: u16, to: usize, moves: i64) -> Change {
+        Change { from: self.owner(slot), to, load: self.load(slot), moves, slot, back: None }
+    }
+
+    fn swap_slots(&self, larger: u16, smaller: u16) -> Change {
+        let from = self.owner(larger);
+        let to = self.owner(smaller);
+        let load = self.load(larger) - self.load(smaller);
+        Change { from, to, load, moves: 0, slot: larger, back: Some(smaller) }
+    }
+
+    fn cost(&self, shard: usize, load: u64) -> i64 {
+        let state = &self.shards[shard];
+        if load > state.hi {
+            self.count(&self.slots[shard].small, load - state.hi)
+        } else if load < state.lo {
+            -self.count(&self.small, state.lo - load)
+        } else {
+            0
+        }
+    }
+
+    /// Estimates the cost of correcting an imbalance of `load` by moving small slots, largest first. `sums[k]` is the
+    /// total load of the `k` largest. The last slot counts as a fraction of a move.
+    fn count(&self, sums: &[u64], load: u64) -> i64 {
+        let full_slots = sums.partition_point(|sum| *sum < load) - 1;
+        let slot = sums.get(full_slots + 1).map_or(self.grain, |sum| sum - sums[full_slots]);
+        let part = (load - sums[full_slots]).saturating_mul(MOVE.unsigned_abs()) / slot;
+        OUT_OF_BAND_PENALTY
+            + MOVE * i64::try_from(full_slots).expect("a slot count is at most 16384")
+            + i64::try_from(part.min(PART_MAX)).expect("PART_MAX fits in i64")
+    }
+
+    fn total(above: i64, below: i64) -> i64 {
+        above.max(below) + above.min(below) / MINOR_SIDE_DIVISOR
+    }
+
+    fn cost_delta(&self, change: &Change) -> i64 {
+        let from = &self.shards[change.from];
+        let to = &self.shards[change.to];
+        let mut above = self.above;
+        let mut below = self.below;
+        for (shard, load) in [(change.from, from.load - change.load), (change.to, to.load + change.load)] {
+            let before = self.shards[shard].cost;
+            let cost = self.cost(shard, load);
+            above += cost.max(0) - before.max(0);
+            below += before.min(0) - cost.min(0);
+        }
+        change.moves * MOVE + Self::total(above, below) - Self::total(self.above, self.below)
+    }
+
+    fn apply(&mut self, change: &Change) {
+        self.transfer(change.slot, change.to);
+        if let Some(back) = change.back {
+            self.transfer(back, change.from);
+        }
+        self.shards[change.from].load -= change.load;
+        self.shards[change.to].load += change.load;
+        self.refresh(change.from);
+        self.refresh(change.to);
+    }
+
+    fn transfer(&mut self, slot: u16, to: usize) {
+        let from = self.owner(slot);
+        let origin = self.return_shard(slot);
+        for (shard, is_in) in [(from, false), (to, true)] {
+            // A moved slot is in the `moves` lists of both its original and its current owner. An unmoved slot is in no
+            // such list.
+            if Some(shard) == origin {
+                self.list(shard, slot, !is_in);
+                self.moved.set(slot, !is_in);
+            } else {
+                self.list(shard, slot, is_in);
+            }
+        }
+        self.slot_states[usize::from(slot)].owner = u16::try_from(to).expect("a shard index fits in u16");
+    }
+
+    fn list(&mut self, shard: usize, slot: u16, is_in: bool) {
+        let moves = &mut self.slots[shard].moves;
+        if is_in {
+            moves.push(slot);
+        } else if let Some(at) = moves.iter().position(|other| *other == slot) {
+            moves.swap_remove(at);
+        }
+    }
+
+    fn refresh(&mut self, shard: usize) {
+        let state = &self.shards[shard];
+        let before = state.cost;
+        let cost = self.cost(shard, state.load);
+        self.above += cost.max(0) - before.max(0);
+        self.below += before.min(0) - cost.min(0);
+        self.shards[shard].cost = cost;
+        let has_moves = !self.slots[shard].moves.is_empty();
+        let shard = u16::try_from(shard).expect("a shard index fits in u16");
+        self.outside.set(shard, cost != 0);
+        self.fixable.set(shard, cost != 0 && has_moves);
+    }
+}
+
+fn prefix_sums(loads: impl Iterator<Item = u64>) -> Vec<u64> {
+    let add = |sum: &mut u64, load| {
+        *sum += load;
+        Some(*sum)
+    };
+    // Skip slots without load, because moving them cannot correct an imbalance.
+    std::iter::once(0).chain(loads.filter(|load| *load > 0).scan(0, add)).collect()
+}

@@ -1,0 +1,280 @@
+//! Improves the greedy assignment by local search: swaps slots, makes room on full receivers, enforces slot count
+//! bounds and removes redundant moves. A shard's *band* is its allowed load range.
+
+use std::cmp::Reverse;
+
+use crate::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
+
+/// How many slots, receivers and overloaded shards `eject_once` tries.
+const SLOTS_TRIED: usize = 4;
+const RECEIVERS_TRIED: usize = 3;
+const SHARDS_TRIED: usize = 4;
+
+/// `eject` does nothing if more than this many shards are outside their allowed load ranges.
+const STUCK_MAX: usize = 100;
+const EJECTIONS_MAX: u32 = 40;
+
+/// Fixes shards that no single move can bring into their allowed load range, by swapping two slots or by changing the
+/// target of a planned move.
+pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
+    let (over, under) = assignment.outside();
+    for shard in over {
+        while assignment.excess(shard) > 0
+            && let Some((gives, takes, partner)) = swap(assignment, shard, true)
+        {
+            exchange(assignment, shard, gives, takes, partner);
+        }
+    }
+    for shard in under {
+        while assignment.deficit(shard) > 0 {
+            if let Some(slot) = reroute(assignment, shard) {
+                assignment.transfer(slot, shard);
+            } else if let Some((takes, gives, partner)) = swap(assignment, shard, false) {
+                exchange(assignment, partner, takes, gives, shard);
+            } else {
+                break;
+            }
+        }
+    }
+}
+
+fn exchange(assignment: &mut Assignment<'_>, from: usize, gives: u16, takes: u16, to: usize) {
+    assignment.transfer(gives, to);
+    assignment.transfer(takes, from);
+}
+
+/// Finds the largest slot that is already planned to move and could go to shard `to` instead. Changing its target does
+/// not increase the move count.
+fn reroute(assignment: &Assignment<'_>, to: usize) -> Option<u16> {
+    let capacity = assignment.may_take(to)?;
+    let moved = assignment.moved.iter().map(|&slot| (slot, usize::from(assignment.owner[usize::from(slot)])));
+    let moved = moved.filter(|(slot, now)| {
+        let before = usize::from(assignment.indexed.owners[usize::from(*slot)]);
+        *now != to && before != to && !is_fixed(assignment, *slot)
+    });
+    let fits = moved.filter(|(slot, now)| {
+        let load = assignment.loads[usize::from(*slot)];
+        (1..=capacity).contains(&load) && assignment.may_give(*now).is_some_and(|most| load <= most)
+    });
+    fits.max_by_key(|(slot, _)| assignment.loads[usize::from(*slot)]).map(|(slot, _)| slot)
+}
+
+pub(crate) fn is_fixed(assignment: &Assignment<'_>, slot: u16) -> bool {
+    assignment.hot[usize::from(slot)]
+}
+
+/// Tries ejection chains: moves a slot from an overloaded shard to a receiver that has no room for it, then rebalances
+/// greedily so that the receiver gives other slots away. Keeps those moves only if they lower `Assignment::cost`.
+pub(crate) fn eject(assignment: &mut Assignment<'_>) {
+    let (over, under) = assignment.outside();
+    // `eject_once` is slow in large clusters, and when many shards are outside their allowed load ranges (a sign that
+    // the slots are too large for the tolerance). Leave those cases to simulated annealing.
+    if over.len() + under.len() <= STUCK_MAX && assignment.load.len() <= FULL_SEARCH_SHARDS_MAX {
+        for _ in 0..EJECTIONS_MAX {
+            if !eject_once(assignment) {
+                break;
+            }
+        }
+    }
+}
+
+/// Returns up to `RECEIVERS_TRIED` shards, other than `except`, that could make room for a large slot: those with the
+/// least load left if they gave away all the movable slots that they started with.
+fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
+    let open = |to: &usize| *to != except && assignment.may_take(*to).is_some();
+    let stays = |to: usize| assignment.load[to] - assignment.own[to].iter().map(|(load, _)| load).sum::<u64>();
+    let mut receivers: Vec<(u64, usize)> = (0..assignment.load.len()).filter(open).map(|to| (stays(to), to)).collect();
+    receivers.sort_unstable();
+    receivers.into_iter().take(RECEIVERS_TRIED).map(|(_, to)| to).collect()
+}
+
+/// Tries forcing a large slot of an overloaded shard onto another shard and then rebalancing. Applies the best attempt
+/// for the first shard where this improves the assignment. Returns whether anything changed.
+fn eject_once(assignment: &mut Assignment<'_>) -> bool {
+    for from in assignment.outside().0.into_iter().take(SHARDS_TRIED) {
+        let received =
+            assignment.moved.iter().filter(|&&slot| usize::from(assignment.owner[usize::from(slot)]) == from);
+        let received = received
+            .filter(|&&slot| !is_fixed(assignment, slot))
+            .map(|&slot| (assignment.loads[usize::from(slot)], slot));
+        let mut largest: Vec<(u64, u16)> =
+            received.chain(assignment.own[from].iter().rev().take(SLOTS_TRIED).copied()).collect();
+        largest.sort_unstable_by(|a, b| b.cmp(a));
+        largest.truncate(SLOTS_TRIED);
+        let receivers = least_constrained(assignment, from);
+        let before = assignment.cost();
+        let mark = assignment.journal.len();
+        let mut best = (before, None);
+        for (slot, to) in largest.iter().flat_map(|(_, slot)| receivers.iter().map(|to| (*slot, *to))) {
+            assignment.transfer(slot, to);
+            assignment.level();
+            best = best.min((assignment.cost(), Some((slot, to))));
+            assignment.revert(mark);
+        }
+        if let Some((slot, to)) = best.1 {
+            assignment.transfer(slot, to);
+            assignment.level();
+            return true;
+        }
+    }
+    false
+}
+
+/// Finds a slot swap between `shard` and a partner shard. Picks the one that corrects the most of `shard`'s imbalance
+/// per added move, without pushing the partner out of its allowed load range. Returns
+/// `(larger slot, smaller slot, partner)`. If `sheds` is set, `shard` is overloaded and owns the larger slot.
+fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, u16, usize)> {
+    let (need, ours) = if sheds {
+        (assignment.excess(shard), assignment.load[shard].checked_sub(assignment.bands.lo[shard])?)
+    } else {
+        (assignment.deficit(shard), assignment.bands.hi[shard].checked_sub(assignment.load[shard])?)
+    };
+    let is_bound = |shard: usize| {
+        let count = assignment.count[shard];
+        let bounds = &assignment.indexed.bounds[shard];
+        count <= bounds.lb || bounds.ub <= count
+    };
+    let mut best: Option<(u64, u16, u16, usize)> = None;
+    for partner in (0..assignment.load.len()).filter(|&partner| partner != shard && assignment.is_weighted(partner)) {
+        let theirs = if sheds {
+            assignment.bands.hi[partner].saturating_sub(assignment.load[partner])
+        } else {
+            assignment.load[partner].saturating_sub(assignment.bands.lo[partner])
+        };
+        let most = ours.min(theirs);
+        let (large, small) = if sheds { (shard, partner) } else { (partner, shard) };
+        // Double a swap's score for each of its slots that has already moved, because changing such a slot's target
+        // adds no move. This matters for a shard at `min_slots` or `max_slots`, which needs many swaps. Without the
+        // bonus, slots from a draining shard would keep the first target chosen for them, and other slots would move
+        // instead.
+        let options = [
+            (&assignment.own[large], &assignment.own[small], 1),
+            (&assignment.own[large], &assignment.received[small], 2),
+            (&assignment.received[large], &assignment.own[small], 2),
+            (&assignment.received[large], &assignment.received[small], 4),
+        ];
+        let options = if is_bound(shard) || is_bound(partner) { &options[..] } else { &options[..1] };
+        for &(larger, smaller, factor) in options.iter().rev() {
+            if most == 0 || best.is_some_and(|(gain, ..)| most.min(need) * factor <= gain) {
+                continue;
+            }
+            if let Some((gain, larger, smaller)) = difference(larger, smaller, most)
+                && best.is_none_or(|(found, ..)| gain.min(need) * factor > found)
+            {
+                best = Some((gain.min(need) * factor, larger, smaller, partner));
+            }
+        }
+    }
+    best.map(|(_, larger, smaller, partner)| (larger, smaller, partner))
+}
+
+/// Picks one slot from `large` and one from `small` so that the first's load exceeds the second's by as much as
+/// possible, up to `most`. Returns `(difference, first slot, second slot)`. Both lists hold `(load, slot)` pairs in
+/// ascending order.
+fn difference(large: &[(u64, u16)], small: &[(u64, u16)], most: u64) -> Option<(u64, u16, u16)> {
+    let mut best: Option<(u64, u16, u16)> = None;
+    let mut at = 0;
+    for &(load, slot) in large {
+        // Skip the slots in `small` whose load is more than `most` below `load`.
+        while at < small.len() && small[at].0 + most < load {
+            at += 1;
+        }
+        let Some(&(other, partner)) = small.get(at) else { break };
+        if other < load && best.is_none_or(|(found, ..)| load - other > found) {
+            best = Some((load - other, slot, partner));
+        }
+    }
+    best
+}
+
+/// Enforces `min_slots` and `max_slots` by moving the slots with the least load. Then restores the load balance with
+/// swaps, which do not change any shard's slot count.
+pub(crate) fn counts(assignment: &mut Assignment<'_>) {
+    let before = assignment.journal.len();
+    let bounds = &assignment.indexed.bounds;
+    for shard in 0..bounds.len() {
+        while assignment.count[shard] > bounds[shard].ub
+            && let Some((_, slot)) = coldest(assignment, shard)
+        {
+            let open = (0..bounds.len()).filter(|&to| assignment.count[to] < bounds[to].ub);
+            // Choose the receiver: prefer a shard below `min_slots`, then the one with the most free capacity, then the
+            // one with the lowest load relative to its fair share.
+            let full =
+                |to: usize| u128::from(assignment.load[to]) * 1_000_000 / u128::from(assignment.bands.mid[to].max(1));
+            let capacity = |to: usize| assignment.bands.hi[to].saturating_sub(assignment.load[to]);
+            let priority = |to: usize| (assignment.count[to] < bounds[to].lb, capacity(to), Reverse(full(to)));
+            let to = open
+                .max_by_key(|&to| (priority(to), Reverse(to)))
+                .expect("the slot limits were validated, so some shard has room");
+            assignment.transfer(slot, to);
+        }
+    }
+    for shard in 0..bounds.len() {
+        while assignment.count[shard] < bounds[shard].lb {
+            let open = (0..bounds.len()).filter(|&from| from != shard && assignment.count[from] > bounds[from].lb);
+            let Some((_, slot)) = open.filter_map(|from| coldest(assignment, from)).min() else { break };
+            assignment.transfer(slot, shard);
+        }
+    }
+    if assignment.journal.len() > before {
+        swaps(assignment);
+    }
+}
+
+/// Returns the shard's movable slot with the least load, as `(load, slot)`. Considers slots that the shard received
+/// during the search only if it has no others.
+fn coldest(assignment: &Assignment<'_>, shard: usize) -> Option<(u64, u16)> {
+    let received = || {
+        let here =
+            |slot: &&u16| usize::from(assignment.owner[usize::from(**slot)]) == shard && !is_fixed(assignment, **slot);
+        assignment.moved.iter().filter(here).map(|&slot| (assignment.loads[usize::from(slot)], slot)).min()
+    };
+    assignment.own[shard].first().copied().or_else(received)
+}
+
+/// Undoes each move whose source can take the slot back and whose target can spare it, starting with the smallest slot.
+pub(crate) fn revert_redundant(assignment: &mut Assignment<'_>) {
+    let mut moved = returnable(assignment);
+    moved.sort_by_key(|&(slot, _)| (assignment.loads[usize::from(slot)], slot));
+    for (slot, origin) in moved {
+        let load = assignment.loads[usize::from(slot)];
+        let now = usize::from(assignment.owner[usize::from(slot)]);
+        if assignment.may_take(origin).is_some_and(|capacity| load <= capacity)
+            && assignment.may_give(now).is_some_and(|most| load <= most)
+        {
+            assignment.transfer(slot, origin);
+        }
+    }
+}
+
+/// Reduces the load that the plan moves without changing its move count. Replaces each moved slot with the smallest
+/// slot of the same source shard that keeps the source and the target within their allowed load ranges.
+pub(crate) fn minimize_moved_load(assignment: &mut Assignment<'_>) {
+    let mut moved = returnable(assignment);
+    moved.sort_by_key(|&(slot, _)| (Reverse(assignment.loads[usize::from(slot)]), slot));
+    for (slot, origin) in moved {
+        let load = assignment.loads[usize::from(slot)];
+        let now = usize::from(assignment.owner[usize::from(slot)]);
+        let capacity = assignment.bands.hi[origin].checked_sub(assignment.load[origin]);
+        let spare = assignment.load[now].checked_sub(assignment.bands.lo[now]);
+        let Some(less) = capacity.min(spare) else { continue };
+        let own = &assignment.own[origin];
+        let coldest = own.get(own.partition_point(|(other, _)| *other + less < load)).copied();
+        if let Some((_, colder)) = coldest.filter(|(other, _)| *other < load) {
+            assignment.transfer(slot, origin);
+            assignment.transfer(colder, now);
+        }
+    }
+}
+
+pub(crate) fn revert_all(assignment: &mut Assignment<'_>) {
+    for (slot, origin) in returnable(assignment) {
+        assignment.transfer(slot, origin);
+    }
+}
+
+/// Returns the moves that can be reverted, as `(slot, original owner)`.
+fn returnable(assignment: &Assignment<'_>) -> Vec<(u16, usize)> {
+    let free = assignment.moved.iter().filter(|&&slot| !is_fixed(assignment, slot));
+    free.filter_map(|&slot| Some((slot, assignment.origin(slot)?))).collect()
+}

@@ -1,0 +1,194 @@
+//! Balances load by moving contiguous slot ranges. Each pass over the table (a *sweep*) visits a slot once and
+//! considers at most three target shards for it, so it takes O(slots · log shards) time. The result can leave shards
+//! outside their load limits.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use slotkeeper_core::domain::owner_runs;
+
+use super::assignment::Assignment;
+use super::bands::LoadBands;
+use crate::model::index::IndexedInput;
+
+/// The cost of one slot range in the final table, in slot moves: a plan may move this many extra slots to avoid one
+/// range. The value equals the default number of slots per action.
+pub(super) const MOVES_PER_RANGE: usize = 64;
+
+/// The working state for balancing load with contiguous slot ranges. A shard above its target load is a *donor*, and a
+/// shard below it is a *receiver*.
+pub(super) struct Sweep<'a> {
+    indexed: &'a IndexedInput<'a>,
+    loads: &'a [u64],
+    bands: &'a LoadBands,
+    /// For each slot, whether its entry in `owners` must not change.
+    fixed: &'a [bool],
+    pub owners: Vec<u16>,
+    load: Vec<u64>,
+    count: Vec<u32>,
+    /// The load that each donor has yet to give.
+    surplus: Vec<u64>,
+    /// The load that each receiver has yet to take.
+    demand: Vec<u64>,
+    /// `(demand, shard)` for every receiver.
+    receivers: BTreeSet<(u64, Reverse<usize>)>,
+}
+
+impl<'a> Sweep<'a> {
+    pub fn new(
+        indexed: &'a IndexedInput<'a>,
+        loads: &'a [u64],
+        bands: &'a LoadBands,
+        fixed: &'a [bool],
+        owners: Vec<u16>,
+    ) -> Self {
+        let load = Assignment::loads(indexed, loads, &owners);
+        let mut count = vec![0; load.len() + 1];
+        for &owner in &owners {
+            count[usize::from(owner)] += 1;
+        }
+        let surplus = vec![0; count.len()];
+        let demand = vec![0; count.len()];
+        Self { indexed, loads, bands, fixed, owners, load, count, surplus, demand, receivers: BTreeSet::new() }
+    }
+
+    /// Moves slots to bring each shard's load toward its entry in `targets`. Each target must be within the shard's
+    /// load limits.
+    pub fn run(&mut self, targets: &[u64]) {
+        // Slots are indivisible, so the first pass can leave shards outside their load bands. Two more passes correct
+        // that by aiming at each shard's maximum and then its minimum load.
+        for targets in [targets, &self.bands.hi, &self.bands.lo] {
+            for (shard, &target) in targets.iter().enumerate() {
+                self.surplus[shard] = self.load[shard].saturating_sub(target);
+                self.set_demand(shard, target.saturating_sub(self.load[shard]));
+            }
+            self.sweep(false);
+            self.sweep(true);
+        }
+    }
+
+    /// Counts the shards whose load is below their minimum or above their maximum.
+    pub fn unbalanced(&self) -> usize {
+        (0..self.load.len()).filter(|&i| !(self.bands.lo[i]..=self.bands.hi[i]).contains(&self.load[i])).count()
+    }
+
+    /// Offers the slots of overloaded shards to underloaded ones. Starts with the shortest slot ranges, which reduces
+    /// existing fragmentation. Unless `may_split` is set, a shard takes only slots next to those that it already owns.
+    fn sweep(&mut self, may_split: bool) {
+        let mut runs: Vec<_> = owner_runs(&self.owners).collect();
+        runs.sort_by_key(|(_, run)| run.len());
+        for (owner, run) in runs {
+            let from = usize::from(owner);
+            if !self.is_donor(from) {
+                continue;
+            }
+            let start = self.start(from, &run);
+            for slot in (start..run.end).chain((run.start..start).rev()) {
+                if !self.is_donor(from) {
+                    break;
+                }
+                if !self.fixed[slot] {
+                    self.offer(slot, from, may_split);
+                }
+            }
+        }
+    }
+
+    /// Chooses where in the slot range `run` shard `from` starts giving slots away: at either end, or where the fewest
+    /// consecutive slots cover its excess load.
+    fn start(&self, from: usize, run: &Range<usize>) -> usize {
+        // Penalize a starting slot that would add a range to the table. If the adjacent shard also gives slots away,
+        // the penalty is halved, because one new range can hold slots from both shards.
+        let penalty = |neighbor: usize| match self.owner(neighbor) {
+            Some(shard) if self.demand[shard] > 0 => 0,
+            Some(shard) if self.is_donor(shard) => MOVES_PER_RANGE / 2,
+            _ => MOVES_PER_RANGE,
+        };
+        let left = penalty(run.start.wrapping_sub(1));
+        let right = penalty(run.end);
+        let mut best = (run.len() + left, run.start).min((run.len() + right, run.end));
+        if self.must_empty(from) {
+            return best.1;
+        }
+        let load = |slot: usize| if self.fixed[slot] { 0 } else { self.loads[slot] };
+        let mut first = run.start;
+        let mut sum = 0;
+        for last in run.clone() {
+            sum += load(last);
+            while sum >= self.surplus[from] {
+                let penalty = if first == run.start { left } else { 2 * MOVES_PER_RANGE };
+                best = best.min((last + 1 - first + penalty, first)).min((run.end - first + right, run.end));
+                sum -= load(first);
+                first += 1;
+            }
+        }
+        best.1
+    }
+
+    /// Tries to give the slot to the owner of an adjacent slot. Failing that, and if `may_split` is set, tries the
+    /// shard that is furthest below its target load.
+    fn offer(&mut self, slot: usize, from: usize, may_split: bool) {
+        let load = self.loads[slot];
+        let largest = self.receivers.last().filter(|_| may_split).map(|&(_, Reverse(shard))| shard);
+        for to in [self.owner(slot.wrapping_sub(1)), self.owner(slot + 1), largest].into_iter().flatten() {
+            if self.demand[to] > 0 && self.check_donor(from, load) && self.check_receiver(to, load) {
+                if let Some(total) = self.load.get_mut(from) {
+                    *total -= load;
+                }
+                self.load[to] += load;
+                self.count[from] -= 1;
+                self.count[to] += 1;
+                self.surplus[from] = self.surplus[from].saturating_sub(load);
+                self.set_demand(to, self.demand[to].saturating_sub(load));
+                self.owners[slot] = u16::try_from(to).expect("a shard index fits in u16");
+                return;
+            }
+        }
+    }
+
+    /// Whether `shard` can give away a slot with this `load`. If it cannot, and it is no longer above its maximum load,
+    /// clears its surplus so that it stops giving. Skipping the slot and continuing would add two slot ranges.
+    fn check_donor(&mut self, shard: usize, load: u64) -> bool {
+        if self.must_empty(shard) {
+            return true;
+        }
+        let fits = self.load[shard] - load >= self.bands.lo[shard] && self.count[shard] > self.indexed.bounds[shard].lb;
+        if self.load[shard] <= self.bands.hi[shard] && (!fits || load / 2 > self.surplus[shard]) {
+            self.surplus[shard] = 0;
+        }
+        fits && self.surplus[shard] > 0
+    }
+
+    /// Whether `shard` can take a slot with this `load`. If it cannot, and it has reached its minimum load, clears its
+    /// demand so that it stops taking slots.
+    fn check_receiver(&mut self, shard: usize, load: u64) -> bool {
+        let fits = self.load[shard] + load <= self.bands.hi[shard];
+        if self.load[shard] >= self.bands.lo[shard] && (!fits || load / 2 > self.demand[shard]) {
+            self.set_demand(shard, 0);
+        }
+        fits && self.demand[shard] > 0
+    }
+
+    /// Sets the load that the shard has yet to take, or 0 if it has reached `max_slots`.
+    fn set_demand(&mut self, shard: usize, demand: u64) {
+        self.receivers.remove(&(self.demand[shard], Reverse(shard)));
+        self.demand[shard] = if self.count[shard] < self.indexed.bounds[shard].ub { demand } else { 0 };
+        if self.demand[shard] > 0 {
+            self.receivers.insert((demand, Reverse(shard)));
+        }
+    }
+
+    fn owner(&self, slot: usize) -> Option<usize> {
+        self.owners.get(slot).copied().map(usize::from)
+    }
+
+    fn is_donor(&self, shard: usize) -> bool {
+        self.surplus[shard] > 0 || self.must_empty(shard)
+    }
+
+    /// Whether `shard` should give up all of its slots: it has weight 0 or is the pseudo-owner of unassigned slots.
+    fn must_empty(&self, shard: usize) -> bool {
+        self.indexed.bounds.get(shard).is_none_or(|bounds| bounds.weight == 0)
+    }
+}

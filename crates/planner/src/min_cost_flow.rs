@@ -1,0 +1,194 @@
+//! Integer minimum-cost flow by the primal-dual method (Ahuja, Magnanti and Orlin, "Network Flows", chapter 9).
+//!
+//! Each phase updates the node potentials with Dijkstra's algorithm, then sends Dinic blocking flows along edges of
+//! zero reduced cost. Invariant: no residual edge has a negative reduced cost. There is one phase per distinct path
+//! cost, and the planner's networks have few of them.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// A handle returned by [`Network::arc`] for use with [`Network::flow`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ArcId(usize);
+
+/// A residual network. Edge `i ^ 1` is the reverse of edge `i`.
+pub(super) struct Network {
+    edges: Vec<Edge>,
+    nodes: usize,
+    /// The edges leaving node `n` are `out[first[n]..first[n + 1]]`. Built by [`Self::send`].
+    first: Vec<u32>,
+    out: Vec<u32>,
+    potentials: Vec<i64>,
+}
+
+struct Edge {
+    to: u32,
+    residual: u32,
+    cost: i64,
+}
+
+const UNREACHABLE: i64 = i64::MAX;
+
+impl Network {
+    pub fn new(nodes: usize) -> Self {
+        let first = Vec::new();
+        let out = Vec::new();
+        Self { edges: Vec::new(), nodes, first, out, potentials: vec![0; nodes] }
+    }
+
+    /// Adds an arc with a non-negative `cost` per unit.
+    pub fn arc(&mut self, from: usize, to: usize, capacity: u32, cost: i64) -> ArcId {
+        assert!(cost >= 0, "Dijkstra's algorithm requires non-negative costs");
+        let index = self.edges.len();
+        let [from, to] = [from, to].map(|node| u32::try_from(node).expect("node index fits in u32"));
+        self.edges.extend([Edge { to, residual: capacity, cost }, Edge { to: from, residual: 0, cost: -cost }]);
+        ArcId(index)
+    }
+
+    pub fn flow(&self, arc: ArcId) -> u32 {
+        self.edges[arc.0 ^ 1].residual
+    }
+
+    /// Sends up to `demand` units at minimum cost and returns the amount sent.
+    pub fn send(&mut self, source: usize, sink: usize, demand: u32) -> u32 {
+        self.index();
+        let mut sent = 0;
+        while sent < demand && self.update_potentials(source, sink) {
+            loop {
+                let mut levels = self.levels(source, sink);
+                if levels[sink] == u32::MAX {
+                    break;
+                }
+                sent += self.blocking_flow(source, sink, demand - sent, &mut levels);
+            }
+        }
+        sent
+    }
+
+    fn index(&mut self) {
+        let mut first = vec![0_u32; self.nodes + 1];
+        for index in 0..self.edges.len() {
+            first[self.edges[index ^ 1].to as usize + 1] += 1;
+        }
+        for node in 0..self.nodes {
+            first[node + 1] += first[node];
+        }
+        let mut next = first.clone();
+        let mut out = vec![0; self.edges.len()];
+        for index in 0..self.edges.len() {
+            let place = &mut next[self.edges[index ^ 1].to as usize];
+            out[*place as usize] = u32::try_from(index).expect("edge index fits in u32");
+            *place += 1;
+        }
+        self.first = first;
+        self.out = out;
+    }
+
+    fn arcs_out(&self, node: usize) -> impl Iterator<Item = usize> + '_ {
+        self.out[self.first[node] as usize..self.first[node + 1] as usize].iter().map(|&arc| arc as usize)
+    }
+
+    fn reduced_cost(&self, from: usize, edge: &Edge) -> i64 {
+        edge.cost + self.potentials[from] - self.potentials[edge.to as usize]
+    }
+
+    /// Raises the potentials so that shortest paths have zero reduced cost. Returns false if the sink is unreachable.
+    fn update_potentials(&mut self, source: usize, sink: usize) -> bool {
+        let mut distances = vec![UNREACHABLE; self.nodes];
+        // Most reduced costs are zero, so many nodes are equally distant. Keep the nodes at the current distance on the
+        // `near` stack, which is faster than the heap.
+        let mut near = vec![source];
+        let mut queue = BinaryHeap::new();
+        let mut distance = 0;
+        distances[source] = 0;
+        loop {
+            let Some(node) = near.pop() else {
+                let Some((Reverse(next), node)) = queue.pop() else { break };
+                if next == distances[node] {
+                    distance = next;
+                    near.push(node);
+                }
+                continue;
+            };
+            if node == sink {
+                break;
+            }
+            for edge in self.arcs_out(node).map(|arc| &self.edges[arc]).filter(|edge| edge.residual > 0) {
+                let to = edge.to as usize;
+                let through = distance + self.reduced_cost(node, edge);
+                if through < distances[to] {
+                    distances[to] = through;
+                    if through == distance { near.push(to) } else { queue.push((Reverse(through), to)) }
+                }
+            }
+        }
+        let most = distances[sink];
+        if most == UNREACHABLE {
+            return false;
+        }
+        for (potential, distance) in self.potentials.iter_mut().zip(distances) {
+            *potential += distance.min(most);
+        }
+        true
+    }
+
+    /// Computes breadth-first levels over residual edges of zero reduced cost.
+    fn levels(&self, source: usize, sink: usize) -> Vec<u32> {
+        let mut levels = vec![u32::MAX; self.nodes];
+        let mut reached = vec![source];
+        levels[source] = 0;
+        let mut next = 0;
+        while next < reached.len() && levels[sink] == u32::MAX {
+            let node = reached[next];
+            next += 1;
+            for edge in self.arcs_out(node).map(|arc| &self.edges[arc]) {
+                let to = edge.to as usize;
+                if edge.residual > 0 && levels[to] == u32::MAX && self.reduced_cost(node, edge) == 0 {
+                    levels[to] = levels[node] + 1;
+                    reached.push(to);
+                }
+            }
+        }
+        levels
+    }
+
+    /// Sends flow along paths of increasing `levels` until no such path remains or `demand` is met. Returns the amount
+    /// sent.
+    fn blocking_flow(&mut self, source: usize, sink: usize, demand: u32, levels: &mut [u32]) -> u32 {
+        let mut current_arc = self.first.clone();
+        let mut path: Vec<usize> = Vec::new();
+        let mut at: usize = source;
+        let mut sent: u32 = 0;
+        while sent < demand {
+            if at == sink {
+                let units = path.iter().map(|&arc| self.edges[arc].residual).min().unwrap_or(0).min(demand - sent);
+                sent += units;
+                for &arc in &path {
+                    self.edges[arc].residual -= units;
+                    self.edges[arc ^ 1].residual += units;
+                }
+                let full = path.iter().position(|&arc| self.edges[arc].residual == 0).unwrap_or(0);
+                at = self.edges[path[full] ^ 1].to as usize;
+                path.truncate(full);
+                continue;
+            }
+            let onward = (current_arc[at]..self.first[at + 1]).find(|&place| {
+                let edge = &self.edges[self.out[place as usize] as usize];
+                edge.residual > 0
+                    && levels[edge.to as usize] == levels[at].saturating_add(1)
+                    && self.reduced_cost(at, edge) == 0
+            });
+            if let Some(place) = onward {
+                current_arc[at] = place;
+                let arc = self.out[place as usize] as usize;
+                path.push(arc);
+                at = self.edges[arc].to as usize;
+            } else {
+                levels[at] = u32::MAX;
+                let Some(arc) = path.pop() else { break };
+                at = self.edges[arc ^ 1].to as usize;
+            }
+        }
+        sent
+    }
+}

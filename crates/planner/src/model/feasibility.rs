@@ -1,0 +1,187 @@
+//! Checks that the shards' slot count limits can all be met. If not, computes a *remedy*: a minimal set of changes to
+//! shard settings that the error suggests to the user.
+
+use slotkeeper_core::domain::{SLOT_COUNT, Shard, ShardState, Weight};
+
+use super::quota::Bounds;
+use crate::PlanError;
+use crate::error::{Change, Remedy, Setting};
+
+impl Remedy {
+    /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
+    /// reduction. No slot has to be unpinned, because there cannot be more pinned slots than slots in the table.
+    pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
+        let free = |i: usize| match shards[i].min_slots {
+            Some(min) if shards[i].state == ShardState::Active => {
+                u32::from(min).saturating_sub(pins[i]).min(bounds[i].lb)
+            }
+            _ => 0,
+        };
+        let mut order: Vec<usize> = (0..shards.len()).filter(|&i| free(i) > 0).collect();
+        order.sort_by_key(|&i| (std::cmp::Reverse(free(i)), i));
+        let mut left = excess;
+        let mut changes = Vec::new();
+        for i in order {
+            let less = free(i).min(left);
+            if less > 0 {
+                left -= less;
+                changes.push(Change {
+                    shard: shards[i].id.clone(),
+                    setting: Setting::MinSlots,
+                    to: bounds[i].lb - less,
+                });
+            }
+        }
+        Self(changes)
+    }
+
+    /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `ub` returns a shard's
+    /// current maximum slot count.
+    pub(crate) fn raise_max_slots(shards: &[Shard], ub: impl Fn(usize) -> u32, missing: u32) -> Self {
+        let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
+        let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
+        heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, ub(i) + missing))
+    }
+
+    /// Suggests giving one active shard a weight of 1, and raising its `max_slots` if it could not otherwise take
+    /// `unplaced` more slots.
+    pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
+        let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
+        let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
+        let Some(i) = largest else { return Self::default() };
+        let mut remedy = Self::one(&shards[i].id, Setting::Weight, 1);
+        let needed = owned(i) + unplaced;
+        if shards[i].max_slots.is_some_and(|max| u32::from(max) < needed) {
+            remedy.0.push(Change { shard: shards[i].id.clone(), setting: Setting::MaxSlots, to: needed });
+        }
+        remedy
+    }
+}
+
+/// If `error` reports conflicting settings on one shard, extends each suggested fix until the settings of all shards
+/// can be met. Keeps only the fixes with the fewest changes.
+pub(crate) fn complete_remedies(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
+    if let PlanError::MinAboveMax { remedies, .. } | PlanError::PinsAboveMax { remedies, .. } = &mut error {
+        let mut candidates: Vec<Remedy> =
+            remedies.drain(..).filter_map(|remedy| complete(remedy, shards, pins)).collect();
+        let fewest = candidates.iter().map(|remedy| remedy.0.len()).min();
+        candidates.retain(|remedy| Some(remedy.0.len()) == fewest);
+        candidates.dedup();
+        *remedies = candidates;
+    }
+    error
+}
+
+fn complete(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Option<Remedy> {
+    // Each iteration resolves one conflict. The limit allows for two conflicts per shard and a few cluster-wide ones.
+    for _ in 0..2 * shards.len() + 8 {
+        let Err(next) = check_changes(&remedy.0, shards, pins) else { return Some(minimize(remedy, shards, pins)) };
+        for change in next.remedy()?.0 {
+            remedy.0.retain(|made| (&made.shard, made.setting) != (&change.shard, change.setting));
+            remedy.0.push(change);
+        }
+    }
+    None
+}
+
+/// Checks whether all slot count limits could be met after applying `changes` to the shard settings.
+fn check_changes(changes: &[Change], shards: &[Shard], pins: &[u32]) -> Result<(), PlanError> {
+    let mut shards = shards.to_vec();
+    let mut pins = pins.to_vec();
+    for Change { shard, setting, to } in changes {
+        let i = shards.iter().position(|known| known.id == *shard).expect("remedies refer to existing shards");
+        let slots = u16::try_from(*to).ok();
+        match setting {
+            Setting::MinSlots => shards[i].min_slots = slots,
+            Setting::MaxSlots => shards[i].max_slots = slots,
+            Setting::Weight => shards[i].weight = Weight::new(*to).unwrap_or(shards[i].weight),
+            Setting::Pins => pins[i] = *to,
+        }
+    }
+    feasible_bounds(&shards, &pins).map(drop)
+}
+
+/// Removes unnecessary setting changes from `remedy`. For each remaining change, a binary search finds the sufficient
+/// value that is closest to the current setting.
+fn minimize(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Remedy {
+    let mut at = 0;
+    while at < remedy.0.len() {
+        let change = remedy.0.remove(at);
+        if check_changes(&remedy.0, shards, pins).is_ok() {
+            continue;
+        }
+        let i = shards.iter().position(|known| known.id == change.shard).expect("remedies refer to existing shards");
+        let before = match change.setting {
+            Setting::MinSlots => shards[i].min_slots.map(u32::from),
+            Setting::MaxSlots => shards[i].max_slots.map(u32::from),
+            Setting::Weight => None,
+            Setting::Pins => Some(pins[i]),
+        };
+        let mut short = before.unwrap_or(change.to);
+        let mut enough = change.to;
+        while short.abs_diff(enough) > 1 {
+            let to = short.midpoint(enough);
+            remedy.0.insert(at, Change { to, ..change.clone() });
+            *(if check_changes(&remedy.0, shards, pins).is_ok() { &mut enough } else { &mut short }) = to;
+            remedy.0.remove(at);
+        }
+        remedy.0.insert(at, Change { to: enough, ..change });
+        at += 1;
+    }
+    remedy
+}
+
+/// Returns each shard's minimum and maximum slot count, given its number of pinned slots in `pins`. Fails on the first
+/// setting that cannot be met.
+pub(crate) fn feasible_bounds(shards: &[Shard], pins: &[u32]) -> Result<Vec<Bounds>, PlanError> {
+    let bounds = shards.iter().zip(pins).map(|(shard, &pins)| bounds_of(shard, pins)).collect::<Result<Vec<_>, _>>()?;
+    check_feasible(shards, &bounds, pins, u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32"))?;
+    Ok(bounds)
+}
+
+fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
+    let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
+    let max = shard.max_slots.map(u32::from);
+    if let Some(max) = max.filter(|&max| pins > max) {
+        let remedies =
+            [(Setting::Pins, max), (Setting::MaxSlots, pins)].map(|(setting, to)| Remedy::one(&shard.id, setting, to));
+        return Err(PlanError::PinsAboveMax { shard: shard.id.clone(), pinned: pins, max, remedies: remedies.into() });
+    }
+    if shard.state == ShardState::Draining {
+        return Ok(Bounds { weight: 0, lb: pins, ub: pins });
+    }
+    let min = shard.min_slots.map_or(0, u32::from);
+    if let Some(max) = max.filter(|&max| min > max) {
+        let remedies = [(Setting::MaxSlots, min), (Setting::MinSlots, max)]
+            .map(|(setting, to)| Remedy::one(&shard.id, setting, to));
+        return Err(PlanError::MinAboveMax { shard: shard.id.clone(), min, max, remedies: remedies.into() });
+    }
+    let lb = pins.max(min);
+    let ub = if shard.weight.get() == 0 { lb } else { max.unwrap_or(total).min(total).max(lb) };
+    Ok(Bounds { weight: shard.weight.get(), lb, ub })
+}
+
+fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32) -> Result<(), PlanError> {
+    let required: u32 = bounds.iter().map(|b| b.lb).sum();
+    let named = |of: fn(&Bounds) -> u32| shards.iter().zip(bounds).map(move |(s, b)| (s.id.clone(), of(b)));
+    if required > total {
+        let remedy = Remedy::lower_min_slots(shards, bounds, pins, required - total);
+        let mut bounds: Vec<_> = named(|b| b.lb).filter(|(_, lb)| *lb > 0).collect();
+        bounds.sort_by_key(|(_, lb)| std::cmp::Reverse(*lb));
+        return Err(PlanError::TooManyRequired { required, total, bounds, remedy });
+    }
+    let capacity: u32 = bounds.iter().map(|b| b.ub).sum();
+    if capacity >= total {
+        return Ok(());
+    }
+    if bounds.iter().all(|b| b.weight == 0) {
+        let unplaced = total - required;
+        let remedy = Remedy::raise_weight(shards, |i| bounds[i].lb, unplaced);
+        return Err(PlanError::NoActiveShard { shards: shards.len(), unplaced, remedy });
+    }
+    let remedy = Remedy::raise_max_slots(shards, |i| bounds[i].ub, total - capacity);
+    let active = |(i, _): &(usize, _)| shards[*i].state == ShardState::Active;
+    let mut bounds: Vec<_> = named(|b| b.ub).enumerate().filter(active).map(|(_, bound)| bound).collect();
+    bounds.sort_by_key(|(_, ub)| *ub);
+    Err(PlanError::InsufficientCapacity { capacity, total, bounds, remedy })
+}

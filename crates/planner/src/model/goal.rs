@@ -1,0 +1,127 @@
+//! Translates a goal into each shard's band (its range of acceptable slot counts) and target slot count.
+
+use slotkeeper_core::domain::{Goal, Tolerance};
+
+use super::budget;
+use super::index::IndexedInput;
+use super::quota::{Bounds, water_fill};
+use super::targets::{Bands, choose};
+use crate::PlanError;
+use crate::error::Remedy;
+
+/// The slot count that each shard must reach. `bands` holds the range of counts that the goal accepts for each shard,
+/// which determines the lower bound on moves.
+#[derive(Clone)]
+pub(crate) struct TargetCounts {
+    pub bands: Bands,
+    /// Each shard's slot count after the plan.
+    pub targets: Vec<u32>,
+    /// The number of slots that remain unassigned.
+    pub left_unassigned: u32,
+}
+
+impl TargetCounts {
+    pub fn of(goal: Goal, indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
+        match goal {
+            Goal::Balance { tolerance } => Ok(Self::balance(indexed, tolerance)),
+            Goal::Budget { max_moves } => Ok(Self::budget(indexed, max_moves)),
+            Goal::DrainOnly => Self::drain(indexed),
+            Goal::BalanceAbove { trigger } if is_triggered(indexed, trigger) => {
+                Ok(Self::balance(indexed, Tolerance(0)))
+            }
+            Goal::BalanceAbove { .. } => Ok(Self::unchanged(indexed)),
+            Goal::BalanceLoad { .. } => unreachable!("load goals are handled by the load planner"),
+        }
+    }
+
+    fn balance(indexed: &IndexedInput<'_>, tolerance: Tolerance) -> Self {
+        let bands = match tolerance {
+            Tolerance(0) => Bands::exact(&indexed.shares),
+            tolerance => Bands::tolerant(&indexed.shares, &indexed.bounds, tolerance),
+        };
+        let targets =
+            choose(&indexed.counts, &bands, &indexed.shares, indexed.unassigned, indexed.total, |i| indexed.first[i]);
+        Self { bands, targets, left_unassigned: 0 }
+    }
+
+    fn unchanged(indexed: &IndexedInput<'_>) -> Self {
+        let targets = indexed.counts.clone();
+        Self { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned }
+    }
+
+    /// Moves slots off draining shards only; unassigned slots remain unassigned. The slots go to the shards with the
+    /// fewest slots per unit of weight. Shards below `min_slots` come first, if there are enough drained slots to
+    /// satisfy all of them.
+    fn drain(indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
+        let total = indexed.total - indexed.unassigned;
+        let bounds = |with_floors: bool| -> Vec<Bounds> {
+            let bound = |(i, b): (usize, &Bounds)| {
+                let count = indexed.counts[i];
+                let least = if with_floors { b.lb.max(count) } else { count };
+                match (indexed.draining(i), b.weight) {
+                    (true, _) => *b,
+                    (false, 0) => Bounds { weight: 0, lb: count, ub: count },
+                    (false, _) => Bounds { weight: b.weight, lb: least, ub: b.ub.max(count) },
+                }
+            };
+            indexed.bounds.iter().enumerate().map(bound).collect()
+        };
+        let floors = Some(bounds(true)).filter(|bounds| bounds.iter().map(|b| b.lb).sum::<u32>() <= total);
+        let bounds = floors.unwrap_or_else(|| bounds(false));
+        let slots = total - bounds.iter().map(|b| b.lb).sum::<u32>();
+        let capacities = bounds.iter().map(|b| b.ub - b.lb);
+        let capacity: u32 = capacities.clone().sum();
+        if slots > capacity && bounds.iter().all(|b| b.weight == 0) {
+            let remedy = Remedy::raise_weight(indexed.shards, |i| indexed.counts[i], slots);
+            return Err(PlanError::NoActiveShard { shards: indexed.shards.len(), unplaced: slots, remedy });
+        }
+        if slots > capacity {
+            let remedy = Remedy::raise_max_slots(indexed.shards, |i| bounds[i].ub, slots - capacity);
+            let named = indexed.shards.iter().zip(capacities).zip(&bounds);
+            let mut bounds: Vec<_> = named
+                .filter(|(_, b)| b.weight > 0)
+                .map(|((shard, capacity), _)| (shard.id.clone(), capacity))
+                .collect();
+            bounds.sort_by_key(|(_, capacity)| *capacity);
+            return Err(PlanError::InsufficientDrainCapacity { slots, capacity, bounds, remedy });
+        }
+        let shares = water_fill(&bounds, total);
+        let bands = Bands::exact(&shares);
+        let targets = choose(&indexed.counts, &bands, &shares, 0, total, |i| indexed.first[i]);
+        Ok(Self { bands, targets, left_unassigned: indexed.unassigned })
+    }
+
+    /// Targets exact balance if `max_moves` allows it, otherwise the best reachable counts.
+    fn budget(indexed: &IndexedInput<'_>, max_moves: u32) -> Self {
+        let exact = Self::balance(indexed, Tolerance(0));
+        let bound = exact.bands.lower_bound(&indexed.counts, indexed.unassigned);
+        if max_moves >= bound.moves {
+            return exact;
+        }
+        let targets = budget::counts(indexed, max_moves);
+        Self { bands: Bands::fixed(&targets), targets, left_unassigned: 0 }
+    }
+}
+
+/// Whether the cluster needs rebalancing by the threshold rule of `redis-cli --cluster rebalance`. It does if a shard's
+/// slot count differs from its ideal count by more than the fraction `trigger` of its current count, or if a shard is
+/// empty although its ideal count exceeds one. Unassigned slots and shards outside their slot count limits always
+/// trigger a rebalance.
+pub(crate) fn is_triggered(indexed: &IndexedInput<'_>, trigger: Tolerance) -> bool {
+    const MILLION: i128 = 1_000_000;
+    let far = |shard: usize| {
+        let count = indexed.counts[shard];
+        let shares = &indexed.shares;
+        let deviation = i128::from(shares.deviation(shard, count).abs());
+        match count {
+            0 => deviation > i128::from(shares.unit),
+            count => deviation * MILLION > i128::from(trigger.0) * i128::from(count) * i128::from(shares.unit),
+        }
+    };
+    let out_of_bounds = |shard: usize| {
+        let count = indexed.counts[shard];
+        let bounds = indexed.bounds[shard];
+        count < bounds.lb || bounds.ub < count
+    };
+    indexed.unassigned > 0 || (0..indexed.counts.len()).any(|shard| out_of_bounds(shard) || far(shard))
+}

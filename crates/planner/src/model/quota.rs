@@ -1,0 +1,145 @@
+//! Computes each shard's *share* `q`, its ideal fractional slot count, by water-filling: `q = clamp(λ·w, lb, ub)`. Here
+//! `w` is the shard's weight, and `lb` and `ub` are its minimum and maximum slot counts. The *level* λ (slots per unit
+//! of weight) is chosen so that the shares sum to the total. This minimizes Σq²/w within the bounds.
+
+use slotkeeper_core::domain::Quota;
+
+/// A shard's weight and slot count bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Bounds {
+    /// The shard's relative weight. A shard of weight 0 gets exactly `lb` slots.
+    pub weight: u32,
+    /// The minimum slot count.
+    pub lb: u32,
+    /// The maximum slot count.
+    pub ub: u32,
+}
+
+/// Each shard's share (its ideal slot count), as fractions with a common denominator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Shares {
+    /// The denominator, at least 1.
+    pub unit: i64,
+    /// The numerators.
+    pub nums: Vec<i64>,
+    /// Each share rounded down, cached.
+    pub floors: Vec<u32>,
+}
+
+/// Divides `total` slots among the shards in proportion to weight, within each shard's `bounds`. Takes O(n log n) time
+/// for n shards.
+///
+/// Requires `Σlb ≤ total ≤ Σub`, where a shard of weight 0 has `ub = lb`.
+pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
+    let (level, unit) = plain_level(bounds, total).unwrap_or_else(|| sorted_level(bounds, total));
+    let share = |b: &Bounds| match b.weight {
+        0 => i64::from(b.lb) * unit,
+        weight => (level * i64::from(weight)).clamp(i64::from(b.lb) * unit, i64::from(b.ub) * unit),
+    };
+    let nums: Vec<i64> = bounds.iter().map(share).collect();
+    assert_eq!(nums.iter().sum::<i64>(), i64::from(total) * unit, "shares must add up to the total");
+    let floors = nums.iter().map(|num| u32::try_from(num / unit).expect("a share is at most the total")).collect();
+    Shares { unit, nums, floors }
+}
+
+/// Fast path: returns the slots per unit of weight as `(numerator, denominator)`, or `None` if a purely proportional
+/// division would violate a shard's bounds.
+fn plain_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
+    let unit: i64 = bounds.iter().map(|b| i64::from(b.weight)).sum();
+    let unweighted: i64 = bounds.iter().filter(|b| b.weight == 0).map(|b| i64::from(b.lb)).sum();
+    let level = i64::from(total) - unweighted;
+    let fits = |b: &Bounds| {
+        let share = level * i64::from(b.weight);
+        b.weight == 0 || (i64::from(b.lb) * unit <= share && share <= i64::from(b.ub) * unit)
+    };
+    (unit > 0 && bounds.iter().all(fits)).then_some((level, unit))
+}
+
+/// A number of slots per unit of weight, `at / weight`, at which a shard's share starts to grow above its minimum or
+/// stops growing at its maximum.
+struct Breakpoint {
+    at: u64,
+    weight: u64,
+    starts: bool,
+}
+
+fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
+    let mut points: Vec<Breakpoint> = Vec::with_capacity(2 * bounds.len());
+    for b in bounds.iter().filter(|b| b.weight > 0) {
+        let weight = u64::from(b.weight);
+        points.push(Breakpoint { at: b.lb.into(), weight, starts: true });
+        points.push(Breakpoint { at: b.ub.into(), weight, starts: false });
+    }
+    points.sort_unstable_by(|a, b| (a.at * b.weight).cmp(&(b.at * a.weight)));
+    let total = i64::from(total);
+    let mut fixed: i64 = bounds.iter().map(|b| i64::from(b.lb)).sum();
+    let mut slope = 0_i64;
+    let mut last = (0, 1);
+    for point in &points {
+        let at = signed(point.at);
+        let weight = signed(point.weight);
+        if slope * at + fixed * weight >= total * weight {
+            return if slope == 0 { (at, weight) } else { (total - fixed, slope) };
+        }
+        if point.starts {
+            slope += weight;
+            fixed -= at;
+        } else {
+            slope -= weight;
+            fixed += at;
+        }
+        last = (at, weight);
+    }
+    last
+}
+
+fn signed(number: u64) -> i64 {
+    i64::try_from(number).expect("slot counts and weights fit in i64")
+}
+
+impl Shares {
+    /// Returns the shard's share, rounded down.
+    pub fn floor(&self, shard: usize) -> u32 {
+        self.floors[shard]
+    }
+
+    /// Returns the shard's share, rounded up.
+    pub fn ceil(&self, shard: usize) -> u32 {
+        self.floor(shard) + u32::from(self.remainder(shard) > 0)
+    }
+
+    /// Returns the fractional part of the shard's share, multiplied by `unit`.
+    pub fn remainder(&self, shard: usize) -> i64 {
+        self.nums[shard] - i64::from(self.floors[shard]) * self.unit
+    }
+
+    /// Returns `count` minus the shard's share, multiplied by `unit`.
+    pub fn deviation(&self, shard: usize, count: u32) -> i64 {
+        i64::from(count) * self.unit - self.nums[shard]
+    }
+
+    /// Returns the shard's ideal slot count as a fraction in lowest terms.
+    pub fn quota(&self, shard: usize) -> Quota {
+        let num = self.nums[shard].unsigned_abs();
+        let unit = self.unit.unsigned_abs();
+        let divisor = gcd(num, unit);
+        Quota { numerator: num / divisor, denominator: unit / divisor }
+    }
+
+    /// Returns all shares in lowest terms, reusing the result for consecutive equal shares.
+    pub fn quotas(&self) -> impl Iterator<Item = Quota> + '_ {
+        let mut last = None;
+        self.nums.iter().enumerate().map(move |(shard, &num)| {
+            let (_, quota) = last.filter(|(known, _)| *known == num).unwrap_or_else(|| (num, self.quota(shard)));
+            last = Some((num, quota));
+            quota
+        })
+    }
+}
+
+fn gcd(mut a: u64, mut b: u64) -> u64 {
+    while b != 0 {
+        (a, b) = (b, a % b);
+    }
+    a
+}

@@ -1,0 +1,129 @@
+//! Computes each shard's *band* (its range of acceptable slot counts), the minimum number of moves that brings all
+//! shards into their bands, and target counts that need only that many moves.
+
+use std::cmp::Reverse;
+
+use slotkeeper_core::domain::Tolerance;
+
+use super::quota::{Bounds, Shares};
+
+/// Each shard's minimum and maximum slot count under a goal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Bands {
+    pub lo: Vec<u32>,
+    pub hi: Vec<u32>,
+}
+
+/// The minimum number of moves. Every surplus slot must leave its shard, and every deficit must be filled by a move or
+/// an unassigned slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LowerBound {
+    /// The total number of slots by which shards exceed the goal's maximum counts.
+    pub surplus: u32,
+    /// The total number of slots by which shards fall short of the goal's minimum counts.
+    pub deficit: u32,
+    /// `max(surplus, deficit − unassigned, 0)`.
+    pub moves: u32,
+}
+
+impl Bands {
+    /// Returns the limits for exact balance: each shard's ideal slot count, rounded down and rounded up.
+    pub fn exact(shares: &Shares) -> Self {
+        let all = 0..shares.nums.len();
+        Self { lo: all.clone().map(|i| shares.floor(i)).collect(), hi: all.map(|i| shares.ceil(i)).collect() }
+    }
+
+    /// Returns limits that let each shard deviate from its ideal slot count `q` by the fraction ε (`tolerance`), and
+    /// always allow rounding `q`: `min(⌈(1−ε)q⌉, ⌊q⌋) ..= max(⌊(1+ε)q⌋, ⌈q⌉)`, clamped to the shard's `bounds`.
+    pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
+        const MILLION: i128 = 1_000_000;
+        let ppm = i128::from(tolerance.0).min(MILLION);
+        let unit = i128::from(shares.unit) * MILLION;
+        let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");
+        let band = |(i, b): (usize, &Bounds)| {
+            let share = i128::from(shares.nums[i]);
+            let lo = slots((share * (MILLION - ppm) + unit - 1) / unit).min(shares.floor(i)).max(b.lb);
+            let hi = slots(share * (MILLION + ppm) / unit).max(shares.ceil(i)).min(b.ub);
+            if b.weight == 0 { (shares.floor(i), shares.floor(i)) } else { (lo, hi) }
+        };
+        let (lo, hi) = bounds.iter().enumerate().map(band).unzip();
+        Self { lo, hi }
+    }
+
+    /// Returns limits in which each shard's minimum and maximum both equal its entry in `counts`.
+    pub fn fixed(counts: &[u32]) -> Self {
+        Self { lo: counts.to_vec(), hi: counts.to_vec() }
+    }
+
+    pub fn lower_bound(&self, counts: &[u32], unassigned: u32) -> LowerBound {
+        let surplus = counts.iter().zip(&self.hi).map(|(c, hi)| c.saturating_sub(*hi)).sum();
+        let deficit: u32 = counts.iter().zip(&self.lo).map(|(c, lo)| lo.saturating_sub(*c)).sum();
+        LowerBound { surplus, deficit, moves: deficit.saturating_sub(unassigned).max(surplus) }
+    }
+
+    /// Narrows each shard's limits to the slot counts that a plan with the fewest moves can reach. If the surplus and
+    /// unassigned slots cover all deficits, shards give only the slots above their maximum. Otherwise, shards take only
+    /// the slots that they need to reach their minimum.
+    pub fn optimal_box(&self, counts: &[u32], unassigned: u32) -> Self {
+        let nearest: Vec<u32> =
+            counts.iter().zip(self.lo.iter().zip(&self.hi)).map(|(c, (lo, hi))| *c.clamp(lo, hi)).collect();
+        let bound = self.lower_bound(counts, unassigned);
+        if bound.surplus + unassigned >= bound.deficit {
+            Self { lo: nearest, hi: self.hi.clone() }
+        } else {
+            Self { lo: self.lo.clone(), hi: nearest }
+        }
+    }
+}
+
+/// Returns a target slot count for each shard, within `bands`. The counts sum to `total` and need the fewest moves.
+/// Among such counts, they are the closest to the ideal `shares`.
+///
+/// This is the largest remainder method with bounds. Each shard gets its share rounded down plus a common offset (the
+/// level), clamped to `Bands::optimal_box`. Binary search finds the highest level at which the sum is at most `total`.
+/// Leftover slots go to the shards with the largest remainders. Ties follow the table position `place`, so that
+/// adjacent donors can give one contiguous range.
+pub(crate) fn choose(
+    counts: &[u32],
+    bands: &Bands,
+    shares: &Shares,
+    unassigned: u32,
+    total: u32,
+    place: impl Fn(usize) -> u32,
+) -> Vec<u32> {
+    let bounds = bands.optimal_box(counts, unassigned);
+    let at = |level: i32| {
+        let boxes = shares.floors.iter().zip(bounds.lo.iter().zip(&bounds.hi));
+        boxes.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
+    };
+    let sum = |level: i32| at(level).sum::<u32>();
+    let farthest = i32::try_from(total).expect("the total slot count is at most 16384") + 1;
+    let mut below = -farthest;
+    let mut above = farthest;
+    let [fewest, most] = [&bounds.lo, &bounds.hi].map(|bounds| bounds.iter().sum::<u32>());
+    assert!(fewest <= total && total <= most, "the shards' slot limits cannot add up to the total slot count");
+    // Try the offsets 0 and 1 before the binary search, because the answer is 0 in the common case of exact balance.
+    for guess in [0, 1] {
+        if sum(guess) <= total { below = below.max(guess) } else { above = above.min(guess) }
+    }
+    while above - below > 1 {
+        let middle = below.midpoint(above);
+        if sum(middle) <= total { below = middle } else { above = middle }
+    }
+    let mut targets: Vec<u32> = at(below).collect();
+    let mut left = total - targets.iter().sum::<u32>();
+    if left > 0 {
+        let mut next: Vec<usize> =
+            at(below + 1).zip(&targets).enumerate().filter(|(_, (next, now))| next > *now).map(|(i, _)| i).collect();
+        next.sort_by_key(|&i| (Reverse(shares.remainder(i)), place(i), i));
+        for i in next {
+            if left == 0 {
+                break;
+            }
+            targets[i] += 1;
+            left -= 1;
+        }
+    }
+    assert_eq!(left, 0, "slots are left over after choosing every shard's target count");
+    targets
+}

@@ -1,0 +1,108 @@
+//! Orders replica reassignments so that shards keep an in-sync replica where possible.
+//!
+//! A replica that moves to another shard needs a full resynchronization. A shard that will receive new replicas
+//! therefore gives up its last in-sync replica only after a new one has synchronized.
+//!
+//! If shards exchange their only replicas in a cycle, no such order exists, so all of those replicas move at the same
+//! time. The exception is a shard without an active primary. It keeps its replica until a new one arrives, because
+//! losing its last active node would mark the shard as draining.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{ActionKind, NodeId, Shard, ShardId};
+
+/// A node reassignment. `from` and `to` are shard indexes.
+pub(super) struct Move {
+    pub node: NodeId,
+    pub shard: ShardId,
+    pub from: usize,
+    pub to: usize,
+}
+
+/// Groups `(node, new shard)` reassignments into waves that must run sequentially.
+///
+/// Every node and shard in `moves` must be in `shards`, and each node must be a replica when it moves.
+/// `has_active_primary` tells whether a shard will have an active primary after the failovers that precede these moves.
+#[must_use]
+pub fn order_replica_moves(
+    shards: &[&Shard],
+    is_active: impl Fn(&NodeId) -> bool,
+    has_active_primary: impl Fn(&Shard) -> bool,
+    moves: Vec<(NodeId, ShardId)>,
+) -> Vec<Vec<ActionKind>> {
+    let number: BTreeMap<&ShardId, usize> = shards.iter().enumerate().map(|(at, shard)| (&shard.id, at)).collect();
+    let origin: BTreeMap<&NodeId, usize> =
+        shards.iter().enumerate().flat_map(|(at, shard)| shard.nodes().map(move |node| (node, at))).collect();
+    let led: Vec<bool> = shards.iter().map(|shard| has_active_primary(shard)).collect();
+    // An active primary does not count as a replica.
+    let copies = |(shard, led): (&&Shard, &bool)| {
+        shard.nodes().filter(|node| is_active(node)).count().saturating_sub(usize::from(*led))
+    };
+    let numbered = moves.into_iter().map(|(node, shard)| {
+        let from = origin[&node];
+        let to = number[&shard];
+        Move { node, shard, from, to }
+    });
+    into_waves(shards.iter().zip(&led).map(copies).collect(), |shard| led[shard], numbered.collect())
+}
+
+/// Like [`order_replica_moves`], but by shard index. `in_sync` is each shard's number of in-sync replicas.
+pub(super) fn into_waves(
+    mut in_sync: Vec<usize>,
+    has_active_primary: impl Fn(usize) -> bool,
+    mut left: Vec<Move>,
+) -> Vec<Vec<ActionKind>> {
+    let mut waves = Vec::new();
+    while !left.is_empty() {
+        let (wave, later) = split(&mut in_sync, &has_active_primary, left);
+        waves.push(wave.into_iter().map(|Move { node, shard, .. }| ActionKind::SetReplicaOf { node, shard }).collect());
+        left = later;
+    }
+    waves
+}
+
+/// Splits the remaining replica moves into `(next wave, later moves)`. Updates `in_sync`, each shard's number of
+/// in-sync replicas.
+fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left: Vec<Move>) -> (Vec<Move>, Vec<Move>) {
+    let mut coming = vec![0; in_sync.len()];
+    let mut leaving = vec![0; in_sync.len()];
+    for change in &left {
+        coming[change.to] += 1;
+        leaving[change.from] += 1;
+    }
+    // First schedule the moves into shards that will lose all of their current replicas. The last replica of such a
+    // shard cannot leave until a new one has arrived.
+    let is_awaited = |shard: usize| coming[shard] > 0 && (1..=leaving[shard]).contains(&in_sync[shard]);
+    let mut order: Vec<usize> = (0..left.len()).collect();
+    order.sort_by_key(|&index| !is_awaited(left[index].to));
+    let mut stay = in_sync.to_vec();
+    let mut goes = vec![false; left.len()];
+    for index in order {
+        let from = left[index].from;
+        if stay[from] != 1 || coming[from] == 0 {
+            stay[from] = stay[from].saturating_sub(1);
+            goes[index] = true;
+        }
+    }
+    if !goes.contains(&true) {
+        let (wave, later): (Vec<Move>, Vec<Move>) =
+            left.into_iter().partition(|change| has_active_primary(change.from));
+        for change in &wave {
+            in_sync[change.from] = in_sync[change.from].saturating_sub(1);
+            in_sync[change.to] += 1;
+        }
+        return if wave.is_empty() { (later, wave) } else { (wave, later) };
+    }
+    let mut wave = Vec::new();
+    let mut later = Vec::new();
+    for (change, goes) in left.into_iter().zip(goes) {
+        if goes {
+            stay[change.to] += 1;
+            wave.push(change);
+        } else {
+            later.push(change);
+        }
+    }
+    in_sync.copy_from_slice(&stay);
+    (wave, later)
+}

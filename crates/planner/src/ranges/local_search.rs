@@ -1,0 +1,193 @@
+//! Reduces the number of slot ranges in a planned table by swapping the new owners of two equally long groups of
+//! consecutive slots. Such an *exchange* preserves every shard's slot count.
+//!
+//! The search is best-first with a fixed evaluation budget. It also follows neutral and slightly worse exchanges to
+//! escape local minima.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+
+use super::runs::{OwnerRun, Segment, Transfers};
+
+/// The maximum number of owner swaps to evaluate, which takes about 1 ms. For tables of 60 slot ranges, doubling this
+/// limit would save less than 0.5 ranges on average.
+const EVALUATIONS_MAX: usize = 5_000;
+
+/// The maximum number of slot ranges that one owner swap may add to the table.
+const LOSS_MAX: i32 = 1;
+
+/// Consecutive slots that all have the owner `before` now and the owner `after` once the plan has run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Section {
+    before: u16,
+    after: u16,
+    fixed: bool,
+    len: u32,
+}
+
+/// The slots at the start of a `Section`, or at its end if `at_right` is set. They may cover the entire section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SubRange {
+    section: usize,
+    at_right: bool,
+}
+
+/// A swap of the new owners of `len` slots at `a` and `len` slots at `b` in `Search::tables[table]`. `a` precedes `b`
+/// in slot order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Exchange {
+    table: usize,
+    a: SubRange,
+    b: SubRange,
+    len: u32,
+}
+
+/// Improves the candidate slot tables in `layouts` by local search and returns the table with the fewest ranges. Each
+/// candidate must be a result of applying `transfers` to the current table `before`.
+pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: &[Vec<OwnerRun>]) -> Vec<OwnerRun> {
+    let mut search =
+        Search { transfers, tables: Vec::new(), visited: BTreeSet::new(), queue: BinaryHeap::new(), evaluations: 0 };
+    let mut layouts: Vec<Vec<Section>> = layouts.iter().map(|after| sections(before, after)).collect();
+    layouts.sort_by_key(|table| ranges(table));
+    let mut best = layouts[0].clone();
+    // Lower bound: one range per non-empty shard.
+    let fewest = i32::try_from(best.iter().map(|section| section.after).collect::<BTreeSet<_>>().len())
+        .expect("shard count fits in i32");
+    for table in layouts {
+        search.expand(table);
+    }
+    while search.evaluations < EVALUATIONS_MAX
+        && ranges(&best) > fewest
+        && let Some(Reverse((count, exchange))) = search.queue.pop()
+    {
+        let table = apply_exchange(&search.tables[exchange.table], exchange);
+        debug_assert_eq!(count, ranges(&table), "the predicted range count must match the result");
+        if count < ranges(&best) {
+            best.clone_from(&table);
+        }
+        search.expand(table);
+    }
+    best.iter().map(|section| (section.after, section.len)).collect()
+}
+
+fn sections(before: &[Segment], after: &[OwnerRun]) -> Vec<Section> {
+    let mut sections = Vec::new();
+    let mut after = after.iter().copied();
+    let mut receiver = 0;
+    let mut run = 0;
+    for &Segment { owner: before, fixed, len: mut left } in before {
+        while left > 0 {
+            if run == 0 {
+                (receiver, run) = after.next().expect("both tables cover the same slots");
+            }
+            let len = left.min(run);
+            sections.push(Section { before, after: receiver, fixed, len });
+            left = left - len;
+            run = run - len;
+        }
+    }
+    merged(sections.into_iter())
+}
+
+fn merged(sections: impl Iterator<Item = Section>) -> Vec<Section> {
+    let mut merged: Vec<Section> = Vec::new();
+    for section in sections.filter(|section| section.len > 0) {
+        match merged.last_mut() {
+            Some(last) if *last == (Section { len: last.len, ..section }) => last.len += section.len,
+            _ => merged.push(section),
+        }
+    }
+    merged
+}
+
+fn ranges(table: &[Section]) -> i32 {
+    i32::try_from(table.chunk_by(|a, b| a.after == b.after).count()).expect("there are at most 16384 ranges")
+}
+
+struct Search<'a> {
+    transfers: &'a Transfers,
+    /// The candidate slot tables whose possible owner swaps have been queued.
+    tables: Vec<Vec<Section>>,
+    visited: BTreeSet<Vec<Section>>,
+    /// The owner swaps still to try, ordered by the number of slot ranges that each would leave.
+    queue: BinaryHeap<Reverse<(i32, Exchange)>>,
+    evaluations: usize,
+}
+
+impl Search<'_> {
+    /// Queues each owner swap in `table` that adds at most `LOSS_MAX` ranges. Does nothing if `table` was already
+    /// visited.
+    fn expand(&mut self, table: Vec<Section>) {
+        if !self.visited.insert(table.clone()) {
+            return;
+        }
+        let count = ranges(&table);
+        for (first, of_a) in table.iter().enumerate() {
+            for (second, of_b) in table.iter().enumerate().skip(first + 1) {
+                if of_a.after == of_b.after || !self.may_assign(of_a, of_b.after) || !self.may_assign(of_b, of_a.after)
+                {
+                    continue;
+                }
+                let len = of_a.len.min(of_b.len);
+                for a in sub_ranges(first, len < of_a.len) {
+                    for b in sub_ranges(second, len < of_b.len) {
+                        let exchange = Exchange { table: self.tables.len(), a, b, len };
+                        let gain = gain(&table, exchange);
+                        if gain >= -LOSS_MAX {
+                            self.queue.push(Reverse((count - gain, exchange)));
+                        }
+                        self.evaluations += 1;
+                    }
+                }
+            }
+        }
+        self.tables.push(table);
+    }
+
+    fn may_assign(&self, section: &Section, owner: u16) -> bool {
+        let gives = self.transfers.give[usize::from(section.before)] > 0 && !section.fixed;
+        section.before == owner || gives && self.transfers.take[usize::from(owner)] > 0
+    }
+}
+
+/// Yields the section's prefix, and also its suffix if `two` is set.
+fn sub_ranges(section: usize, two: bool) -> impl Iterator<Item = SubRange> {
+    std::iter::once(false).chain(two.then_some(true)).map(move |at_right| SubRange { section, at_right })
+}
+
+/// Returns how many slot ranges the exchange removes from `table`. The result is negative if it adds ranges.
+fn gain(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> i32 {
+    let neighbour = |sub_range: SubRange| {
+        let Section { after, len: of, .. } = table[sub_range.section];
+        let rest = (len < of).then_some(after);
+        let left = sub_range.section.checked_sub(1).map(|left| table[left].after);
+        let right = table.get(sub_range.section + 1).map(|right| right.after);
+        if sub_range.at_right { (rest, right) } else { (left, rest.or(right)) }
+    };
+    let (a_left, a_right) = neighbour(a);
+    let (b_left, b_right) = neighbour(b);
+    let touch = a.section + 1 == b.section && (a.at_right || len == table[a.section].len) && !b.at_right;
+    let borders = |of_a: u16, of_b: u16| {
+        let border =
+            |neighbour: Option<u16>, owner: u16| i32::from(neighbour.is_some_and(|neighbour| neighbour != owner));
+        let between = if touch { 1 } else { border(a_right, of_a) + border(b_left, of_b) };
+        border(a_left, of_a) + between + border(b_right, of_b)
+    };
+    let of_a = table[a.section].after;
+    let of_b = table[b.section].after;
+    borders(of_a, of_b) - borders(of_b, of_a)
+}
+
+fn apply_exchange(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> Vec<Section> {
+    let cut = |(index, section): (usize, &Section)| {
+        let (sub_range, owner) = match index {
+            index if index == a.section => (a, table[b.section].after),
+            index if index == b.section => (b, table[a.section].after),
+            _ => return [*section, Section { len: 0, ..*section }],
+        };
+        let given = Section { after: owner, len, ..*section };
+        let rest = Section { len: section.len - len, ..*section };
+        if sub_range.at_right { [rest, given] } else { [given, rest] }
+    };
+    merged(table.iter().enumerate().flat_map(cut))
+}

@@ -1,0 +1,357 @@
+//! Chooses which slots move so that few contiguous ranges remain, given how many slots each shard gives or receives.
+//!
+//! *Donors* are the shards that give slots, and *receivers* take them. A *run* is a range of consecutive slots with one
+//! owner. A *junction* is the boundary between the runs of two donors. With several receivers the problem is strongly
+//! NP-hard, so this is a greedy heuristic:
+//!
+//! 1. Receivers take the donor slots next to their own ranges. This step repeats after every later transfer.
+//! 2. Entire donor ranges move, longest first, each to the receiver that it fits best.
+//! 3. A receiver takes the surplus slots of two adjacent donors as one range that spans their boundary.
+//! 4. The remaining slots are cut from the ends of donor ranges.
+//!
+//! Small tables are then improved by [`local_search`].
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+
+use runs::{OwnerRun, Runs, Segment, Side, Transfers, segments};
+
+mod local_search;
+pub(super) mod runs;
+
+/// Try only one variant of the heuristic if the table has more than this many slot ranges: the variants give similar
+/// results at that size.
+const MULTI_START_RUNS_MAX: usize = 256;
+
+/// Skip local search if the table has more than this many slot ranges: the search is quadratic and gains little at that
+/// size.
+const LOCAL_SEARCH_RUNS_MAX: usize = 64;
+
+/// Chooses the slots to move and returns the new owner of every slot. The last index of `transfers.give` is the
+/// pseudo-owner of unassigned slots.
+///
+/// Requires that `give` and `take` have equal sums, that no shard does both, and that each donor has enough unpinned
+/// slots.
+pub(crate) fn choose(owners: &[u16], pinned: impl Fn(usize) -> bool, transfers: &Transfers) -> Vec<u16> {
+    assert_eq!(
+        transfers.give.iter().sum::<u32>(),
+        transfers.take.iter().sum::<u32>(),
+        "the numbers of slots to give and to take differ"
+    );
+    let mut after = Vec::with_capacity(owners.len());
+    for (owner, len) in fewest_ranges(&segments(owners, pinned), transfers) {
+        after.resize(after.len() + len as usize, owner);
+    }
+    after
+}
+
+fn fewest_ranges(before: &[Segment], transfers: &Transfers) -> Vec<OwnerRun> {
+    let mut candidates = vec![lay_out(before.iter(), transfers.clone(), Order::AbsorbFirst)];
+    let runs = before.chunk_by(|a, b| a.owner == b.owner).count();
+    if runs <= MULTI_START_RUNS_MAX {
+        candidates.push(lay_out(before.iter(), transfers.clone(), Order::WholeFirst));
+        for order in [Order::AbsorbFirst, Order::WholeFirst] {
+            let mut after = lay_out(before.iter().rev(), transfers.clone(), order);
+            after.reverse();
+            candidates.push(after);
+        }
+    }
+    if runs <= LOCAL_SEARCH_RUNS_MAX && candidates.iter().all(|after| ranges(after) <= MULTI_START_RUNS_MAX) {
+        return local_search::fewest_ranges(before, transfers, &candidates);
+    }
+    candidates.into_iter().min_by_key(|after| ranges(after)).expect("there is at least one candidate")
+}
+
+fn ranges(after: &[OwnerRun]) -> usize {
+    after.chunk_by(|a, b| a.0 == b.0).count()
+}
+
+/// Which step runs first: extending the receiving shards' ranges into adjacent slots, or moving entire ranges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Order {
+    AbsorbFirst,
+    WholeFirst,
+}
+
+fn lay_out<'a>(before: impl Iterator<Item = &'a Segment>, transfers: Transfers, order: Order) -> Vec<OwnerRun> {
+    // Ignore pins on shards that give no slots, because none of their slots can move anyway.
+    let fixed = |segment: &Segment| segment.fixed && transfers.give[usize::from(segment.owner)] > 0;
+    let runs = Runs::new(before.map(|segment| Segment { fixed: fixed(segment), ..*segment }));
+    let mut layout = Layout { runs, transfers, receivers: BTreeSet::new(), queue: BinaryHeap::new() };
+    let receivers = |layout: &Layout| {
+        let left = (0_u16..).zip(&layout.transfers.take).filter(|(_, take)| **take > 0);
+        left.map(|(shard, &take)| (take, Reverse(shard))).collect()
+    };
+    if order == Order::WholeFirst {
+        layout.receivers = receivers(&layout);
+        layout.assign_whole_runs();
+    }
+    layout.queue = layout.runs.alive().filter_map(|run| layout.absorption(run)).map(Reverse).collect();
+    layout.absorb();
+    layout.receivers = receivers(&layout);
+    layout.assign_whole_runs();
+    layout.bridge_junctions();
+    layout.cut_ends();
+    layout.runs.in_order().map(|run| layout.runs.get(run)).map(|run| (run.owner, run.len)).collect()
+}
+
+/// A donor's slot range that an adjacent receiver can grow into. The lowest `class` goes first: class 0 joins two
+/// ranges of the receiver, class 1 moves an entire range, and class 2 moves part of one. Within a class, entire ranges
+/// go shortest first and parts go largest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Absorption {
+    class: u8,
+    size: u32,
+    run: u32,
+}
+
+struct Layout {
+    runs: Runs,
+    transfers: Transfers,
+    /// `(slots still needed, shard)` for each receiving shard. Left empty until the first step that calls `best_fit`.
+    receivers: BTreeSet<(u32, Reverse<u16>)>,
+    queue: BinaryHeap<Reverse<Absorption>>,
+}
+
+impl Layout {
+    fn give_of(&self, run: u32) -> u32 {
+        let run = self.runs.get(run);
+        if run.len == 0 || run.fixed { 0 } else { self.transfers.give[usize::from(run.owner)] }
+    }
+
+    fn take_of(&self, run: u32) -> u32 {
+        self.transfers.take[usize::from(self.runs.get(run).owner)]
+    }
+
+    /// Returns the shard on the given `side` of the slot range `run` and how many slots it still needs, or `None` if it
+    /// needs none.
+    fn receiver(&self, run: u32, side: Side) -> Option<(u16, u32)> {
+        let neighbour = self.runs.neighbour(run, side)?;
+        let take = self.take_of(neighbour);
+        (take > 0).then_some((self.runs.get(neighbour).owner, take))
+    }
+
+    fn absorption(&self, run: u32) -> Option<Absorption> {
+        let give = self.give_of(run);
+        if give == 0 {
+            return None;
+        }
+        let len = self.runs.get(run).len;
+        let sides = [self.receiver(run, Side::Left), self.receiver(run, Side::Right)];
+        let most = sides.iter().flatten().map(|(_, take)| *take).max()?;
+        let whole = len <= give && len <= most;
+        let class = match sides {
+            [Some((left, _)), Some((right, _))] if whole && left == right => 0,
+            _ if whole => 1,
+            _ => 2,
+        };
+        Some(Absorption { class, size: if whole { len } else { u32::MAX - give.min(most) }, run })
+    }
+
+    fn enqueue(&mut self, run: Option<u32>) {
+        if let Some(absorption) = run.and_then(|run| self.absorption(run)) {
+            self.queue.push(Reverse(absorption));
+        }
+    }
+
+    /// Extends each receiver's slot ranges into adjacent donor ranges until none can grow.
+    fn absorb(&mut self) {
+        while let Some(Reverse(cached)) = self.queue.pop() {
+            let Some(current) = self.absorption(cached.run) else { continue };
+            if current > cached {
+                self.queue.push(Reverse(current));
+                continue;
+            }
+            let sides =
+                [Side::Left, Side::Right].map(|side| self.receiver(cached.run, side).map(|receiver| (receiver, side)));
+            let ((owner, take), side) = sides
+                .into_iter()
+                .flatten()
+                .max_by_key(|((_, take), side)| (*take, *side == Side::Left))
+                .expect("the slot range borders a shard that needs slots");
+            let count = self.give_of(cached.run).min(take).min(self.runs.get(cached.run).len);
+            self.transfer(cached.run, side, count, owner);
+        }
+    }
+
+    /// Gives `count` slots from one end of the slot range `run` to shard `to`. Queues the adjacent ranges so that
+    /// `absorb` can extend the transferred range into them.
+    fn transfer(&mut self, run: u32, side: Side, count: u32, to: u16) {
+        let old = self.runs.get(run);
+        assert!(0 < count && count <= old.len, "the slot count to transfer is 0 or exceeds the range's length");
+        self.transfers.give[usize::from(old.owner)] -= count;
+        let take = &mut self.transfers.take[usize::from(to)];
+        if self.receivers.remove(&(*take, Reverse(to))) && *take > count {
+            self.receivers.insert((*take - count, Reverse(to)));
+        }
+        *take -= count;
+        let sub_range =
+            if count == old.len { self.runs.give_whole(run, to) } else { self.runs.give_end(run, side, count, to) };
+        let before = self.runs.neighbour(sub_range, Side::Left);
+        let after = self.runs.neighbour(sub_range, Side::Right);
+        self.enqueue(before);
+        self.enqueue(after);
+        if count < old.len {
+            // Queue the rest of the range too, because its other end may border another shard that needs slots.
+            self.enqueue(Some(run));
+        }
+    }
+
+    /// Among the shards that still need at least `count` slots, returns the one that needs the fewest.
+    fn best_fit(&self, count: u32) -> Option<u16> {
+        let (take, _) = *self.receivers.range((count, Reverse(u16::MAX))..).next()?;
+        let lowest = self.receivers.range(..=(take, Reverse(0))).next_back();
+        lowest.map(|(_, Reverse(shard))| *shard)
+    }
+
+    /// Moves entire slot ranges, longest first. Each goes to the shard that needs the fewest slots but has room for it.
+    fn assign_whole_runs(&mut self) {
+        let is_whole = |&run: &u32| self.runs.get(run).len <= self.give_of(run);
+        let mut whole: Vec<u32> = self.runs.alive().filter(is_whole).collect();
+        whole.sort_by_key(|&run| (Reverse(self.runs.get(run).len), self.runs.get(run).first));
+        for run in whole {
+            let len = self.runs.get(run).len;
+            // Skip a range of length 0, which has been merged into a neighbour.
+            if len > 0
+                && self.give_of(run) >= len
+                && let Some(to) = self.best_fit(len)
+            {
+                self.transfer(run, Side::Left, len, to);
+                self.absorb();
+            }
+        }
+    }
+
+    /// Pairs adjacent shards that must both give slots, and moves the surplus of both as one range that spans their
+    /// boundary. Shards with the fewest possible partners are paired first.
+    fn bridge_junctions(&mut self) {
+        let mut junctions = Junctions::new(self);
+        while let Some((left, right)) = junctions.next(self) {
+            let a = self.give_of(left);
+            let b = self.give_of(right);
+            let Some(to) = self.best_fit(a + b) else { continue };
+            self.transfer(left, Side::Right, a, to);
+            // The second donor is now adjacent to the receiver, so `absorb` transfers its slots.
+            self.absorb();
+        }
+    }
+
+    fn bridgeable(&self, left: u32, right: u32) -> bool {
+        let a = self.give_of(left);
+        let b = self.give_of(right);
+        a > 0
+            && b > 0
+            && a < self.runs.get(left).len
+            && b < self.runs.get(right).len
+            && self.runs.neighbour(left, Side::Right) == Some(right)
+            && self.best_fit(a + b).is_some()
+    }
+
+    /// Cuts the remaining slots from the ends of donor ranges. The receiver that needs the most slots takes them from a
+    /// donor with exactly that surplus, or else from the donor with the largest surplus.
+    fn cut_ends(&mut self) {
+        let mut owned: Vec<Vec<u32>> = vec![Vec::new(); self.transfers.give.len()];
+        for run in self.runs.in_order().filter(|&run| self.give_of(run) > 0) {
+            owned[usize::from(self.runs.get(run).owner)].push(run);
+        }
+        let left = (0_u16..).zip(&self.transfers.give).filter(|(_, give)| **give > 0);
+        // `(slots still to give, shard)` for each donor. The counts can become stale, because `absorb` also takes slots
+        // from these shards.
+        let mut donors: BTreeSet<(u32, Reverse<u16>)> = left.map(|(shard, &give)| (give, Reverse(shard))).collect();
+        while let Some(&(take, Reverse(to))) = self.receivers.last() {
+            let fitting = donors.range((take, Reverse(u16::MAX))..=(take, Reverse(0))).next_back();
+            let donor = *fitting.or_else(|| donors.last()).expect("a donor remains while a shard needs slots");
+            donors.remove(&donor);
+            let (give, Reverse(from)) = donor;
+            if self.transfers.give[usize::from(from)] == give {
+                self.cut(&mut owned[usize::from(from)], give, take, to);
+                self.absorb();
+            }
+            let left = self.transfers.give[usize::from(from)];
+            if left > 0 {
+                donors.insert((left, Reverse(from)));
+            }
+        }
+    }
+
+    /// Gives shard `to` up to `min(give, take)` consecutive slots from one of the donor's slot ranges, listed in
+    /// `owned`.
+    fn cut(&mut self, owned: &mut Vec<u32>, give: u32, take: u32, to: u16) {
+        owned.retain(|&run| self.give_of(run) == give);
+        let count = give.min(take);
+        let long_enough = owned.iter().filter(|&&run| self.runs.get(run).len >= count);
+        let choice = long_enough.min_by_key(|&&run| self.runs.get(run).len);
+        let longest = || owned.iter().max_by_key(|&&run| self.runs.get(run).len);
+        let run = *choice.or_else(longest).expect("a shard that must give slots owns an unpinned range");
+        let count = count.min(self.runs.get(run).len);
+        let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.give_of(neighbour) > 0);
+        // If the receiver needs more slots, cut at the end that borders another donor, so that the new range can grow
+        // into that donor. Otherwise leave that boundary for another receiver.
+        let needs_more = take > count;
+        let side = if other_donor(Side::Left) == needs_more { Side::Left } else { Side::Right };
+        self.transfer(run, side, count, to);
+    }
+}
+
+/// Records which donors own adjacent ranges. The queue yields the donor with the fewest such boundaries first.
+struct Junctions {
+    /// Each donor shard's boundaries with other donors, as the indexes of the two adjacent slot ranges.
+    of: Vec<Vec<(u32, u32)>>,
+    queue: BinaryHeap<Reverse<(usize, u16)>>,
+    /// The donors whose boundaries must be recounted, because an adjacent donor has just been paired.
+    fewer: Vec<u16>,
+}
+
+impl Junctions {
+    fn new(layout: &Layout) -> Self {
+        let mut of = vec![Vec::new(); layout.transfers.give.len()];
+        for left in layout.runs.in_order() {
+            if let Some(right) = layout.runs.neighbour(left, Side::Right)
+                && layout.bridgeable(left, right)
+            {
+                for run in [left, right] {
+                    of[usize::from(layout.runs.get(run).owner)].push((left, right));
+                }
+            }
+        }
+        let queue = (0_u16..).zip(&of).filter(|(_, j)| !j.is_empty()).map(|(d, j)| Reverse((j.len(), d))).collect();
+        Self { of, queue, fewer: Vec::new() }
+    }
+
+    fn next(&mut self, layout: &Layout) -> Option<(u32, u32)> {
+        for donor in std::mem::take(&mut self.fewer) {
+            let degree = self.refresh(layout, donor);
+            if degree > 0 {
+                self.queue.push(Reverse((degree, donor)));
+            }
+        }
+        while let Some(Reverse((degree, donor))) = self.queue.pop() {
+            let current = self.refresh(layout, donor);
+            if current > 0 && current < degree {
+                self.queue.push(Reverse((current, donor)));
+            } else if current > 0 {
+                let partner = |&junction: &(u32, u32)| self.partner_degree(layout, donor, junction);
+                let chosen = self.of[usize::from(donor)].iter().copied().min_by_key(partner)?;
+                for run in [chosen.0, chosen.1] {
+                    let leaving = std::mem::take(&mut self.of[usize::from(layout.runs.get(run).owner)]);
+                    self.fewer.extend(leaving.iter().flat_map(|&(l, r)| [l, r]).map(|run| layout.runs.get(run).owner));
+                }
+                return Some(chosen);
+            }
+        }
+        None
+    }
+
+    /// Drops the donor's boundaries that a new range can no longer span, and returns how many remain.
+    fn refresh(&mut self, layout: &Layout, donor: u16) -> usize {
+        let of = &mut self.of[usize::from(donor)];
+        of.retain(|&(left, right)| layout.bridgeable(left, right));
+        of.len()
+    }
+
+    fn partner_degree(&self, layout: &Layout, donor: u16, (left, right): (u32, u32)) -> usize {
+        let left = layout.runs.get(left).owner;
+        let partner = if left == donor { layout.runs.get(right).owner } else { left };
+        self.of[usize::from(partner)].len()
+    }
+}

@@ -1,0 +1,53 @@
+//! Plans the repair of slots whose state on the nodes differs from the slot table.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot};
+
+use super::model::goal::TargetCounts;
+use super::model::index::IndexedInput;
+use super::model::targets::Bands;
+use super::{Input, PlanError, schedule, with_leading_waves};
+
+/// Maximum number of slots repaired in one wave.
+const WAVE_SLOTS_MAX: usize = 64;
+
+/// Plans one `RepairSlot` action per entry of `slots`, in waves of at most 64. Only unassigned slots get a new owner in
+/// the table. Verify the result with [`check_repair`](super::check_repair).
+///
+/// # Errors
+/// Returns [`PlanError`] if the input, limits or shard bounds are invalid.
+///
+/// # Panics
+/// Panics if `slots` names an unknown shard, or maps an assigned slot to a shard other than its current owner.
+pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limits) -> Result<PlanBody, PlanError> {
+    limits.validate().map_err(PlanError::Limits)?;
+    let indexed = IndexedInput::new(input)?;
+    let mut after = indexed.owners.clone();
+    let mut targets = indexed.counts.clone();
+    let mut adopted = 0;
+    for (slot, owner) in slots {
+        let now = &mut after[slot.index()];
+        let owner = input.table.index_of(owner);
+        let owner = owner
+            .filter(|owner| [*owner, indexed.no_owner].contains(now))
+            .expect("a repair must not change an existing owner");
+        if *now == indexed.no_owner {
+            *now = owner;
+            adopted = adopted + 1;
+            targets[usize::from(owner)] += 1;
+        }
+    }
+    let desired =
+        TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned - adopted };
+    let mut body = schedule::body_from_steps(&indexed, &desired, &after, &[], limits);
+    body.summary.assigned = adopted;
+    if slots.is_empty() {
+        body.no_plan_reason = Some("no slot is open, and the nodes match the slot table".to_owned());
+        return Ok(body);
+    }
+    let kinds: Vec<ActionKind> =
+        slots.iter().map(|(slot, owner)| ActionKind::RepairSlot { slot: *slot, owner: owner.clone() }).collect();
+    let waves = kinds.chunks(WAVE_SLOTS_MAX).map(<[_]>::to_vec).collect();
+    Ok(with_leading_waves(body, waves))
+}

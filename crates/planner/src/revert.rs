@@ -1,0 +1,97 @@
+//! Builds plans that undo another plan's slot moves. Also inserts other actions, such as failovers, at the start of a
+//! plan.
+
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, Limits, PlanBody, ShardId, Slot};
+
+use super::model::goal::TargetCounts;
+use super::model::index::IndexedInput;
+use super::model::targets::Bands;
+use super::{Input, PlanError, schedule};
+
+/// Plans moving the slots of `original` back to their source shards. Skips slots that their target shard does not
+/// currently own.
+///
+/// Pinned slots and `AssignSlots` actions are not reverted. A revert has no balance goal, so the plan records each
+/// shard's resulting slot count as both its minimum and its maximum. Verify the result with
+/// [`check_revert`](super::check_revert).
+///
+/// # Errors
+/// Returns [`PlanError::CannotRevert`] if a source was removed or is lost, and other variants if the input, limits or
+/// shard bounds are invalid.
+pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result<PlanBody, PlanError> {
+    limits.validate().map_err(PlanError::Limits)?;
+    let indexed = IndexedInput::new(input)?;
+    let mut after = indexed.owners.clone();
+    let mut moved = false;
+    for action in &original.actions {
+        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
+        moved = true;
+        let Some(to) = input.table.index_of(to) else { continue };
+        let slots = ranges.iter().flat_map(|range| range.slots());
+        let returning: Vec<Slot> =
+            slots.filter(|&slot| indexed.owners[slot.index()] == to && !indexed.pinned.contains(slot)).collect();
+        if !returning.is_empty() {
+            let from = source_index(input, from, returning.len())?;
+            for slot in returning {
+                after[slot.index()] = from;
+            }
+        }
+    }
+    let mut targets = vec![0; indexed.shards.len()];
+    for &owner in after.iter().filter(|&&owner| owner != indexed.no_owner) {
+        targets[usize::from(owner)] += 1;
+    }
+    let desired = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned };
+    let mut body = schedule::build_body(&indexed, &desired, &after, limits);
+    // A revert must move every selected slot, so their number is the lower bound. The bound derived from slot counts
+    // would be too low if a shard both gives and receives.
+    body.summary.lower_bound = body.summary.slots;
+    if body.actions.is_empty() {
+        let reason =
+            if moved { "none of the plan's moved slots is still on its target" } else { "the plan moved no slots" };
+        body.no_plan_reason = Some(reason.to_owned());
+    }
+    Ok(body)
+}
+
+/// Returns the index of `shard` if it can receive its slots back.
+fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16, PlanError> {
+    let slots = u32::try_from(slots).expect("a slot count is at most 16384");
+    let error = |reason| PlanError::CannotRevert { shard: shard.clone(), slots, reason };
+    let index = input.table.index_of(shard).ok_or_else(|| error("is no longer in the cluster"))?;
+    if input.lost.contains(shard) { Err(error("is lost")) } else { Ok(index) }
+}
+
+/// Prepends one wave of actions that move no slots, such as promotions.
+///
+/// # Panics
+/// Panics if an action in `leading` moves slots.
+#[must_use]
+pub fn with_leading_actions(body: PlanBody, leading: Vec<ActionKind>) -> PlanBody {
+    with_leading_waves(body, vec![leading])
+}
+
+/// Prepends the non-empty waves in `leading` and renumbers the actions.
+///
+/// # Panics
+/// Panics if an action in `leading` moves slots.
+#[must_use]
+pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> PlanBody {
+    for kinds in leading.into_iter().rev().filter(|kinds| !kinds.is_empty()) {
+        assert!(kinds.iter().all(|kind| kind.slots() == 0), "cannot prepend an action that moves slots");
+        let shift = u32::try_from(kinds.len()).expect("the number of actions in a wave fits in u32");
+        for action in &mut body.actions {
+            action.id.0 += shift;
+        }
+        for id in body.waves.iter_mut().flatten() {
+            id.0 += shift;
+        }
+        let first: Vec<Action> = (1..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();
+        body.waves.insert(0, first.iter().map(|action| action.id).collect());
+        body.actions.splice(0..0, first);
+        body.summary.waves += 1;
+        body.summary.waves_lower_bound += 1;
+        body.no_plan_reason = None;
+    }
+    body
+}

@@ -1,0 +1,91 @@
+//! Preflight checks on the migration method, rollback support and known server bugs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{MethodChoice, MigrationMethod, PlanBody, Route, ServerVersion, SlotSet};
+
+use super::facts::{Facts, NodeFacts};
+use super::{Finding, format_list};
+
+/// The name of the check that marks a plan whose moves cannot be rolled back.
+pub const NO_ROLLBACK_CHECK: &str = "no-rollback";
+
+/// The name of the check that reports the migration method.
+pub const METHOD_CHECK: &str = "migration-method";
+/// A check's message lists at most this many reasons and only counts the rest.
+const REASONS_MAX: usize = 3;
+
+pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Finding> {
+    let routes = body.routes();
+    [method(&routes, facts), rollback(&routes, facts), slot_loss_bug(body, facts), unknown_facts(facts)]
+        .into_iter()
+        .flatten()
+}
+
+fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Finding> {
+    let mut errors: BTreeSet<String> = facts.repair_errors.iter().cloned().collect();
+    let mut choices: BTreeMap<&MethodChoice, usize> = BTreeMap::new();
+    for result in routes.iter().filter_map(|route| facts.methods.get(route)) {
+        match result {
+            Ok(choice) => *choices.entry(choice).or_default() += 1,
+            Err(error) => _ = errors.insert(error.to_string()),
+        }
+    }
+    if let Some(text) = summarize(&errors) {
+        return Some(Finding::fail(METHOD_CHECK, text));
+    }
+    let descriptions = choices.iter().map(|(choice, count)| {
+        let method = match choice.method {
+            MigrationMethod::Atomic => "atomic",
+            MigrationMethod::Classic => "classic (key by key)",
+        };
+        let scope =
+            if *count < routes.len() { format!(" for {count} of {} shard pairs", routes.len()) } else { String::new() };
+        format!("{method}{scope}: {}", choice.reason)
+    });
+    let text = summarize(&descriptions.collect())?;
+    let verified = choices.keys().all(|choice| choice.verified);
+    Some(if verified { Finding::ok(METHOD_CHECK, text) } else { Finding::warn(METHOD_CHECK, text) })
+}
+
+fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Finding> {
+    let usable = routes.iter().filter(|route| facts.methods.get(*route).is_some_and(Result::is_ok));
+    let errors = usable.filter_map(|(from, to)| facts.methods.get(&(to.clone(), from.clone()))?.as_ref().err());
+    let reasons = summarize(&errors.map(ToString::to_string).collect())?;
+    Some(Finding::warn(NO_ROLLBACK_CHECK, format!("this plan is one-way and cannot be rolled back: {reasons}")))
+}
+
+fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    const NAME: &str = "slot-loss-bug";
+    let is_affected = |node: &&NodeFacts| {
+        ServerVersion::parse(&node.server, &node.version).is_some_and(ServerVersion::has_slot_loss_bug)
+    };
+    let affected: Vec<&str> = facts.nodes.values().filter(is_affected).map(|node| node.address.as_str()).collect();
+    if affected.is_empty() {
+        return None;
+    }
+    let text = format!("{}: {}", format_list(affected.into_iter()), ServerVersion::SLOT_LOSS_WARNING);
+    let at_risk: SlotSet = body.moved_slots().iter().filter(|slot| facts.aborted_slots.contains(*slot)).collect();
+    if at_risk.is_empty() {
+        return Some(Finding::warn(NAME, text));
+    }
+    let ranges: Vec<String> = at_risk.ranges().iter().map(ToString::to_string).collect();
+    let ranges = format_list(ranges.iter().map(String::as_str));
+    Some(Finding::ack(NAME, format!("this plan moves slots {ranges}, which an earlier abort rolled back; {text}")))
+}
+
+fn unknown_facts(facts: &Facts) -> Option<Finding> {
+    let nodes = facts.nodes.values().filter(|node| !node.unknown.is_empty());
+    let reasons = nodes.map(|node| format!("cannot read {} on {}", node.unknown.join(", "), node.address));
+    let text = summarize(&reasons.collect())?;
+    Some(Finding::warn("unknown-facts", format!("{text}; allow INFO and CONFIG GET for complete checks")))
+}
+
+/// Joins the first few reasons. Returns `None` if there are none.
+fn summarize(reasons: &BTreeSet<String>) -> Option<String> {
+    let mut parts: Vec<String> = reasons.iter().take(REASONS_MAX).cloned().collect();
+    if reasons.len() > REASONS_MAX {
+        parts.push(format!("and {} more", reasons.len() - REASONS_MAX));
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
+}

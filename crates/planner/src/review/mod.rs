@@ -1,0 +1,451 @@
+//! The checks that are attached to a plan for the operator to review before approval.
+
+pub(super) mod facts;
+pub(super) mod migration;
+pub(super) mod preflight;
+mod redundancy;
+mod statistics;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{
+    ActionId, ActionKind, Check, CheckLevel, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody, Shard,
+    ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
+};
+
+use self::facts::Facts;
+use super::Input;
+
+/// A check's message lists at most this many shard or node names and only counts the rest.
+const NAMES_MAX: usize = 5;
+
+/// A check's message lists at most this many slot ranges.
+const RANGES_MAX: usize = 4;
+
+/// A plan and the context needed to review it.
+#[derive(Clone, Copy, Debug)]
+pub struct ReviewInput<'a> {
+    /// The planner's input.
+    pub input: Input<'a>,
+    /// The nodes of the shards. A node that is missing here is treated as active.
+    pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
+    /// The number of slot ranges that an earlier rollout is still migrating.
+    pub moving: usize,
+    /// Warnings from parsing the cluster's topology. Each becomes a warning check.
+    pub notes: &'a [String],
+    /// The driver that will execute the plan.
+    pub driver: DriverKind,
+    /// The plan.
+    pub body: &'a PlanBody,
+    /// The plan's goal.
+    pub goal: Goal,
+    /// The rate and concurrency limits.
+    pub limits: &'a Limits,
+    /// Whether the plan reverts another plan.
+    pub reverts: bool,
+    /// Cache nodes that were marked as lost and now return to service without being flushed, so they may hold stale
+    /// values.
+    pub returning: &'a [NodeId],
+    /// The live state of the nodes, if they were queried.
+    pub facts: Option<&'a Facts>,
+}
+
+/// The result of a check before `checks` assigns it a code such as `W1`.
+pub(super) struct Finding {
+    pub name: &'static str,
+    pub level: CheckLevel,
+    pub text: String,
+    pub needs_ack: bool,
+}
+
+impl Finding {
+    pub fn ok(name: &'static str, text: impl Into<String>) -> Self {
+        Self { name, level: CheckLevel::Ok, text: text.into(), needs_ack: false }
+    }
+
+    pub fn warn(name: &'static str, text: impl Into<String>) -> Self {
+        Self { level: CheckLevel::Warn, ..Self::ok(name, text) }
+    }
+
+    pub fn ack(name: &'static str, text: impl Into<String>) -> Self {
+        Self { needs_ack: true, ..Self::warn(name, text) }
+    }
+
+    pub fn fail(name: &'static str, text: impl Into<String>) -> Self {
+        Self { level: CheckLevel::Fail, ..Self::ok(name, text) }
+    }
+}
+
+/// Runs all checks. Returns failures, then warnings, then passed checks, numbered within each level.
+#[must_use]
+pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
+    let mut findings = vec![
+        Some(minimal(review)),
+        placement(review),
+        unobserved_sync(review),
+        Some(driver_support(review)),
+        data_loss(review),
+        emptied(review),
+        not_emptied(review),
+        statistics::missing_load(review),
+        statistics::missing_slots(review),
+        all_replicas_replaced(review),
+        stale_cache(review),
+        unfenced(review),
+        unenforced(review),
+        Some(coverage(review)),
+        windows(review),
+        off_balance(review),
+        unreached(review),
+        redundancy::single_node(review),
+        redundancy::one_zone(review),
+        large_move(review),
+        open_slots(review),
+        repairs(review),
+        one_way(review),
+    ];
+    if let Some(facts) = review.facts {
+        findings.extend(preflight::findings(review.body, review.input.shards, facts).into_iter().map(Some));
+    }
+    findings.extend(review.notes.iter().map(|note| Some(Finding::warn("nodes", note.clone()))));
+    findings.sort_by_key(|finding| finding.as_ref().map(|finding| std::cmp::Reverse(finding.level)));
+    let mut numbers = [0_u32; 3];
+    findings
+        .into_iter()
+        .flatten()
+        .map(|finding| {
+            let letter = ['C', 'W', 'F'][finding.level as usize];
+            let number = &mut numbers[finding.level as usize];
+            *number += 1;
+            Check {
+                code: format!("{letter}{number}"),
+                name: finding.name.to_owned(),
+                level: finding.level,
+                text: finding.text,
+                needs_ack: finding.needs_ack,
+            }
+        })
+        .collect()
+}
+
+fn minimal(review: &ReviewInput<'_>) -> Finding {
+    let summary = &review.body.summary;
+    let reverts = review.reverts;
+    if reverts {
+        return Finding::ok("checked", format!("{} slots return to their previous owners", summary.slots));
+    }
+    let slots = summary.slots;
+    let bound = summary.lower_bound;
+    let unreached = review.body.figures.load.as_ref().filter(|load| load.unreached.is_some());
+    if let Some(load) = unreached {
+        // A hot slot has too much load for the tolerance to be reachable. If there are any, `bound` counts only the
+        // moves needed to balance the other slots.
+        let detail = if load.hot.is_empty() {
+            format!(
+                "reaching the tolerance takes at least {}; this plan does not reach it and moves {slots}",
+                plural(bound, "move")
+            )
+        } else {
+            format!(
+                "with the hot slots on the same shards, balancing the rest takes at least {}; this plan \
+                 moves {slots}",
+                plural(bound, "move")
+            )
+        };
+        Finding::ok("checked", format!("the independent verifier agrees: {detail}"))
+    } else if matches!(review.goal, Goal::BalanceLoad { .. }) && slots != bound {
+        Finding::ok(
+            "checked",
+            format!("the independent verifier agrees: no plan moves fewer than {bound}; this plan moves {slots}"),
+        )
+    } else if slots > bound {
+        Finding::warn("not-minimal", format!("{slots} slots move, but the lower bound is {bound}"))
+    } else {
+        Finding::ok(
+            "checked",
+            format!(
+                "the independent verifier agrees: no plan for this goal moves fewer than {}",
+                plural(bound, "slot")
+            ),
+        )
+    }
+}
+
+fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
+    let placement = review.body.placement.as_ref()?;
+    let changes = placement.changes;
+    let failovers = placement.failovers;
+    let text = format!(
+        "the independent verifier agrees: no placement of {} changes fewer than {}, and \
+         spreading its primaries as evenly takes at least {}",
+        plural(placement.goal.replicas, "replica"),
+        plural(changes, "node"),
+        plural(failovers, "failover")
+    );
+    Some(Finding::ok("placement", text))
+}
+
+/// Reports replicas that the plan promotes when the driver cannot check whether they are in sync.
+fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Finding> {
+    let promoted: Vec<&str> = review
+        .body
+        .actions
+        .iter()
+        .filter_map(|action| if let ActionKind::Promote { to, .. } = &action.kind { Some(to.as_str()) } else { None })
+        .collect();
+    if promoted.is_empty() || review.driver.capabilities().observes_nodes {
+        return None;
+    }
+    let names = format_list(promoted.iter().copied());
+    Some(if review.driver.capabilities().moves_data {
+        Finding::warn(
+            "unobserved-sync",
+            format!("this driver cannot check whether {names} are in sync; verify that first"),
+        )
+    } else {
+        Finding::ok("promotion", format!("{names} are promoted with their current cache contents"))
+    })
+}
+
+fn driver_support(review: &ReviewInput<'_>) -> Finding {
+    let name = review.driver.as_str();
+    let unsupported = review.body.actions.iter().find(|action| !review.driver.can(&action.kind));
+    match unsupported {
+        None => Finding::ok("driver", format!("driver {name} supports every action")),
+        Some(action) => Finding::fail("driver", format!("driver {name} does not support action {}", action.id)),
+    }
+}
+
+fn data_loss(review: &ReviewInput<'_>) -> Option<Finding> {
+    let assigned = review.body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::AssignSlots { from: Some(from), .. } if review.input.lost.contains(from) => {
+            Some((from, action.kind.slots()))
+        }
+        _ => None,
+    });
+    let (from, slots): (BTreeSet<&ShardId>, Vec<usize>) = assigned.unzip();
+    let count = slots.iter().sum::<usize>();
+    let names = format_list(from.iter().map(|shard| shard.as_str()));
+    match (!from.is_empty(), review.driver.capabilities().moves_data) {
+        (false, _) => None,
+        (true, false) => {
+            Some(Finding::warn("data-loss", format!("{count} slots of {names} start with an empty cache")))
+        }
+        (true, true) => Some(Finding::ack(
+            "data-loss",
+            format!(
+                "the keys in {count} slots of {names} are lost: the slots are assigned without reading their source"
+            ),
+        )),
+    }
+}
+
+/// Reports shards that a revert empties but does not remove.
+fn emptied(review: &ReviewInput<'_>) -> Option<Finding> {
+    let changes = review.body.shards.iter().filter(|_| review.reverts);
+    let emptied = changes.filter(|change| change.before > 0 && change.after == 0);
+    let names: Vec<&str> = emptied.map(|change| change.id.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        let text =
+            format!("{} will own no slots but remain active: drain or remove them", format_list(names.iter().copied()));
+        Finding::ok("emptied", text)
+    })
+}
+
+/// Warns about draining shards that still own slots after the plan, because the slots are pinned or the number of moves
+/// is limited.
+fn not_emptied(review: &ReviewInput<'_>) -> Option<Finding> {
+    let pins = |change: &ShardChange| change.bounds.pinned.iter().map(|range| range.count()).sum::<usize>();
+    let drained = review.body.shards.iter().filter(|c| c.state == ShardState::Draining && c.after > 0);
+    let (pinned, remaining): (Vec<_>, Vec<_>) = drained.partition(|change| change.after as usize == pins(change));
+    let names = |changes: Vec<&ShardChange>| format_list(changes.iter().map(|change| change.id.as_str()));
+    let pinned = (!pinned.is_empty())
+        .then(|| format!("{}: drained except for pinned slots; unpin them to empty it", names(pinned)));
+    let slots: u32 = remaining.iter().map(|change| change.after).sum();
+    let remaining = (!remaining.is_empty())
+        .then(|| format!("{}: not empty yet; {slots} slots remain until a later plan moves them", names(remaining)));
+    let parts: Vec<String> = pinned.into_iter().chain(remaining).collect();
+    (!parts.is_empty()).then(|| Finding::warn("not-emptied", parts.join("; ")))
+}
+
+/// Warns if a shard will temporarily have no in-sync replica: all of its replicas are replaced, and no new one joins
+/// before the last old one leaves.
+fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
+    let placement = review.body.placement.as_ref().filter(|_| review.driver.capabilities().moves_data)?;
+    let current: BTreeMap<&ShardId, &Shard> = review.input.shards.iter().map(|shard| (&shard.id, shard)).collect();
+    let waves = review.body.waves.iter().zip(0_usize..);
+    let waves: BTreeMap<ActionId, usize> =
+        waves.flat_map(|(ids, wave)| ids.iter().map(move |id| (*id, wave))).collect();
+    let moves = review.body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::SetReplicaOf { node, shard } => Some((node, shard, *waves.get(&action.id)?)),
+        _ => None,
+    });
+    let moves: Vec<(&NodeId, &ShardId, usize)> = moves.collect();
+    let has_overlap = |shard: &Shard| {
+        let first_join = moves.iter().filter(|(_, to, _)| **to == shard.id).map(|(.., wave)| wave).min();
+        let last_leave =
+            moves.iter().filter(|(node, ..)| shard.nodes().any(|member| member == *node)).map(|(.., wave)| wave).max();
+        first_join.is_some() && first_join < last_leave
+    };
+    let loses_all = |placed: &&PlacedShard| {
+        let Some(shard) = current.get(&placed.shard).filter(|shard| !shard.replicas.is_empty()) else { return false };
+        let stay = std::iter::once(&placed.primary)
+            .chain(&placed.replicas)
+            .filter(|node| shard.nodes().any(|member| member == *node));
+        stay.count() < 2 && !has_overlap(shard)
+    };
+    let names: Vec<&str> = placement.shards.iter().filter(loses_all).map(|placed| placed.shard.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        let text = format!(
+            "{}: all replicas are replaced, so none is in sync until a full resync completes",
+            format_list(names.iter().copied())
+        );
+        Finding::warn("temporarily-unreplicated", text)
+    })
+}
+
+fn stale_cache(review: &ReviewInput<'_>) -> Option<Finding> {
+    if review.driver.capabilities().moves_data {
+        return None;
+    }
+    Some(if review.reverts {
+        Finding::ack("stale-cache", "slots return to shards that may still cache stale values")
+    } else if !review.returning.is_empty() {
+        let names = format_list(review.returning.iter().map(NodeId::as_str));
+        Finding::ack("stale-cache", format!("{names} may still cache values from before the outage; flush them first"))
+    } else {
+        Finding::ok("stale-cache", "a rollback could expose stale cached values and requires an acknowledgement")
+    })
+}
+
+fn unfenced(review: &ReviewInput<'_>) -> Option<Finding> {
+    review.facts.filter(|facts| !facts.fenced).map(|_| {
+        Finding::warn(
+            "unfenced",
+            "fencing disabled: a stalled former leader may still send commands; set redis.fence_with_acl",
+        )
+    })
+}
+
+/// Warns about limits that the driver does not enforce.
+fn unenforced(review: &ReviewInput<'_>) -> Option<Finding> {
+    let driver = review.driver;
+    let limits = review.limits;
+    // The controller cannot limit the slot rate if external tools move the data, because they decide when to start.
+    let slots = limits.slots_per_second.filter(|_| driver.capabilities().external_movers);
+    let bytes = limits.bytes_per_second.filter(|_| !driver.capabilities().counts_bytes);
+    let slots = slots.map(|rate| format!("slots_per_second {rate}"));
+    let ignored: Vec<String> = slots.into_iter().chain(bytes.map(|rate| format!("bytes_per_second {rate}"))).collect();
+    let text = format!("driver {} does not enforce {}", driver.as_str(), ignored.join(" or "));
+    (!ignored.is_empty()).then(|| Finding::warn("unenforced-limit", text))
+}
+
+fn repairs(review: &ReviewInput<'_>) -> Option<Finding> {
+    let repaired = review.body.repaired_slots().len();
+    let assigned = match review.body.summary.assigned {
+        0 => String::new(),
+        slots => format!("; {slots} unassigned slots are assigned to the shards that have them"),
+    };
+    let text = inflect(
+        repaired,
+        "slot is closed and returned, with its keys, to its recorded owner",
+        "slots are closed and returned, with their keys, to their recorded owners",
+    ) + &assigned;
+    (repaired > 0).then(|| Finding::ok("repair", text))
+}
+
+/// Warns about actions that a rollback cannot undo.
+fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
+    if !review.driver.capabilities().observes_nodes {
+        return None;
+    }
+    let mut assigned = 0;
+    let mut repaired = 0;
+    let mut nodes = 0;
+    for action in &review.body.actions {
+        match &action.kind {
+            ActionKind::AssignSlots { .. } => assigned += action.kind.slots(),
+            ActionKind::RepairSlot { .. } => repaired += 1,
+            ActionKind::RepairNode { .. } => nodes += 1,
+            _ => {}
+        }
+    }
+    let parts = [(assigned, "assigned without a move"), (repaired, "repaired")];
+    let parts: Vec<String> = parts
+        .iter()
+        .filter(|(slots, _)| *slots > 0)
+        .map(|(slots, how)| format!("{} {how}", inflect(slots, "slot is", "slots are")))
+        .chain((nodes > 0).then(|| format!("{} repaired", inflect(nodes, "node is", "nodes are"))))
+        .collect();
+    let text = format!("{}: a rollback does not undo that", parts.join(", and "));
+    (!parts.is_empty()).then(|| Finding::warn("one-way", text))
+}
+
+fn windows(review: &ReviewInput<'_>) -> Option<Finding> {
+    let texts: Vec<String> = review.limits.windows.iter().map(ToString::to_string).collect();
+    (!texts.is_empty()).then(|| Finding::ok("time-windows", format!("actions start {} UTC only", texts.join(", "))))
+}
+
+fn coverage(review: &ReviewInput<'_>) -> Finding {
+    let mut remaining = review.input.table.unassigned();
+    review.body.moved_slots().iter().chain(review.body.repaired_slots().iter()).for_each(|slot| {
+        remaining.remove(slot);
+    });
+    if remaining.is_empty() {
+        return Finding::ok("coverage", "every slot has an owner afterwards");
+    }
+    let text = format!(
+        "{} unassigned after this plan: {}",
+        inflect(remaining.len(), "slot remains", "slots remain"),
+        ranges(&remaining)
+    );
+    Finding::warn("unassigned", text)
+}
+
+fn ranges(slots: &SlotSet) -> String {
+    let ranges = slots.ranges();
+    let first: Vec<String> = ranges.iter().take(RANGES_MAX).map(ToString::to_string).collect();
+    let more = if ranges.len() > RANGES_MAX { ",…" } else { "" };
+    format!("{}{more}", first.join(","))
+}
+
+fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
+    let at_nodes = review.facts.is_some_and(|facts| facts.drift.iter().any(|drift| drift.kind == "open-slot"));
+    match review.moving {
+        // Avoid a duplicate: the preflight checks already cover slots that the nodes mark as migrating or importing.
+        0 if at_nodes => None,
+        0 => Some(Finding::ok("open-slots", "no slot is open")),
+        moving => Some(Finding::warn(
+            "open-slots",
+            format!("{} still being migrated", inflect(moving, "range is", "ranges are")),
+        )),
+    }
+}
+
+fn off_balance(review: &ReviewInput<'_>) -> Option<Finding> {
+    let deviation = review.body.summary.worst_after;
+    let by_goal = matches!(review.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. });
+    let is_intended = by_goal && !review.reverts;
+    (deviation.abs() > 1 && !is_intended).then(|| {
+        Finding::warn(
+            "off-balance",
+            format!("after this plan, the largest deviation from a shard's share is {deviation:+} slots"),
+        )
+    })
+}
+
+fn unreached(review: &ReviewInput<'_>) -> Option<Finding> {
+    let load = review.body.figures.load.as_ref()?;
+    load.unreached.as_ref().map(|reason| Finding::warn("not-reached", reason.clone()))
+}
+
+fn large_move(review: &ReviewInput<'_>) -> Option<Finding> {
+    let slots = review.body.summary.slots;
+    (slots > 8192).then(|| Finding::warn("large-move", format!("{slots} of 16384 slots move: more than half")))
+}
+
+pub(super) fn format_list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let count = names.len();
+    let shown = names.take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    if count > NAMES_MAX { format!("{shown} and {} more", count - NAMES_MAX) } else { shown }
+}

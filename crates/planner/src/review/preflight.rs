@@ -1,0 +1,501 @@
+//! Preflight checks, which compare a plan with the live state of the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{
+    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, ServerVersion, Shard,
+    ShardId, Slot, max_safe_key_bytes,
+};
+
+use super::facts::{DriftFact, Facts, NodeFacts};
+use super::migration;
+use super::{Finding, format_list};
+
+/// The replication lag above which a warning is raised.
+const LAG_MAX_BYTES: u64 = 16 << 20;
+/// Warn if `cluster-node-timeout` is below this value, because a blocking `MIGRATE` could then trigger a failover.
+const NODE_TIMEOUT_MIN_MS: u64 = 2_000;
+/// The oldest supported server version.
+const VERSION_MIN: (u32, u32) = (4, 0);
+/// A check's text quotes at most this many messages and only counts the rest.
+const MESSAGES_MAX: usize = 3;
+
+/// Returns one message per failed preflight check. The plan may start only if there are none.
+#[must_use]
+pub fn obstacles(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<String> {
+    let failing = findings(body, shards, facts).into_iter().filter(|finding| finding.level == CheckLevel::Fail);
+    failing.map(|finding| format!("{}: {}", finding.name, finding.text)).collect()
+}
+
+/// Returns one message per preflight check that requires an acknowledgement missing from `acks`.
+#[must_use]
+pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &BTreeSet<String>) -> Vec<String> {
+    let required = findings(body, shards, facts).into_iter().filter(|finding| finding.needs_ack);
+    let hint = "run `plan refresh`, then approve it with --ack";
+    let missing = required.filter(|finding| !acks.contains(finding.name));
+    missing.map(|Finding { name, text, .. }| format!("{name}: {text}: {hint} {name}")).collect()
+}
+
+/// Runs all preflight checks.
+pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
+    let participants = Participants::of(body, shards, facts);
+    let mut findings = vec![
+        reachable(shards, facts),
+        agreement(body, shards, facts),
+        durability(&participants),
+        permissions(&participants),
+    ];
+    findings.extend(alive(body, shards, facts));
+    findings.extend(stale_replicas(body, facts));
+    findings.extend(unready_replicas(body, shards, facts));
+    findings.extend(versions(&participants));
+    findings.extend(migration::findings(body, facts));
+    findings.extend(replica_lag(&participants, facts));
+    findings.extend(big_keys(&participants, body, facts));
+    findings.extend(memory(&participants, body, facts));
+    findings.extend(stray_keys(&participants, facts));
+    findings.extend(replica_migration(&participants, body, facts));
+    findings.extend(node_timeout(&participants));
+    findings.extend(unsampled(facts));
+    findings.extend(abort(body));
+    findings
+}
+
+/// Returns an informational check that tells the reviewer what an abort would do, if the plan moves slots.
+fn abort(body: &PlanBody) -> Option<Finding> {
+    let moves = body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }));
+    let text = "an abort completes the slots in flight where possible and rolls back the others; keys that already \
+        moved are unavailable until they are back on the source";
+    moves.then(|| Finding::ok("abort", text))
+}
+
+/// The reachable primaries that the plan's actions involve.
+struct Participants<'a> {
+    sources: BTreeMap<&'a ShardId, &'a NodeFacts>,
+    targets: BTreeMap<&'a ShardId, &'a NodeFacts>,
+    shards: BTreeMap<&'a ShardId, &'a Shard>,
+}
+
+impl<'a> Participants<'a> {
+    fn of(body: &'a PlanBody, shards: &'a [Shard], facts: &'a Facts) -> Self {
+        let shards: BTreeMap<&ShardId, &Shard> = shards.iter().map(|shard| (&shard.id, shard)).collect();
+        let primary = |id: &ShardId| {
+            let node = facts.nodes.get(&shards.get(id)?.primary)?;
+            node.unreachable.is_none().then_some(node)
+        };
+        let mut sources = BTreeMap::new();
+        let mut targets = BTreeMap::new();
+        for action in &body.actions {
+            let (from, to) = match &action.kind {
+                ActionKind::MoveSlots { from, to, .. } => (Some(from), Some(to)),
+                ActionKind::AssignSlots { to, .. } => (None, Some(to)),
+                ActionKind::RepairNode { .. } => {
+                    targets.extend(shards.keys().filter_map(|&id| Some((id, primary(id)?))));
+                    continue;
+                }
+                ActionKind::RepairSlot { owner, .. } => (None, Some(owner)),
+                ActionKind::Promote { shard, .. } | ActionKind::SetReplicaOf { shard, .. } => (None, Some(shard)),
+            };
+            sources.extend(from.and_then(|from| Some((from, primary(from)?))));
+            targets.extend(to.and_then(|to| Some((to, primary(to)?))));
+        }
+        Self { sources, targets, shards }
+    }
+
+    /// Returns the union of sources and targets.
+    fn all(&self) -> BTreeMap<&'a ShardId, &'a NodeFacts> {
+        self.sources.iter().chain(&self.targets).map(|(id, node)| (*id, *node)).collect()
+    }
+}
+
+/// Fails for unreachable primaries and warns about unreachable replicas.
+fn reachable(shards: &[Shard], facts: &Facts) -> Finding {
+    let unreachable = |node: &slotkeeper_core::domain::NodeId| {
+        let node = facts.nodes.get(node).filter(|node| !node.lost)?;
+        node.unreachable.as_ref().map(|reason| format!("{} ({reason})", node.address))
+    };
+    let primaries: Vec<String> = shards.iter().filter_map(|shard| unreachable(&shard.primary)).collect();
+    let replicas: Vec<String> = shards.iter().flat_map(|shard| &shard.replicas).filter_map(unreachable).collect();
+    let names = |nodes: &[String]| format_list(nodes.iter().map(String::as_str));
+    match (primaries.as_slice(), replicas.as_slice()) {
+        ([], []) => Finding::ok("reachable", "every node is reachable"),
+        ([], _) => Finding::warn("reachable", format!("unreachable replicas: {}", names(&replicas))),
+        _ => {
+            let hint = "run `cluster check`; once they are reachable, run `plan refresh`, or start the plan again if \
+                it is approved";
+            Finding::fail("reachable", format!("unreachable primaries: {}: {hint}", names(&primaries)))
+        }
+    }
+}
+
+/// Fails if a node that is marked as lost is running, because the plan would discard recoverable keys.
+fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
+    let lost_shards = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::AssignSlots { from: Some(from), .. } => Some(from),
+        _ => None,
+    });
+    let lost_shards: BTreeSet<&ShardId> = lost_shards.collect();
+    let nodes = shards.iter().filter(|shard| lost_shards.contains(&shard.id)).flat_map(Shard::nodes);
+    let replaced = promotions(body).map(|(from, _)| from);
+    let alive = nodes.chain(replaced).filter_map(|node| facts.nodes.get(node)).filter(|node| node.alive);
+    let names: BTreeSet<&str> = alive.map(|node| node.address.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        let text = format!(
+            "{} is marked as lost but is running, and this plan would discard its keys; run `node undrain`, then \
+             drain it without --lost; if another server now has its address, use `node set` to give it an unused \
+             address",
+            format_list(names.iter().copied())
+        );
+        Finding::fail("lost-node-running", text)
+    })
+}
+
+/// Returns the old and new primary of each promotion.
+fn promotions(body: &PlanBody) -> impl Iterator<Item = (&NodeId, &NodeId)> {
+    body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Promote { from, to, .. } => Some((from, to)),
+        _ => None,
+    })
+}
+
+/// Requires an acknowledgement to promote a replica that missed writes of its lost primary.
+fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    let messages = promotions(body).filter_map(|(from, to)| {
+        let from = facts.nodes.get(from).filter(|node| node.lost)?;
+        let to = facts.nodes.get(to)?;
+        let missed_s = to.missed_s?;
+        let age = match missed_s {
+            u64::MAX => "the age of its data is unknown".to_owned(),
+            seconds => format!("it missed the last {seconds} s of writes"),
+        };
+        let text = format!(
+            "{} takes over from {}, and {age}: restart {} if its data is intact",
+            to.address, from.address, from.address
+        );
+        Some((std::cmp::Reverse(missed_s), text))
+    });
+    let mut messages: Vec<_> = messages.collect();
+    messages.sort_by_key(|(gap, _)| *gap);
+    let messages: Vec<String> = messages.into_iter().map(|(_, text)| text).collect();
+    (!messages.is_empty()).then(|| Finding::ack("stale-replica", summarize(&messages)))
+}
+
+/// Joins the first few messages and counts the rest.
+fn summarize(messages: &[String]) -> String {
+    let more = messages.len().saturating_sub(MESSAGES_MAX);
+    let more = if more > 0 { format!("; and {more} more") } else { String::new() };
+    messages[..messages.len().min(MESSAGES_MAX)].join("; ") + &more
+}
+
+/// Fails if a replica to promote is unreachable or is not replicating its running primary.
+fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
+    let messages = promotions(body).filter_map(|(from, to)| {
+        // Skip replicas that the plan first moves from another shard.
+        shards.iter().find(|shard| shard.primary == *from && shard.replicas.contains(to))?;
+        let from = facts.nodes.get(from)?;
+        let to = facts.nodes.get(to)?;
+        let reason = match &to.unreachable {
+            Some(reason) => format!("is unreachable ({reason})"),
+            None if to.link_up.is_none() => "is not a replica".to_owned(),
+            None if !from.lost && from.unreachable.is_none() && to.link_up != Some(true) => {
+                "has no replication link".to_owned()
+            }
+            None => return None,
+        };
+        Some(format!("{} cannot take over from {} because it {reason}", to.address, from.address))
+    });
+    let messages: Vec<String> = messages.collect();
+    (!messages.is_empty()).then(|| {
+        let hint = "wait for the initial sync or restore replication, then run `plan refresh`; or drain the replica \
+            too (with --lost if the primary is lost), which moves the slots to other shards";
+        Finding::fail("replica-not-in-sync", format!("{}: {hint}", summarize(&messages)))
+    })
+}
+
+/// Returns the primaries that receive slots and the replicas to promote.
+fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId> {
+    let targets: BTreeSet<&ShardId> = body.actions.iter().filter_map(|action| action.kind.target()).collect();
+    let primaries = shards.iter().filter(|shard| targets.contains(&shard.id)).map(|shard| &shard.primary);
+    primaries.chain(promotions(body).map(|(_, to)| to)).collect()
+}
+
+/// Fails if the nodes differ from the recorded topology in a way that affects the plan, unless the plan itself fixes
+/// the difference.
+fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
+    let repaired: BTreeSet<Slot> = body.repaired_slots().iter().collect();
+    let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
+    let assigned = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
+    let receivers = receivers(body, shards);
+    let is_blocking = |fact: &&DriftFact| {
+        let is_fixed = match fact.kind.as_str() {
+            // The cluster is down because slots are unassigned. That is acceptable if the plan repairs slots or assigns
+            // all of the affected ones.
+            "cluster-down" => !repaired.is_empty() || fact.slots.is_subset(&assigned),
+            "uncovered" => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
+            "other-node" => false,
+            _ => fact.slots.is_subset(&repaired),
+        };
+        match fact.kind.as_str() {
+            "unreachable" | "unknown-node" | "replica-elsewhere" => false,
+            // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
+            // reconnects all nodes, including those whose address changed after planning.
+            "stale-address" => !body.is_repair(),
+            // These two kinds block the plan only if the node receives slots or is promoted. Clients would never be
+            // redirected to a missing node, and a replica with an open slot would redirect them in a loop.
+            "missing-node" | "open-at-replica" => fact.node.as_ref().is_some_and(|node| receivers.contains(node)),
+            _ => fact.slots.is_empty() || !is_fixed,
+        }
+    };
+    let findings: Vec<&DriftFact> = facts.drift.iter().filter(is_blocking).collect();
+    if findings.is_empty() {
+        return Finding::ok(
+            "nodes-agree",
+            "the nodes agree with the slot table, apart from any slots that this plan fixes",
+        );
+    }
+    let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
+    let more = if messages.len() > MESSAGES_MAX { ": run `cluster check`" } else { "" };
+    let name = if findings.iter().all(|fact| fact.kind == "open-slot") { "open-slots" } else { "nodes-disagree" };
+    Finding::fail(name, summarize(&messages) + more)
+}
+
+fn durability(participants: &Participants<'_>) -> Finding {
+    let participants = participants.all();
+    let lossy = |node: &&NodeFacts| node.lossy.as_ref().map(|setting| format!("{} ({setting})", node.address));
+    let names: Vec<String> = participants.values().filter_map(lossy).collect();
+    if names.is_empty() {
+        return Finding::ok("durability", "acknowledged writes survive a crash (appendfsync always)");
+    }
+    let text = format!("a crash can lose writes: {}", format_list(names.iter().map(String::as_str)));
+    Finding::warn("durability", text)
+}
+
+fn permissions(participants: &Participants<'_>) -> Finding {
+    let participants = participants.all();
+    let denied = participants.values().filter(|node| !node.denied.is_empty());
+    let names: Vec<String> = denied
+        .map(|node| {
+            let user = node.user.as_deref().unwrap_or("the user");
+            format!("{}: {user} may not run {}", node.address, node.denied.join(", "))
+        })
+        .collect();
+    match names.first() {
+        None if participants.values().any(|node| node.acl_hidden) => {
+            let text = "permissions could not be checked: the controller's user needs +acl|whoami +acl|dryrun";
+            Finding::warn("acl-permissions", text)
+        }
+        None => Finding::ok("acl-permissions", "the controller's user may run all required commands"),
+        Some(_) => Finding::fail("acl-permissions", format_list(names.iter().map(String::as_str))),
+    }
+}
+
+fn major_minor(version: &str) -> Option<(u32, u32)> {
+    let mut parts = version.split('.');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+/// Returns an error message if a target node cannot read the `DUMP` format of a source node.
+fn incompatible_rdb(participants: &Participants<'_>) -> Option<String> {
+    let rdb = |node: &NodeFacts| ServerVersion::parse(&node.server, &node.version)?.rdb_version();
+    let pairs = participants
+        .sources
+        .values()
+        .flat_map(|source| participants.targets.values().map(move |target| (source, target)));
+    let refuses = |(source, target): &(&&NodeFacts, &&NodeFacts)| {
+        rdb(source).zip(rdb(target)).is_some_and(|(from, to)| !to.can_read(from))
+    };
+    let (source, target) = pairs.into_iter().find(refuses)?;
+    Some(format!(
+        "{} ({} {}) cannot restore keys from {} ({} {}); upgrade it or choose another target",
+        target.address, target.server, target.version, source.address, source.server, source.version
+    ))
+}
+
+/// Checks that the servers are supported and that no target is older than a source.
+fn versions(participants: &Participants<'_>) -> Option<Finding> {
+    let all = participants.all();
+    let too_old = |node: &&&NodeFacts| major_minor(&node.version).is_none_or(|version| version < VERSION_MIN);
+    let old: Vec<String> = all.values().filter(too_old).map(|n| format!("{} ({})", n.address, n.version)).collect();
+    if !old.is_empty() {
+        let names = format_list(old.iter().map(String::as_str));
+        let text = format!("servers older than {}.{} are not supported: {names}", VERSION_MIN.0, VERSION_MIN.1);
+        return Some(Finding::fail("versions", text));
+    }
+    if let Some(refused) = incompatible_rdb(participants) {
+        return Some(Finding::fail("versions", refused));
+    }
+    let newest = participants.sources.values().max_by_key(|node| major_minor(&node.version))?;
+    let oldest = participants.targets.values().min_by_key(|node| major_minor(&node.version))?;
+    if major_minor(&newest.version) > major_minor(&oldest.version) {
+        let text = format!(
+            "{} runs {} and {} runs {}: an older server may be unable to restore keys from a newer one",
+            newest.address, newest.version, oldest.address, oldest.version
+        );
+        return Some(Finding::warn("versions", text));
+    }
+    Some(Finding::ok("versions", format!("no target runs an older release series than {}", newest.version)))
+}
+
+fn replica_lag(participants: &Participants<'_>, facts: &Facts) -> Option<Finding> {
+    let mut behind = Vec::new();
+    for (id, primary) in participants.all() {
+        let replicas = participants.shards.get(id).into_iter().flat_map(|shard| &shard.replicas);
+        for node in
+            replicas.filter_map(|node| facts.nodes.get(node)).filter(|node| node.unreachable.is_none() && !node.lost)
+        {
+            let lag = primary.offset.saturating_sub(node.offset);
+            if node.link_up == Some(false) {
+                behind.push(format!("{} has no link to its primary", node.address));
+            } else if lag > LAG_MAX_BYTES {
+                behind.push(format!("{} is {} MiB behind (limit {})", node.address, lag >> 20, LAG_MAX_BYTES >> 20));
+            }
+        }
+    }
+    (!behind.is_empty()).then(|| Finding::warn("replica-lag", format_list(behind.iter().map(String::as_str))))
+}
+
+/// Finds keys that exceed `big_key_bytes` or could block a node for half of its `cluster-node-timeout`.
+fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    let timeout_ms =
+        participants.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
+    let safe_bytes = timeout_ms.map_or(u64::MAX, max_safe_key_bytes);
+    let limit = facts.big_key_bytes.min(safe_bytes);
+    let big: Vec<_> = facts.sample.largest.iter().filter(|(.., bytes)| *bytes > limit).collect();
+    let Some((.., largest)) = big.first() else {
+        let measured = facts.sample.measured.0;
+        let limit_text = format_size(limit);
+        if measured > 0 {
+            return Some(Finding::ok("big-key", format!("none of {measured} keys sampled is above {limit_text}")));
+        }
+        if facts.sample.keys.values().any(|keys| *keys > 0) {
+            let text =
+                format!("key sizes are unknown, so keys above {limit_text} may block both nodes: allow MEMORY USAGE");
+            return Some(Finding::ack("big-key", text));
+        }
+        // Add the `big-key` check even though no keys were sampled, so that the operator can acknowledge it if the
+        // driver finds a big key during the rollout.
+        let sends = |kind: &ActionKind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. });
+        let text =
+            format!("no keys were sampled: keys above {limit_text} are migrated only if this check is acknowledged");
+        return body.actions.iter().any(|action| sends(&action.kind)).then(|| Finding::ok("big-key", text));
+    };
+    let names: Vec<String> =
+        big.iter().map(|(slot, name, bytes)| format!("slot {slot}: \"{name}\" {}", format_size(*bytes))).collect();
+    let timeout = timeout_ms.map(|timeout| format!(" (cluster-node-timeout: {timeout} ms)")).unwrap_or_default();
+    let text = format!(
+        "{}; migrating such a key blocks both nodes for up to {} ms{timeout}",
+        format_list(names.iter().map(String::as_str)),
+        largest / MIGRATE_BYTES_PER_MS
+    );
+    Some(Finding::ack("big-key", text))
+}
+
+/// Checks that each target stays within `maxmemory`, or within the host's memory if that is not set.
+fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    let mut incoming: BTreeMap<&ShardId, Vec<Slot>> = BTreeMap::new();
+    for action in &body.actions {
+        if let ActionKind::MoveSlots { to, ranges, .. } = &action.kind {
+            incoming.entry(to).or_default().extend(ranges.iter().flat_map(|range| range.slots()));
+        }
+    }
+    let mut over = Vec::new();
+    let mut evicted = Vec::new();
+    let mut near_limit = Vec::new();
+    let mut bounded = false;
+    for (id, slots) in incoming {
+        let Some(node) = participants.targets.get(id) else { continue };
+        if node.unknown.iter().any(|name| matches!(*name, "used_memory" | "maxmemory")) {
+            near_limit.push(format!("the free memory of {} is unknown", node.address));
+            continue;
+        }
+        let (capacity, suffix) = match node.max_bytes {
+            0 => (node.host_bytes, " host memory (maxmemory is not set)"),
+            capacity => (capacity, ""),
+        };
+        if capacity == 0 {
+            continue;
+        }
+        let bytes = facts.sample.keys_in(slots).and_then(|keys| facts.sample.bytes_of(keys));
+        let Some(bytes) = bytes else { continue };
+        bounded = true;
+        let after = node.used_bytes.saturating_add(bytes);
+        let text = format!("{} would use {} of {}{suffix}", node.address, format_size(after), format_size(capacity));
+        if after > capacity && node.max_bytes > 0 && node.evicts {
+            evicted.push(format!("{text} and evict keys (maxmemory-policy)"));
+        } else if after > capacity {
+            over.push(text);
+        } else if after > capacity / 10 * 9 {
+            near_limit.push(text);
+        }
+    }
+    let names = |texts: &[String]| format_list(texts.iter().map(String::as_str));
+    match (over.as_slice(), near_limit.as_slice()) {
+        ([], _) if !evicted.is_empty() => Some(Finding::ack("memory", names(&evicted))),
+        ([], []) => bounded.then(|| Finding::ok("memory", "every target has enough memory, based on a sample")),
+        ([], _) => Some(Finding::warn("memory", names(&near_limit))),
+        _ => Some(Finding::fail("memory", names(&over))),
+    }
+}
+
+/// Finds keys that would stay behind on a source that loses all of its slots. Only keys in a node's own slots migrate.
+fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Finding> {
+    let describe = |(shard, keys)| Some(format!("{} (at least {keys})", participants.sources.get(shard)?.address));
+    let names: Vec<String> = facts.sample.stray_keys.iter().filter_map(describe).collect();
+    (!names.is_empty()).then(|| {
+        let names = format_list(names.iter().map(String::as_str));
+        let text = format!(
+            "these nodes hold keys in slots that they do not own, and can delete them once they are drained: {names}; \
+             to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create \
+             --repair`"
+        );
+        Finding::ack("stray-keys", text)
+    })
+}
+
+/// Warns if Redis would automatically turn a drained primary into a replica of the node that takes its last slot.
+fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+    let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
+    // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the
+    // repair takes away.
+    let emptied = body.shards.iter().filter(|change| (change.before > 0 || repairs) && change.after == 0);
+    let migrates = |node: &&NodeFacts| node.replica_migration != Some(false);
+    let primary =
+        |id: &ShardId| facts.nodes.get(&participants.shards.get(id)?.primary).filter(|node| node.unreachable.is_none());
+    let nodes = emptied.filter_map(|change| primary(&change.id)).filter(migrates);
+    let names: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        let names = format_list(names.iter().copied());
+        let text = format!(
+            "{names} will become a replica of another shard once empty; remove it afterwards, or prevent this with \
+             `CONFIG SET cluster-allow-replica-migration no` on that node only"
+        );
+        Finding::warn("replica-migration", text)
+    })
+}
+
+fn node_timeout(participants: &Participants<'_>) -> Option<Finding> {
+    let short = |node: &&NodeFacts| node.node_timeout_ms.is_some_and(|timeout| timeout < NODE_TIMEOUT_MIN_MS);
+    let all = participants.all();
+    let names: Vec<String> = all
+        .values()
+        .filter(|node| short(node))
+        .map(|node| format!("{} ({} ms)", node.address, node.node_timeout_ms.unwrap_or(0)))
+        .collect();
+    (!names.is_empty()).then(|| {
+        let names = format_list(names.iter().map(String::as_str));
+        let text = format!("cluster-node-timeout is short, so a migration may trigger a failover: {names}");
+        Finding::warn("node-timeout", text)
+    })
+}
+
+fn unsampled(facts: &Facts) -> Option<Finding> {
+    let errors = &facts.sample.errors;
+    (!errors.is_empty()).then(|| {
+        let names = format_list(errors.iter().map(String::as_str));
+        Finding::warn("unsampled", format!("could not sample keys: {names}"))
+    })
+}
+
+fn format_size(bytes: u64) -> String {
+    if bytes < 10 << 20 { format!("{} KiB", bytes >> 10) } else { format!("{} MiB", bytes >> 20) }
+}

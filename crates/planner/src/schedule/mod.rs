@@ -1,0 +1,165 @@
+//! Builds a plan body from the new slot owners: the actions, their grouping into waves of concurrent actions, a
+//! summary, and a certificate that proves the lower bound on moves.
+
+use actions::{Step, steps};
+use slotkeeper_core::domain::{
+    Action, ActionId, ActionKind, Band, Certificate, Limits, LoadMetric, PlanBody, PlanMetrics, Quota, Shard,
+    ShardChange, ShardState, Slot, SlotRange, Summary, differing_owners,
+};
+use waves::{Edge, colour};
+
+use super::model::gain::{GainInput, Urgency};
+use super::model::goal::TargetCounts;
+use super::model::index::IndexedInput;
+use super::ranges;
+use super::ranges::runs::Transfers;
+
+pub(super) mod actions;
+pub(super) mod eta;
+pub(super) mod waves;
+
+/// Returns the new owner of every slot, such that each shard reaches its count in `desired` and the table has few
+/// contiguous ranges. Moves only slots for which `may_move` returns true.
+pub(crate) fn owners(indexed: &IndexedInput<'_>, desired: &TargetCounts, may_move: impl Fn(usize) -> bool) -> Vec<u16> {
+    let mut give: Vec<u32> = indexed.counts.iter().zip(&desired.targets).map(|(c, t)| c.saturating_sub(*t)).collect();
+    let mut take: Vec<u32> = indexed.counts.iter().zip(&desired.targets).map(|(c, t)| t.saturating_sub(*c)).collect();
+    give.push(indexed.unassigned - desired.left_unassigned);
+    take.push(0);
+    if give.iter().all(|&slots| slots == 0) {
+        return indexed.owners.clone();
+    }
+    ranges::choose(&indexed.owners, |slot| !may_move(slot), &Transfers { give, take })
+}
+
+/// Builds the plan that changes the current slot owners to those in `after`. `desired.targets` must equal the slot
+/// counts of `after`.
+pub(crate) fn build_body(
+    indexed: &IndexedInput<'_>,
+    desired: &TargetCounts,
+    after: &[u16],
+    limits: &Limits,
+) -> PlanBody {
+    body_from_steps(indexed, desired, after, &ordered_steps(indexed, after, limits), limits)
+}
+
+/// Like [`build_body`], but uses steps that the caller has already ordered.
+pub(crate) fn body_from_steps(
+    indexed: &IndexedInput<'_>,
+    desired: &TargetCounts,
+    after: &[u16],
+    steps: &[Step],
+    limits: &Limits,
+) -> PlanBody {
+    let (actions, waves) = schedule(indexed, steps, limits);
+    let bound = desired.bands.lower_bound(&indexed.counts, indexed.unassigned);
+    let slots_of = |step: &Step| step.sub_ranges.iter().map(|(first, last)| last - first + 1).sum::<u32>();
+    let sum = |no_owner: bool| steps.iter().filter(|s| (s.from == indexed.no_owner) == no_owner).map(slots_of).sum();
+    let summary = Summary {
+        slots: sum(false),
+        assigned: sum(true),
+        ranges_before: ranges(&indexed.owners, indexed.no_owner),
+        ranges_after: ranges(after, indexed.no_owner),
+        lower_bound: bound.moves,
+        waves: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
+        waves_lower_bound: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
+        keys_est: moved(indexed, after, LoadMetric::Keys),
+        bytes_est: moved(indexed, after, LoadMetric::Bytes),
+        eta_seconds: None,
+        worst_before: worst(indexed, &indexed.counts),
+        worst_after: worst(indexed, &desired.targets),
+    };
+    let band = |(i, shard): (usize, &Shard)| Band {
+        shard: shard.id.clone(),
+        lo: desired.bands.lo[i],
+        hi: desired.bands.hi[i],
+    };
+    let change = |((i, shard), quota): ((usize, &Shard), Quota)| ShardChange {
+        id: shard.id.clone(),
+        weight: shard.weight,
+        state: shard.state,
+        quota,
+        before: indexed.counts[i],
+        after: desired.targets[i],
+        bounds: shard.into(),
+    };
+    let certificate = Certificate {
+        surplus: bound.surplus,
+        deficit: bound.deficit,
+        unassigned: indexed.unassigned,
+        bands: indexed.shards.iter().enumerate().map(band).collect(),
+    };
+    let shards = indexed.shards.iter().enumerate().zip(indexed.shares.quotas()).map(change).collect();
+    let figures = PlanMetrics::default();
+    PlanBody { summary, certificate, shards, actions, waves, figures, no_plan_reason: None, placement: None }
+}
+
+fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> Vec<Step> {
+    let weights: Vec<u32> = indexed.bounds.iter().map(|b| b.weight.max(1)).collect();
+    let mut urgency: Vec<Urgency> = (0..indexed.shards.len()).map(|shard| indexed.urgency(shard)).collect();
+    urgency.push(Urgency::Unserved);
+    let mut counts = indexed.counts.clone();
+    counts.push(indexed.unassigned);
+    let scale = GainInput { shares: &indexed.shares, weights: &weights, urgency: &urgency };
+    steps(&indexed.owners, after, &counts, limits.slots_per_move, &scale)
+}
+
+/// Converts each step to an action and groups the actions into waves that respect the concurrency limits. Action ids
+/// follow wave order, then step order.
+fn schedule(indexed: &IndexedInput<'_>, steps: &[Step], limits: &Limits) -> (Vec<Action>, Vec<Vec<ActionId>>) {
+    let edges: Vec<Edge> =
+        steps.iter().map(|s| Edge { from: (s.from != indexed.no_owner).then_some(s.from), to: s.to }).collect();
+    let (waves_of, rounds) = colour(&edges, indexed.shards.len(), limits.moves_per_source, limits.moves_per_target);
+    let mut waves: Vec<Vec<ActionId>> = vec![Vec::new(); rounds as usize];
+    let mut order: Vec<usize> = (0..steps.len()).collect();
+    order.sort_by_key(|&step| waves_of[step]);
+    let mut actions = Vec::with_capacity(steps.len());
+    for (number, step) in (1..).zip(order) {
+        let id = ActionId(number);
+        waves[waves_of[step] as usize].push(id);
+        actions.push(Action { id, kind: action(indexed, &steps[step]) });
+    }
+    (actions, waves)
+}
+
+fn action(indexed: &IndexedInput<'_>, step: &Step) -> ActionKind {
+    let slot = |number: u32| Slot::at(number as usize);
+    let range = |&(first, last): &(u32, u32)| {
+        SlotRange::new(slot(first), slot(last)).expect("a step's slot ranges are not empty")
+    };
+    let ranges = step.sub_ranges.iter().map(range).collect();
+    let from = indexed.shards.get(usize::from(step.from)).map(|shard| shard.id.clone());
+    let to = indexed.shards[usize::from(step.to)].id.clone();
+    match from {
+        Some(from) if !indexed.lost[usize::from(step.from)] => ActionKind::MoveSlots { from, to, ranges },
+        from => ActionKind::AssignSlots { from, to, ranges },
+    }
+}
+
+/// Counts the contiguous ranges of assigned slots.
+pub(crate) fn ranges(owners: &[u16], no_owner: u16) -> u32 {
+    // Branch-free 16-bit arithmetic lets the compiler vectorize this loop.
+    let begins = |(before, owner): (&u16, &u16)| u16::from(before != owner && *owner != no_owner);
+    let first = owners.first().is_some_and(|owner| *owner != no_owner);
+    u32::from(first) + u32::from(owners.iter().zip(owners.get(1..).unwrap_or_default()).map(begins).sum::<u16>())
+}
+
+/// Sums `metric` over the moved slots. Returns `None` if the statistics omit any of them.
+pub(crate) fn moved(indexed: &IndexedInput<'_>, after: &[u16], metric: LoadMetric) -> Option<u64> {
+    let statistics = indexed.statistics?;
+    let figures = statistics.of(metric)?;
+    let figure = |slot: usize| statistics.listed().contains(Slot::at(slot)).then(|| figures[slot]);
+    let differing = differing_owners(&indexed.owners, after);
+    differing.filter(|&slot| indexed.owners[slot] != indexed.no_owner).map(figure).sum()
+}
+
+/// Returns how many slots the least balanced shard owns above (positive) or below (negative) its ideal count. Ties go
+/// to the first shard.
+fn worst(indexed: &IndexedInput<'_>, counts: &[u32]) -> i64 {
+    let deviations = counts.iter().enumerate().map(|(i, &count)| indexed.shares.deviation(i, count));
+    let farthest = deviations.reduce(|worst, next| if next.abs() > worst.abs() { next } else { worst });
+    farthest.unwrap_or(0) / indexed.shares.unit
+}
+
+pub(crate) fn draining_shards<'a>(indexed: &'a IndexedInput<'_>) -> impl Iterator<Item = usize> + 'a {
+    (0..indexed.shards.len()).filter(|&i| indexed.shards[i].state == ShardState::Draining)
+}

@@ -1,0 +1,172 @@
+//! Groups actions into the fewest *waves*: sets of actions that can run concurrently within the per-source and
+//! per-target limits.
+//!
+//! This is edge colouring of a bipartite multigraph: each action is an edge from its source shard to its target shard,
+//! and each colour is a wave. A shard with a limit of `a` concurrent actions is split into `a` vertices. By König's
+//! edge colouring theorem, the number of colours needed equals the maximum degree. Conflicts are resolved by swapping
+//! colours along an alternating path (Kempe chain).
+
+/// The indexes of an action's source and target shards. `from` is `None` if the slots have no current owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Edge {
+    pub from: Option<u16>,
+    pub to: u16,
+}
+
+/// Assigns each action in `edges` to a wave. Returns each action's zero-based wave and the number of waves. Each action
+/// takes the first wave with room for it, so earlier actions tend to run earlier.
+pub(crate) fn colour(edges: &[Edge], shards: usize, per_source: u32, per_target: u32) -> (Vec<u32>, u32) {
+    let rounds = bound(edges, shards, per_source, per_target);
+    let mut colouring = Colouring::new(edges, shards, per_source, per_target, rounds);
+    for edge in 0..edges.len() {
+        colouring.colour(edge);
+    }
+    (colouring.colours, rounds)
+}
+
+/// Returns the minimum number of waves: the highest `⌈outgoing / per_source⌉` or `⌈incoming / per_target⌉` of any
+/// shard.
+pub(crate) fn bound(edges: &[Edge], shards: usize, per_source: u32, per_target: u32) -> u32 {
+    let mut out = vec![0_u32; shards];
+    let mut into = vec![0_u32; shards];
+    for edge in edges {
+        into[usize::from(edge.to)] += 1;
+        if let Some(from) = edge.from {
+            out[usize::from(from)] += 1;
+        }
+    }
+    let rounds = |degrees: &[u32], limit: u32| degrees.iter().max().map_or(0, |most| most.div_ceil(limit));
+    rounds(&out, per_source).max(rounds(&into, per_target))
+}
+
+const UNCOLOURED: u32 = u32::MAX;
+
+/// A partial assignment of colours (waves) to edges (actions). No two edges at a vertex have the same colour.
+struct Colouring {
+    /// Each edge's vertices. An edge without a source lists its target twice.
+    ends: Vec<[u32; 2]>,
+    colours: Vec<u32>,
+    /// Each vertex's edges. Built lazily, because most plans need no recolouring.
+    incident: Vec<Vec<u32>>,
+    /// A bit set of free colours per vertex.
+    free: Vec<u64>,
+    words: usize,
+}
+
+impl Colouring {
+    fn new(edges: &[Edge], shards: usize, per_source: u32, per_target: u32, rounds: u32) -> Self {
+        let mut sources = SplitVertices::new(shards, per_source);
+        let mut targets = SplitVertices::new(shards, per_target);
+        let mut count = 0;
+        let ends: Vec<[u32; 2]> = edges
+            .iter()
+            .map(|edge| {
+                let target = targets.next(edge.to, &mut count);
+                [edge.from.map_or(target, |from| sources.next(from, &mut count)), target]
+            })
+            .collect();
+        let words = (rounds as usize).div_ceil(64);
+        let mut all = vec![u64::MAX; words];
+        if let Some(last) = all.last_mut().filter(|_| !rounds.is_multiple_of(64)) {
+            *last = (1 << (rounds % 64)) - 1;
+        }
+        let colours = vec![UNCOLOURED; edges.len()];
+        let free = all.repeat(count as usize);
+        Self { colours, ends, incident: Vec::new(), free, words }
+    }
+
+    fn list_incident(&mut self) {
+        self.incident = vec![Vec::new(); self.free.len() / self.words];
+        for (edge, [source, target]) in (0_u32..).zip(&self.ends) {
+            self.incident[*target as usize].push(edge);
+            if source != target {
+                self.incident[*source as usize].push(edge);
+            }
+        }
+    }
+
+    fn colour(&mut self, edge: usize) {
+        let [source, target] = self.ends[edge];
+        let colour = self.first_common(source, target).unwrap_or_else(|| {
+            let at_source = self.first_common(source, source).expect("an uncoloured edge's ends have a free colour");
+            let at_target = self.first_common(target, target).expect("an uncoloured edge's ends have a free colour");
+            self.flip(target, at_source, at_target);
+            at_source
+        });
+        self.set(edge, colour);
+    }
+
+    /// Returns the first colour that is free at both vertices.
+    fn first_common(&self, a: u32, b: u32) -> Option<u32> {
+        let words = |vertex: u32| &self.free[vertex as usize * self.words..][..self.words];
+        let found = words(a).iter().zip(words(b)).map(|(a, b)| a & b).enumerate().find(|(_, both)| *both != 0)?;
+        Some(u32::try_from(found.0).expect("the colour count fits in u32") * 64 + found.1.trailing_zeros())
+    }
+
+    fn toggle(&mut self, vertex: u32, colour: u32) {
+        self.free[vertex as usize * self.words + colour as usize / 64] ^= 1 << (colour % 64);
+    }
+
+    fn set(&mut self, edge: usize, colour: u32) {
+        let [source, target] = self.ends[edge];
+        self.colours[edge] = colour;
+        self.toggle(target, colour);
+        if source != target {
+            self.toggle(source, colour);
+        }
+    }
+
+    /// Frees the colour `wanted` at `vertex` by swapping `wanted` and `other` along the path of edges that alternate
+    /// between them. `other` must be free at `vertex`. The graph is bipartite, so the swap cannot affect the source
+    /// vertex of the edge that the caller is colouring.
+    fn flip(&mut self, vertex: u32, wanted: u32, other: u32) {
+        if self.incident.is_empty() {
+            self.list_incident();
+        }
+        let mut path = Vec::new();
+        let mut at = vertex;
+        let mut colour = wanted;
+        while let Some(&edge) = self.incident[at as usize].iter().find(|&&edge| self.colours[edge as usize] == colour) {
+            path.push(edge as usize);
+            let [source, target] = self.ends[edge as usize];
+            if source == target {
+                break;
+            }
+            at = if at == source { target } else { source };
+            colour = wanted + other - colour;
+        }
+        let old: Vec<u32> = path.iter().map(|&edge| self.colours[edge]).collect();
+        for (&edge, &colour) in path.iter().zip(&old) {
+            self.set(edge, colour);
+        }
+        for (&edge, &colour) in path.iter().zip(&old) {
+            self.set(edge, wanted + other - colour);
+        }
+    }
+}
+
+/// Represents each shard by up to `limit` vertices and distributes its actions over them round-robin. A vertex has at
+/// most one action per wave, so the shard has at most `limit`.
+struct SplitVertices {
+    limit: u32,
+    assigned: Vec<u32>,
+    of: Vec<Vec<u32>>,
+}
+
+impl SplitVertices {
+    fn new(shards: usize, limit: u32) -> Self {
+        Self { limit, assigned: vec![0; shards], of: vec![Vec::new(); shards] }
+    }
+
+    fn next(&mut self, shard: u16, count: &mut u32) -> u32 {
+        let assigned = &mut self.assigned[usize::from(shard)];
+        let vertices = &mut self.of[usize::from(shard)];
+        let turn = (*assigned % self.limit) as usize;
+        *assigned += 1;
+        if turn == vertices.len() {
+            vertices.push(*count);
+            *count += 1;
+        }
+        vertices[turn]
+    }
+}

@@ -1,0 +1,204 @@
+//! Moves slots back to their previous owners without adding moves, so that a drained shard regains its old slots when
+//! it becomes active again.
+//!
+//! A minimum-cost flow chooses among all per-shard slot counts that need the minimum number of moves. It first
+//! maximizes the number of slots that move back, then stays close to the counts that the planner would choose without a
+//! history. `ranges::choose` selects the remaining slots to move.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{ShardId, Slot, SlotRange, SlotSet};
+
+use crate::min_cost_flow::{ArcId, Network};
+use crate::model::goal::TargetCounts;
+use crate::model::index::IndexedInput;
+use crate::model::targets::Bands;
+use crate::ranges;
+use crate::ranges::runs::Transfers;
+
+/// The previous owners of moved slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OwnerHistory {
+    previous_owner: BTreeMap<ShardId, SlotSet>,
+    /// For each shard, the slots whose latest move went to that shard.
+    latest_target: BTreeMap<ShardId, SlotSet>,
+    recorded: SlotSet,
+    /// Slots that were taken from a lost shard. Their earlier moves are ignored.
+    reassigned: SlotSet,
+}
+
+impl OwnerHistory {
+    /// Records a past move. Call this in reverse chronological order.
+    ///
+    /// A slot's previous owner is the source of its latest move. The exception is a round trip: if the slot moved from
+    /// A to B and back to A, then B held it only temporarily and the slot has no previous owner.
+    pub fn record_move(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
+        for slot in ranges.iter().flat_map(|range| range.slots()) {
+            if self.recorded.insert(slot) {
+                self.previous_owner.entry(from.clone()).or_default().insert(slot);
+                self.latest_target.entry(to.clone()).or_default().insert(slot);
+            } else if !self.reassigned.contains(slot)
+                && self.latest_target.get(from).is_some_and(|slots| slots.contains(slot))
+            {
+                self.previous_owner.values_mut().for_each(|slots| _ = slots.remove(slot));
+            }
+        }
+    }
+
+    /// Like [`Self::record_move`], for slots that were reassigned because shard `from` was lost. Older moves of these
+    /// slots are then ignored, so they cannot remove `from` as the previous owner.
+    pub fn record_loss(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
+        self.record_move(from, to, ranges);
+        for range in ranges {
+            self.reassigned.insert_range(*range);
+        }
+    }
+
+    /// Returns the slot's previous owner, if known.
+    #[must_use]
+    pub fn previous_owner(&self, slot: Slot) -> Option<&ShardId> {
+        self.recorded
+            .contains(slot)
+            .then(|| self.previous_owner.iter().find(|(_, slots)| slots.contains(slot)))?
+            .map(|(id, _)| id)
+    }
+
+    /// Whether no move has been recorded.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.previous_owner.is_empty()
+    }
+}
+
+/// Chooses the new owner of every slot so that as many slots as possible move back to their previous owners. Updates
+/// `desired` to the resulting slot counts. Returns `None` if no slot can move back.
+pub(crate) fn owners(
+    indexed: &IndexedInput<'_>,
+    desired: &mut TargetCounts,
+    history: &OwnerHistory,
+) -> Option<Vec<u16>> {
+    if history.is_empty() {
+        return None;
+    }
+    let bounds = TransferBounds::of(indexed, desired);
+    let returnable = returnable(indexed, &bounds, history);
+    if returnable.is_empty() {
+        return None;
+    }
+    let (targets, returning) = bounds.solve(indexed, &returnable);
+    desired.targets = targets;
+    let mut owners = indexed.owners.clone();
+    for (&(_, to), (slots, count)) in returnable.keys().zip(returnable.values().zip(returning)) {
+        for slot in first_of_long_runs(slots, count as usize) {
+            owners[slot] = to;
+        }
+    }
+    let mut counts = vec![0_u32; indexed.shards.len() + 1];
+    for &owner in &owners {
+        counts[usize::from(owner)] += 1;
+    }
+    let left = counts.iter().zip(desired.targets.iter().chain([&desired.left_unassigned]));
+    let (give, take): (Vec<u32>, Vec<u32>) =
+        left.map(|(count, target)| (count.saturating_sub(*target), target.saturating_sub(*count))).unzip();
+    if give.iter().all(|&slots| slots == 0) {
+        return Some(owners);
+    }
+    Some(ranges::choose(&owners, |slot| indexed.pinned.contains(Slot::at(slot)), &Transfers { give, take }))
+}
+
+/// `[minimum, preferred, maximum]` slots that each shard gives and receives. The last entry is for unassigned slots.
+struct TransferBounds {
+    give: Vec<[u32; 3]>,
+    take: Vec<[u32; 3]>,
+}
+
+impl TransferBounds {
+    /// Computes how many slots each shard may give or receive without exceeding the minimum number of moves.
+    fn of(indexed: &IndexedInput<'_>, desired: &TargetCounts) -> Self {
+        let Bands { lo, hi } = desired.bands.optimal_box(&indexed.counts, indexed.unassigned - desired.left_unassigned);
+        let mut give = Vec::new();
+        let mut take = Vec::new();
+        for (i, &count) in indexed.counts.iter().enumerate() {
+            let target = desired.targets[i];
+            give.push([hi[i], target, lo[i]].map(|after| count.saturating_sub(after)));
+            take.push([lo[i], target, hi[i]].map(|after| after.saturating_sub(count)));
+        }
+        give.push([indexed.unassigned - desired.left_unassigned; 3]);
+        take.push([0; 3]);
+        Self { give, take }
+    }
+
+    /// Returns each shard's target slot count and, for each shard pair in `returnable`, how many slots move back to
+    /// their previous owner.
+    fn solve(&self, indexed: &IndexedInput<'_>, returnable: &BTreeMap<(u16, u16), Vec<usize>>) -> (Vec<u32>, Vec<u32>) {
+        let entries = self.give.len();
+        let source = 0;
+        let sink = 1;
+        let hub = 2;
+        let donor = |shard: usize| 3 + shard;
+        let receiver = |shard: usize| 3 + entries + shard;
+        let total: u32 = self.give.iter().map(|[_, preferred, _]| preferred).sum();
+        // Scale the costs so that mandatory transfers always outweigh returning slots to previous owners, which in turn
+        // outweighs keeping the preferred slot counts.
+        let non_return_cost = 2 * (i64::from(total) + 1);
+        let optional = non_return_cost * (i64::from(total) + 1);
+        let mut network = Network::new(3 + 2 * entries);
+        let mut sources = Vec::new();
+        let mut sinks = Vec::new();
+        for shard in 0..entries {
+            let [least, preferred, most] = self.give[shard];
+            let parts = [(least, 0), (preferred - least, optional), (most - preferred, optional + 1)];
+            sources.push(parts.map(|(slots, cost)| network.arc(source, donor(shard), slots, cost)));
+            if most > 0 {
+                network.arc(donor(shard), hub, most, non_return_cost);
+            }
+            let [least, preferred, most] = self.take[shard];
+            let parts = [(least, 0), (preferred - least, optional), (most - preferred, optional + 1)];
+            sinks.push(parts.map(|(slots, cost)| network.arc(receiver(shard), sink, slots, cost)));
+            if most > 0 {
+                network.arc(hub, receiver(shard), most, 0);
+            }
+        }
+        let pairs: Vec<_> = returnable
+            .iter()
+            .map(|(&(from, to), slots)| {
+                let most = u32::try_from(slots.len()).expect("a slot count is at most 16384");
+                network.arc(donor(usize::from(from)), receiver(usize::from(to)), most, 0)
+            })
+            .collect();
+        let sent = network.send(source, sink, total);
+        assert_eq!(sent, total, "the flow network could not route all required slot moves");
+        let sum = |arcs: &[ArcId; 3]| arcs.iter().map(|&arc| network.flow(arc)).sum::<u32>();
+        let target = |(i, &count): (usize, &u32)| count - sum(&sources[i]) + sum(&sinks[i]);
+        let targets = indexed.counts.iter().enumerate().map(target).collect();
+        (targets, pairs.into_iter().map(|pair| network.flow(pair)).collect())
+    }
+}
+
+/// Lists the slots that could move back to their previous owner, keyed by `(current owner, previous owner)`.
+fn returnable(
+    indexed: &IndexedInput<'_>,
+    bounds: &TransferBounds,
+    history: &OwnerHistory,
+) -> BTreeMap<(u16, u16), Vec<usize>> {
+    let mut returnable: BTreeMap<(u16, u16), Vec<usize>> = BTreeMap::new();
+    for (to, shard) in (0_u16..).zip(indexed.shards) {
+        let Some(slots) = history.previous_owner.get(&shard.id).filter(|_| bounds.take[usize::from(to)][2] > 0) else {
+            continue;
+        };
+        for slot in slots.iter().filter(|slot| !indexed.pinned.contains(*slot)) {
+            let from = indexed.owners[slot.index()];
+            if bounds.give[usize::from(from)][2] > 0 {
+                returnable.entry((from, to)).or_default().push(slot.index());
+            }
+        }
+    }
+    returnable
+}
+
+/// Selects `count` of the ascending `slots`, taking the longest contiguous ranges first.
+fn first_of_long_runs(slots: &[usize], count: usize) -> Vec<usize> {
+    let mut runs: Vec<&[usize]> = slots.chunk_by(|a, b| a + 1 == *b).collect();
+    runs.sort_by_key(|run| std::cmp::Reverse(run.len()));
+    runs.into_iter().flatten().copied().take(count).collect()
+}

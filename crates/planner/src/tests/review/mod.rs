@@ -1,0 +1,455 @@
+//! Tests for preflight checks and repair plans.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{Action, ActionKind, CheckLevel, DriverKind, NodeId, PlanBody, Slot};
+
+use super::{BALANCE, Cluster, id, limits, range};
+use crate::{DriftFact, Facts, NodeFacts, ReviewInput, check_repair, checks, obstacles, repair};
+
+/// Returns three equal shards and an empty one, all with healthy nodes.
+fn healthy_cluster() -> (Cluster, Facts) {
+    let mut cluster = Cluster::equal(3);
+    cluster.add(1);
+    let replica = NodeId::new("r-0").unwrap();
+    cluster.shards[0].replicas.push(replica.clone());
+    let mut facts = Facts { big_key_bytes: 64 << 20, fenced: true, ..Facts::default() };
+    let primaries = cluster.shards.iter().map(|shard| (shard.primary.clone(), None));
+    for (node, link_up) in primaries.chain([(replica, Some(true))]) {
+        let healthy = NodeFacts {
+            address: node.to_string(),
+            version: "7.0.15".to_owned(),
+            offset: 1 << 30,
+            link_up,
+            replica_migration: Some(false),
+            node_timeout_ms: Some(15_000),
+            user: Some("default".to_owned()),
+            ..NodeFacts::default()
+        };
+        facts.nodes.insert(node, healthy);
+    }
+    facts.sample.keys = Slot::all().map(|slot| (slot, 2)).collect();
+    facts.sample.measured = (100, 100 << 10);
+    (cluster, facts)
+}
+
+fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, String, String, bool)> {
+    let nodes = BTreeMap::new();
+    let review = ReviewInput {
+        input: cluster.input(),
+        nodes: &nodes,
+        moving: 0,
+        notes: &[],
+        driver: DriverKind::Redis,
+        body,
+        goal: BALANCE,
+        limits: &limits(),
+        reverts: false,
+        returning: &[],
+        facts: Some(facts),
+    };
+    checks(&review).into_iter().map(|check| (check.level, check.name, check.text, check.needs_ack)).collect()
+}
+
+/// Sets the target's memory limit, host memory and eviction policy.
+fn set_target_memory(facts: &mut Facts, max_bytes: u64, host_bytes: u64, evicts: bool) {
+    let target = node(facts, 3);
+    (target.used_bytes, target.max_bytes, target.host_bytes, target.evicts) = (2 << 20, max_bytes, host_bytes, evicts);
+}
+
+fn node(facts: &mut Facts, shard: usize) -> &mut NodeFacts {
+    facts.nodes.get_mut(&NodeId::new(id(shard).as_str()).unwrap()).unwrap()
+}
+
+/// Applies `change` and returns the named check's level, text and acknowledgement flag. Asserts that only a failed
+/// check blocks the start.
+fn after(name: &str, change: impl FnOnce(&mut Facts)) -> (CheckLevel, String, bool) {
+    let (cluster, mut facts) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    change(&mut facts);
+    let found = found(&cluster, &body, &facts);
+    let of_name: Vec<_> = found.iter().filter(|(_, found, ..)| found == name).collect();
+    assert_eq!(of_name.len(), 1, "{name}: {found:#?}");
+    let (level, _, text, ack) = of_name[0].clone();
+    let blockers = obstacles(&body, &cluster.shards, &facts);
+    assert_eq!(blockers.iter().any(|reason| reason.starts_with(name)), level == CheckLevel::Fail, "{blockers:?}");
+    assert_eq!(blockers.is_empty(), level != CheckLevel::Fail, "{blockers:?}");
+    (level, text, ack)
+}
+
+#[test]
+fn healthy_nodes_pass_preflight() {
+    let (cluster, facts) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    assert_eq!(obstacles(&body, &cluster.shards, &facts), Vec::<String>::new());
+    let levels: BTreeMap<String, CheckLevel> =
+        found(&cluster, &body, &facts).into_iter().map(|(level, name, ..)| (name, level)).collect();
+    for name in ["reachable", "nodes-agree", "durability", "acl-permissions", "versions", "big-key"] {
+        assert_eq!(levels.get(name), Some(&CheckLevel::Ok), "{name}: {levels:?}");
+    }
+    for name in ["replica-lag", "memory", "replica-migration", "node-timeout", "unsampled", "unfenced"] {
+        assert_eq!(levels.get(name), None, "{name}: {levels:?}");
+    }
+}
+
+#[test]
+fn running_node_cannot_be_drained_as_lost() {
+    let (mut cluster, mut facts) = healthy_cluster();
+    cluster.drain(1);
+    cluster.lost.insert(id(1));
+    let body = cluster.plan(BALANCE);
+    let results = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
+    (node(&mut facts, 1).lost, node(&mut facts, 1).unreachable) = (true, Some("NOAUTH".to_owned()));
+    assert_eq!(results(&facts), [""; 0]);
+    node(&mut facts, 1).alive = true;
+    let reason = results(&facts);
+    assert!(
+        reason.len() == 1 && reason[0].starts_with("lost-node-running: s-0001 is marked as lost but is running"),
+        "{reason:?}"
+    );
+}
+
+/// A forced failover does not wait for the replica to catch up, so the writes that it missed are lost.
+#[test]
+fn promoting_a_stale_replica_requires_acknowledgement() {
+    let (cluster, mut facts) = healthy_cluster();
+    let (from, to) = (cluster.shards[0].primary.clone(), cluster.shards[0].replicas[0].clone());
+    let mut body = cluster.plan(BALANCE);
+    body.actions[0].kind = ActionKind::Promote { shard: id(0), from, to: to.clone() };
+    node(&mut facts, 0).lost = true;
+    let lost = |facts: &Facts| {
+        let found = found(&cluster, &body, facts).into_iter().find(|(_, name, ..)| name == "stale-replica");
+        found.map(|(level, _, text, needs_ack)| (level, text, needs_ack))
+    };
+    assert_eq!(lost(&facts), None, "the replica was in sync");
+    for (missed_s, phrase) in [(33, "it missed the last 33 s of writes"), (u64::MAX, "age of its data is unknown")] {
+        facts.nodes.get_mut(&to).unwrap().missed_s = Some(missed_s);
+        let (level, text, needs_ack) = lost(&facts).unwrap();
+        assert_eq!((level, needs_ack), (CheckLevel::Warn, true));
+        assert!(text.starts_with("r-0 takes over from s-0000, and ") && text.contains(phrase), "{text}");
+    }
+    node(&mut facts, 0).lost = false;
+    assert_eq!(lost(&facts), None, "the replica catches up with a running primary");
+    (node(&mut facts, 0).lost, node(&mut facts, 0).alive) = (true, true);
+    let reason = obstacles(&body, &cluster.shards, &facts);
+    assert!(
+        reason.iter().any(|reason| reason.starts_with("lost-node-running: s-0000 is marked as lost but is running")),
+        "{reason:?}"
+    );
+}
+
+#[test]
+fn stalest_replicas_are_listed_first() {
+    let (cluster, mut facts) = healthy_cluster();
+    let mut body = cluster.plan(BALANCE);
+    let (template, replica) = (body.actions[0].clone(), facts.nodes[&NodeId::new("r-0").unwrap()].clone());
+    body.actions.clear();
+    for missed_s in [2, 9, 5, 7, 3] {
+        let (from, to) = (cluster.shards[0].primary.clone(), NodeId::new(&format!("late-{missed_s}")).unwrap());
+        facts
+            .nodes
+            .insert(to.clone(), NodeFacts { missed_s: Some(missed_s), address: to.to_string(), ..replica.clone() });
+        body.actions.push(Action { kind: ActionKind::Promote { shard: id(0), from, to }, ..template.clone() });
+    }
+    node(&mut facts, 0).lost = true;
+    let found = found(&cluster, &body, &facts).into_iter().find(|(_, name, ..)| name == "stale-replica").unwrap();
+    let named: Vec<&str> = found.2.split("; ").map(|text| text.split(" takes").next().unwrap()).collect();
+    assert_eq!(named, ["late-9", "late-7", "late-5", "and 2 more"]);
+}
+
+/// Without a replication link, `CLUSTER FAILOVER` would time out.
+#[test]
+fn disconnected_replica_cannot_replace_a_running_primary() {
+    let (cluster, mut facts) = healthy_cluster();
+    let (from, to) = (cluster.shards[0].primary.clone(), cluster.shards[0].replicas[0].clone());
+    let mut body = cluster.plan(BALANCE);
+    body.actions[0].kind = ActionKind::Promote { shard: id(0), from, to: to.clone() };
+    let results = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
+    assert_eq!(results(&facts), [""; 0]);
+    let replica = facts.nodes[&to].clone();
+    let disconnected = NodeFacts { link_up: Some(false), ..replica.clone() };
+    let unreachable = NodeFacts { unreachable: Some("connection refused".to_owned()), ..replica };
+    for (state, phrase) in
+        [(&disconnected, "has no replication link"), (&unreachable, "is unreachable (connection refused)")]
+    {
+        facts.nodes.insert(to.clone(), state.clone());
+        let reason = results(&facts);
+        let expected = format!("replica-not-in-sync: r-0 cannot take over from s-0000 because it {phrase}: ");
+        assert!(reason.len() == 1 && reason[0].starts_with(&expected), "{reason:?}");
+        assert!(
+            reason[0].contains("wait for the initial sync") && reason[0].contains("then run `plan refresh`"),
+            "{reason:?}"
+        );
+    }
+    node(&mut facts, 0).lost = true;
+    assert_eq!(results(&facts).len(), 1, "an unreachable replica can never be promoted");
+    facts.nodes.insert(to, disconnected);
+    assert_eq!(results(&facts), [""; 0], "no link to a lost primary is expected");
+}
+
+/// Clients would not be redirected to a node that was reset or joined another cluster.
+#[test]
+fn departed_node_cannot_receive_slots_or_be_promoted() {
+    let (cluster, mut facts) = healthy_cluster();
+    let [first, second, fourth] = [0, 1, 3].map(|at: usize| cluster.shards[at].primary.clone());
+    let replica = cluster.shards[0].replicas[0].clone();
+    // The fourth shard receives slots from all others.
+    let balance = cluster.plan(BALANCE);
+    let mut promotes = balance.clone();
+    promotes.actions.truncate(1);
+    promotes.actions[0].kind = ActionKind::Promote { shard: id(0), from: first, to: replica.clone() };
+    for (node, blocks) in [(second, [false, false]), (fourth, [true, false]), (replica, [false, true])] {
+        let message = format!("{node} does not know this cluster");
+        let kind = "missing-node".to_owned();
+        facts.drift = vec![DriftFact { kind, message: message.clone(), node: Some(node), slots: BTreeSet::new() }];
+        for (body, blocks) in [&balance, &promotes].into_iter().zip(blocks) {
+            let expected = if blocks { vec![format!("nodes-disagree: {message}")] } else { Vec::new() };
+            assert_eq!(obstacles(body, &cluster.shards, &facts), expected);
+        }
+    }
+}
+
+#[expect(clippy::too_many_lines, clippy::items_after_statements, reason = "a table")]
+#[test]
+fn each_condition_is_reported_at_its_level() {
+    use CheckLevel::{Fail, Ok, Warn};
+    let unreachable = |facts: &mut Facts, shard| node(facts, shard).unreachable = Some("connection refused".to_owned());
+    let drift = |facts: &mut Facts, kind: &str, slot: usize| {
+        let slots = BTreeSet::from([Slot::at(slot)]);
+        let message = format!("slot {slot} is {kind}");
+        facts.drift.push(DriftFact { kind: kind.to_owned(), message, node: None, slots });
+    };
+    let replica = |facts: &mut Facts| facts.nodes.get_mut(&NodeId::new("r-0").unwrap()).unwrap().clone();
+    let set = |facts: &mut Facts, to: NodeFacts| drop(facts.nodes.insert(NodeId::new("r-0").unwrap(), to));
+    type Change<'a> = Box<dyn FnOnce(&mut Facts) + 'a>;
+    let cases: Vec<(&str, CheckLevel, &str, bool, Change<'_>)> = vec![
+        ("reachable", Fail, "s-0002 (connection refused)", false, Box::new(|f| unreachable(f, 2))),
+        ("reachable", Fail, "once they are reachable, run `plan refresh`", false, Box::new(|f| unreachable(f, 2))),
+        (
+            "reachable",
+            Warn,
+            "r-0 (loading)",
+            false,
+            Box::new(|f| {
+                let to = NodeFacts { unreachable: Some("loading".to_owned()), ..replica(f) };
+                set(f, to);
+            }),
+        ),
+        (
+            "reachable",
+            Ok,
+            "every node",
+            false,
+            Box::new(|f| {
+                let to = NodeFacts { unreachable: Some("gone".to_owned()), lost: true, ..replica(f) };
+                set(f, to);
+            }),
+        ),
+        ("open-slots", Fail, "slot 7 is open-slot", false, Box::new(|f| drift(f, "open-slot", 7))),
+        (
+            "nodes-disagree",
+            Fail,
+            "slot 7 is two-owners; slot 9 is open-slot",
+            false,
+            Box::new(|f| {
+                drift(f, "two-owners", 7);
+                drift(f, "open-slot", 9);
+            }),
+        ),
+        ("nodes-agree", Ok, "agree", false, Box::new(|f| drift(f, "unknown-node", 7))),
+        (
+            "durability",
+            Warn,
+            "a crash can lose writes: s-0003 (appendfsync everysec)",
+            false,
+            Box::new(|f| node(f, 3).lossy = Some("appendfsync everysec".to_owned())),
+        ),
+        (
+            "acl-permissions",
+            Fail,
+            "s-0001: default may not run DUMP, MIGRATE",
+            false,
+            Box::new(|f| {
+                node(f, 1).denied = vec!["DUMP".to_owned(), "MIGRATE".to_owned()];
+            }),
+        ),
+        ("acl-permissions", Warn, "could not be checked", false, Box::new(|f| node(f, 1).acl_hidden = true)),
+        ("versions", Fail, "s-0001 (3.2.1)", false, Box::new(|f| node(f, 1).version = "3.2.1".to_owned())),
+        (
+            "versions",
+            Warn,
+            "an older server may be unable to restore",
+            false,
+            Box::new(|f| node(f, 3).version = "6.2.7".to_owned()),
+        ),
+        (
+            "versions",
+            Ok,
+            "older release series than 7.0.15",
+            false,
+            Box::new(|f| node(f, 3).version = "8.0.0".to_owned()),
+        ),
+        (
+            "versions",
+            Fail,
+            "s-0003 (redis 7.2.4) cannot restore keys from s-0000 (redis 7.4.7)",
+            false,
+            Box::new(|f| {
+                for (shard, version) in [(0, "7.4.7"), (1, "7.2.4"), (2, "7.2.4"), (3, "7.2.4")] {
+                    let node = node(f, shard);
+                    (node.server, node.version) = ("redis".to_owned(), version.to_owned());
+                }
+            }),
+        ),
+        (
+            "replica-lag",
+            Warn,
+            "r-0 is 32 MiB behind",
+            false,
+            Box::new(|f| {
+                let to = NodeFacts { offset: (1 << 30) - (32 << 20), ..replica(f) };
+                set(f, to);
+            }),
+        ),
+        (
+            "replica-lag",
+            Warn,
+            "r-0 has no link",
+            false,
+            Box::new(|f| {
+                let to = NodeFacts { link_up: Some(false), ..replica(f) };
+                set(f, to);
+            }),
+        ),
+        (
+            "big-key",
+            Warn,
+            "slot 5: \"cart\" 65 MiB",
+            true,
+            Box::new(|f| {
+                f.sample.largest.push((Slot::at(5), "cart".to_owned(), 65 << 20));
+            }),
+        ),
+        // 4096 slots of two keys of one KiB each are 8 MiB.
+        (
+            "memory",
+            Fail,
+            "s-0003 would use 10 MiB of 9216 KiB",
+            false,
+            Box::new(|f| set_target_memory(f, 9 << 20, 0, false)),
+        ),
+        (
+            "memory",
+            Warn,
+            "s-0003 would use 10 MiB of 10 MiB",
+            false,
+            Box::new(|f| set_target_memory(f, 10 << 20, 0, false)),
+        ),
+        // Evicting keys can be acceptable for a cache, so this check needs an acknowledgement instead of failing.
+        ("memory", Warn, "of 9216 KiB and evict keys", true, Box::new(|f| set_target_memory(f, 9 << 20, 0, true))),
+        ("memory", Fail, "of 9216 KiB host memory", false, Box::new(|f| set_target_memory(f, 0, 9 << 20, true))),
+        ("memory", Ok, "has enough memory", false, Box::new(|f| node(f, 3).max_bytes = 1 << 30)),
+        ("unfenced", Warn, "may still send", false, Box::new(|f| f.fenced = false)),
+        ("node-timeout", Warn, "s-0000 (500 ms)", false, Box::new(|f| node(f, 0).node_timeout_ms = Some(500))),
+        ("unsampled", Warn, "s-0000 was slow", false, Box::new(|f| f.sample.errors.push("s-0000 was slow".to_owned()))),
+    ];
+    for (name, level, phrase, ack, change) in cases {
+        let (found, text, needs_ack) = after(name, change);
+        assert_eq!((found, needs_ack), (level, ack), "{name}: {text}");
+        assert!(text.contains(phrase), "{name}: {text}");
+    }
+}
+
+#[test]
+fn replica_migration_warning_applies_only_to_emptied_sources() {
+    let (mut cluster, mut facts) = healthy_cluster();
+    cluster.drain(0);
+    let body = cluster.plan(BALANCE);
+    node(&mut facts, 1).replica_migration = Some(true);
+    let names = |facts: &Facts| found(&cluster, &body, facts).into_iter().map(|(_, name, ..)| name).collect::<Vec<_>>();
+    assert!(!names(&facts).contains(&"replica-migration".to_owned()), "a shard that keeps slots needs no warning");
+    node(&mut facts, 0).replica_migration = Some(true);
+    assert!(names(&facts).contains(&"replica-migration".to_owned()));
+}
+
+#[test]
+fn repair_is_blocked_only_by_drift_that_it_does_not_fix() {
+    let (cluster, mut facts) = healthy_cluster();
+    let slots: BTreeMap<Slot, _> =
+        (0..100).map(|n| Slot::at(n * 150)).map(|slot| (slot, cluster.table.owner(slot).unwrap().clone())).collect();
+    let body = repair(&cluster.input(), &slots, &limits()).unwrap();
+    assert_eq!(check_repair(&cluster.input(), &limits(), &body), Ok(()));
+    assert_eq!((body.summary.slots, body.waves.len(), body.actions.len()), (0, 2, 100));
+    let open_slots = |slots: &[usize]| DriftFact {
+        kind: "open-slot".to_owned(),
+        message: "open".to_owned(),
+        node: None,
+        slots: slots.iter().map(|slot| Slot::at(*slot)).collect(),
+    };
+    facts.drift.push(open_slots(&[150, 300]));
+    assert_eq!(obstacles(&body, &cluster.shards, &facts), Vec::<String>::new());
+    facts.drift.push(open_slots(&[150, 301]));
+    assert_eq!(obstacles(&body, &cluster.shards, &facts), ["open-slots: open"]);
+    // A repair cannot restore a missing node.
+    facts.drift = vec![DriftFact { kind: "other-node".to_owned(), ..open_slots(&[150, 300]) }];
+    assert_eq!(obstacles(&body, &cluster.shards, &facts), ["nodes-disagree: open"]);
+
+    let corrupt = |change: fn(&mut PlanBody)| {
+        let mut body = body.clone();
+        change(&mut body);
+        check_repair(&cluster.input(), &limits(), &body).unwrap_err().join("; ")
+    };
+    assert!(
+        corrupt(|body| if let ActionKind::RepairSlot { owner, .. } = &mut body.actions[0].kind {
+            *owner = id(3);
+        })
+        .contains("slot 0 is not owned by s-0003")
+    );
+    assert!(corrupt(|body| body.actions[1].kind = body.actions[0].kind.clone()).contains("slot 0 is repaired twice"));
+    assert!(corrupt(|body| body.waves[0].truncate(3)).contains("exactly once"));
+    let nothing = repair(&cluster.input(), &BTreeMap::new(), &limits()).unwrap();
+    assert!(nothing.actions.is_empty() && nothing.no_plan_reason.is_some());
+}
+
+/// The fourth shard claims the unassigned slots 0 to 9, and slot 200 is open on the first shard.
+#[test]
+fn repair_records_the_owners_of_unassigned_slots() {
+    let (mut cluster, mut facts) = healthy_cluster();
+    cluster.table.assign(range(0, 99), None).unwrap();
+    let slots: BTreeMap<Slot, _> = (0..10).map(|n| (Slot::at(n), id(3))).chain([(Slot::at(200), id(0))]).collect();
+    let body = repair(&cluster.input(), &slots, &limits()).unwrap();
+    assert_eq!(check_repair(&cluster.input(), &limits(), &body), Ok(()));
+    assert_eq!((body.summary.slots, body.summary.assigned, body.actions.len()), (0, 10, 11));
+    assert_eq!((body.summary.ranges_before, body.summary.ranges_after), (3, 4));
+    assert_eq!(body.shards.iter().map(|shard| shard.after).collect::<Vec<_>>(), [5362, 5461, 5461, 10]);
+    let results = found(&cluster, &body, &facts);
+    let text = |name: &str| results.iter().find(|(_, found, ..)| found == name).map(|(_, _, text, _)| text.as_str());
+    assert!(text("repair").unwrap().contains("10 unassigned slots are assigned"), "{results:?}");
+    assert_eq!(text("unassigned"), Some("90 slots remain unassigned after this plan: 10-99"));
+
+    let mut wrong = body.clone();
+    wrong.summary.assigned = 0;
+    assert!(check_repair(&cluster.input(), &limits(), &wrong).is_err());
+    let mut wrong = body.clone();
+    wrong.actions[0].kind = ActionKind::RepairSlot { slot: Slot::at(0), owner: id(9) };
+    assert!(check_repair(&cluster.input(), &limits(), &wrong).unwrap_err().join("; ").contains("s-0009"));
+
+    // A regular plan is blocked, because it would assign the slots without regard to the node that already claims them.
+    let balance = cluster.plan(BALANCE);
+    let blockers = |body: &PlanBody, facts: &Facts| obstacles(body, &cluster.shards, facts).len();
+    let fact = |kind: &str, slots: std::ops::Range<usize>| DriftFact {
+        kind: kind.to_owned(),
+        message: kind.to_owned(),
+        node: None,
+        slots: slots.map(Slot::at).collect(),
+    };
+    facts.drift = vec![fact("foreign-claim", 0..10)];
+    assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (0, 1));
+    // A regular plan fixes CLUSTERDOWN by assigning the unclaimed slots.
+    facts.drift = vec![fact("cluster-down", 10..100)];
+    assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (0, 0));
+    facts.drift = vec![fact("cluster-down", 0..0)];
+    assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (1, 1));
+}
+
+mod warnings;

@@ -1,0 +1,148 @@
+//! Tests for review warnings and acknowledgements.
+
+use slotkeeper_core::domain::{
+    Goal, Limits, LoadMetric, PlacedShard, Placement, PlacementGoal, Spread, Statistics, Tolerance,
+};
+
+use super::*;
+use crate::{SampleFacts, unacknowledged, with_leading_waves};
+
+/// Returns the text of the named check.
+fn text_of(cluster: &Cluster, body: &PlanBody, facts: &Facts, name: &str) -> String {
+    let found = found(cluster, body, facts).into_iter().find(|(_, found, ..)| found == name);
+    found.map(|(_, _, text, _)| text).unwrap_or_default()
+}
+
+#[test]
+fn expected_eviction_requires_acknowledgement() {
+    let (cluster, mut facts) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    let missing_acks =
+        |facts: &Facts, ack: &str| unacknowledged(&body, &cluster.shards, facts, &[ack.to_owned()].into());
+    assert_eq!(missing_acks(&facts, "big-key"), [""; 0]);
+    set_target_memory(&mut facts, 9 << 20, 0, true);
+    let reason = missing_acks(&facts, "big-key");
+    assert!(
+        reason.len() == 1 && reason[0].starts_with("memory: s-0003 would use 10 MiB of 9216 KiB and evict"),
+        "{reason:?}"
+    );
+    assert_eq!(missing_acks(&facts, "memory"), [""; 0]);
+}
+
+/// A repair samples no keys, but the operator must be able to acknowledge big keys.
+#[test]
+fn repair_includes_the_big_key_check() {
+    let (cluster, mut facts) = healthy_cluster();
+    facts.sample = SampleFacts::default();
+    let body = repair(&cluster.input(), &[(Slot::at(5), id(0))].into(), &limits()).unwrap();
+    let text = text_of(&cluster, &body, &facts, "big-key");
+    assert!(text.starts_with("no keys were sampled: keys above 64 MiB"), "{text}");
+}
+
+/// Migrating a 50 MB key blocks the source and the target for five seconds, so the check uses the lower of their
+/// `cluster-node-timeout` values.
+#[test]
+fn key_that_blocks_for_half_the_node_timeout_needs_an_ack() {
+    let (cluster, mut facts) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    let missing_acks = |facts: &Facts| unacknowledged(&body, &cluster.shards, facts, &BTreeSet::new());
+    facts.sample.largest.push((Slot::at(5), "cart".to_owned(), 50_000_000));
+    assert_eq!(missing_acks(&facts), [""; 0]);
+    assert_eq!(text_of(&cluster, &body, &facts, "big-key"), "none of 100 keys sampled is above 64 MiB");
+    node(&mut facts, 3).node_timeout_ms = Some(3_000);
+    let reason = missing_acks(&facts);
+    assert!(reason.len() == 1 && reason[0].starts_with("big-key: slot 5: \"cart\" 47 MiB; "), "{reason:?}");
+    assert!(reason[0].contains("for up to 5000 ms (cluster-node-timeout: 3000 ms)"), "{reason:?}");
+}
+
+#[test]
+fn single_node_warning_accounts_for_replica_moves() {
+    let (cluster, facts) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    let alone = |body: &PlanBody| text_of(&cluster, body, &facts, "single-node-shard");
+    assert_eq!(alone(&body), "no replica could take over the slots of s-0001, s-0002, s-0003");
+    let replica_move = ActionKind::SetReplicaOf { node: NodeId::new("r-0").unwrap(), shard: id(1) };
+    let body = with_leading_waves(body, vec![vec![replica_move]]);
+    assert_eq!(alone(&body), "no replica could take over the slots of s-0000, s-0002, s-0003");
+}
+
+#[test]
+fn unenforced_limits_are_listed() {
+    let (cluster, _) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    let limits = Limits { slots_per_second: Some(64), bytes_per_second: Some(5000), ..limits() };
+    let warning = |driver| {
+        let review = ReviewInput {
+            input: cluster.input(),
+            nodes: &BTreeMap::new(),
+            moving: 0,
+            notes: &[],
+            driver,
+            body: &body,
+            goal: BALANCE,
+            limits: &limits,
+            reverts: false,
+            returning: &[],
+            facts: None,
+        };
+        checks(&review).into_iter().find(|check| check.name == "unenforced-limit").map(|check| check.text)
+    };
+    assert_eq!(warning(DriverKind::Redis), None);
+    assert_eq!(warning(DriverKind::Flip).unwrap(), "driver flip does not enforce bytes_per_second 5000");
+    let both = "driver manual does not enforce slots_per_second 64 or bytes_per_second 5000";
+    assert_eq!(warning(DriverKind::Manual).unwrap(), both);
+}
+
+#[test]
+fn warns_about_replica_gaps_missing_load_and_partial_drains() {
+    let (mut cluster, facts) = healthy_cluster();
+    let warning = |cluster: &Cluster, body: &PlanBody, name: &str| {
+        found(cluster, body, &facts).into_iter().find(|(level, found, ..)| found == name && *level == CheckLevel::Warn)
+    };
+    let body = cluster.plan(BALANCE);
+    for name in ["not-emptied", "no-load", "temporarily-unreplicated"] {
+        assert_eq!(warning(&cluster, &body, name), None);
+    }
+    let (node, kept) = (|name: &str| NodeId::new(name).unwrap(), cluster.shards[0].primary.clone());
+    let placed = |replica: &str| {
+        let placement = Placement {
+            goal: PlacementGoal { replicas: 1, spread: Spread::Host },
+            changes: 1,
+            lower_bound: 1,
+            failovers: 0,
+            failovers_lower_bound: 0,
+            per_zone: 2,
+            left_out: Vec::new(),
+            shards: vec![PlacedShard { shard: id(0), primary: kept.clone(), replicas: vec![node(replica)] }],
+            hosts: Vec::new(),
+        };
+        PlanBody { placement: Some(placement), ..body.clone() }
+    };
+    assert_eq!(warning(&cluster, &placed("r-0"), "temporarily-unreplicated"), None, "the replica is unchanged");
+    assert!(
+        warning(&cluster, &placed("r-1"), "temporarily-unreplicated").unwrap().2.starts_with("s-0000: all replicas")
+    );
+    let (joins, leaves) = (
+        ActionKind::SetReplicaOf { node: node("r-1"), shard: id(0) },
+        ActionKind::SetReplicaOf { node: node("r-0"), shard: id(1) },
+    );
+    let in_waves = |waves| warning(&cluster, &with_leading_waves(placed("r-1"), waves), "temporarily-unreplicated");
+    assert_eq!(in_waves(vec![vec![joins.clone()], vec![leaves.clone()]]), None, "the new replica joins first");
+    assert!(in_waves(vec![vec![joins.clone(), leaves.clone()]]).is_some());
+    assert!(in_waves(vec![vec![leaves], vec![joins]]).is_some());
+
+    let mut statistics = Statistics::new(&[LoadMetric::Ops], None).unwrap();
+    Slot::all().for_each(|slot| statistics.add(slot, &[u64::from(slot.index() >= 8192)]).unwrap());
+    cluster.statistics = Some(statistics);
+    let body = cluster.plan(Goal::BalanceLoad { metric: LoadMetric::Ops, tolerance: Tolerance(50_000) });
+    let text = warning(&cluster, &body, "no-load").unwrap().2;
+    assert!(text.contains("no ops: s-0000; check that the statistics"), "{text}");
+
+    cluster.shards[0].pinned.insert_range(range(0, 9));
+    cluster.drain(0);
+    let text = warning(&cluster, &cluster.plan(BALANCE), "not-emptied").unwrap().2;
+    assert!(text.starts_with("s-0000: drained except for pinned slots"), "{text}");
+    let partly = cluster.plan(Goal::Budget { max_moves: 10 });
+    let text = warning(&cluster, &partly, "not-emptied").unwrap().2;
+    assert_eq!(text, "s-0000: not empty yet; 5452 slots remain until a later plan moves them");
+}

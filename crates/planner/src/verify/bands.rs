@@ -1,0 +1,146 @@
+//! Recomputes each shard's *band*: the range of slot counts that the goal accepts.
+
+use std::ops::RangeInclusive;
+
+use slotkeeper_core::domain::{Goal, Shard, ShardState};
+
+use super::share::Share;
+use super::{Input, Replay, Violations, share};
+
+/// The requirements that a goal places on a plan.
+pub(super) struct Expected {
+    /// Each shard's allowed slot count after the plan.
+    pub bands: Vec<RangeInclusive<u32>>,
+    /// Whether the plan must assign all unassigned slots.
+    pub assigns: bool,
+    /// True for load and revert plans. They move specific slots, so their minimum number of moves cannot be derived
+    /// from the shards' slot counts.
+    pub fixed_slots: bool,
+}
+
+impl Expected {
+    pub fn of(goal: Goal, input: &Input<'_>, replay: &Replay, shares: &[Share], violations: &mut Violations) -> Self {
+        match goal {
+            Goal::Balance { tolerance } => {
+                let bands = shares.iter().map(|share| within(share, tolerance.0)).collect();
+                Self { bands, assigns: true, fixed_slots: false }
+            }
+            Goal::Budget { max_moves } if max_moves < exact_balance_bound(replay, shares) => {
+                Self { assigns: true, ..Self::counts(replay) }
+            }
+            Goal::Budget { .. } => {
+                Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
+            }
+            Goal::DrainOnly => Self::drain(input, replay, violations),
+            Goal::BalanceAbove { trigger } if is_triggered(trigger.0, input, replay, shares) => {
+                Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
+            }
+            Goal::BalanceAbove { .. } => Self::unchanged(replay),
+            // For a load goal, check only each shard's slot count limits here. The `load` module checks the loads.
+            Goal::BalanceLoad { .. } => Self {
+                bands: shares.iter().map(|share| share.bounds.clone()).collect(),
+                assigns: true,
+                fixed_slots: true,
+            },
+        }
+    }
+
+    /// Returns requirements that accept whatever slot counts the plan reaches, but do not let it assign unassigned
+    /// slots.
+    pub fn counts(replay: &Replay) -> Self {
+        Self {
+            bands: replay.count_after.iter().map(|&count| count..=count).collect(),
+            assigns: false,
+            fixed_slots: false,
+        }
+    }
+
+    fn unchanged(replay: &Replay) -> Self {
+        Self {
+            bands: replay.count_before.iter().map(|&count| count..=count).collect(),
+            assigns: false,
+            fixed_slots: false,
+        }
+    }
+
+    /// Returns the requirements for a drain-only plan. Draining shards keep only pinned slots. Their other slots go to
+    /// the shards with the fewest slots per unit of weight. Shards below `min_slots` are filled first, if there are
+    /// enough slots for all of them to reach it.
+    fn drain(input: &Input<'_>, replay: &Replay, violations: &mut Violations) -> Self {
+        let shard = |floors: bool, i: usize, shard: &Shard| {
+            let count = replay.count_before[i];
+            let most = input.shards[i].max_slots.map_or(u32::MAX, u32::from);
+            if shard.state == ShardState::Draining {
+                let pins = shard
+                    .pinned
+                    .iter()
+                    .filter(|slot| input.table.owner(*slot) == Some(&shard.id) && !input.lost.contains(&shard.id));
+                let pins = u32::try_from(pins.count()).expect("a shard has at most 16384 pinned slots");
+                (0, pins..=pins)
+            } else if shard.weight.get() == 0 {
+                (0, count..=count)
+            } else {
+                let least = if floors { shard.min_slots.map_or(0, u32::from) } else { 0 };
+                (shard.weight.get(), least.max(count)..=most.min(16384).max(count))
+            }
+        };
+        let all = |floors| -> Vec<_> { input.shards.iter().enumerate().map(|(i, of)| shard(floors, i, of)).collect() };
+        let owned = replay.count_before.iter().sum();
+        let mut wanted = all(true);
+        if wanted.iter().map(|(_, bounds)| *bounds.start()).sum::<u32>() > owned {
+            wanted = all(false);
+        }
+        let bands = match share::solve(wanted, owned) {
+            Ok(shares) => shares.iter().map(|share| within(share, 0)).collect(),
+            Err(reason) => {
+                violations.add(reason);
+                Self::counts(replay).bands
+            }
+        };
+        Self { bands, assigns: false, fixed_slots: false }
+    }
+}
+
+/// Whether the cluster needs rebalancing by the threshold rule of `redis-cli`. It does if a shard's slot count differs
+/// from its ideal count by more than `ppm` millionths of its current count, or if a shard is empty although its ideal
+/// count exceeds 1. Unassigned slots and shards outside their slot count limits always trigger a rebalance.
+fn is_triggered(ppm: u32, input: &Input<'_>, replay: &Replay, shares: &[Share]) -> bool {
+    let owned: u32 = replay.count_before.iter().sum();
+    let mut all = input.shards.iter().zip(shares).zip(&replay.count_before);
+    owned < 16384
+        || all.any(|((owner, share), &count)| {
+            let allowed = i128::from(*share.bounds.start())..=i128::from(*share.bounds.end());
+            let lost = input.lost.contains(&owner.id) && count > 0;
+            let count = i128::from(count);
+            let scaled = count * share.den;
+            lost || !allowed.contains(&count)
+                || if count == 0 {
+                    share.num > share.den
+                } else {
+                    (scaled - share.num).abs() * 1_000_000 > i128::from(ppm) * scaled
+                }
+        })
+}
+
+/// Returns the minimum number of moves for exact balance.
+pub(super) fn exact_balance_bound(replay: &Replay, shares: &[Share]) -> u32 {
+    let pairs = || shares.iter().zip(&replay.count_before);
+    let above: u32 = pairs().map(|(share, count)| count.saturating_sub(share.ceil())).sum();
+    let below: u32 = pairs().map(|(share, count)| share.floor().saturating_sub(*count)).sum();
+    let owned: u32 = replay.count_before.iter().sum();
+    above.max(below.saturating_sub(16384 - owned))
+}
+
+/// Returns the slot counts within `ppm` parts per million of the shard's ideal count, clamped to its slot count limits.
+/// Rounding the ideal count up or down is always allowed.
+pub(super) fn within(share: &Share, ppm: u32) -> RangeInclusive<u32> {
+    let million = 1_000_000;
+    let ppm = i128::from(ppm);
+    let scaled = share.den * million;
+    let narrow = -(-share.num * (million - ppm)).div_euclid(scaled);
+    let wide = (share.num * (million + ppm)).div_euclid(scaled);
+    let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");
+    let lo = slots(narrow).min(share.floor());
+    let hi = slots(wide).max(share.ceil());
+    lo.max(*share.bounds.start())..=hi.min(*share.bounds.end())
+}

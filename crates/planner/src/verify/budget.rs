@@ -1,0 +1,106 @@
+//! Verifies that a plan limited by `max_moves` reaches the best balance possible with that many moves.
+//!
+//! The imbalance is a sum of convex per-shard terms, so a local optimum is also global. It suffices to show that
+//! changing one donor, changing one receiver, or adding or removing one move gives no improvement.
+
+use std::cmp::Ordering;
+
+use super::bands::exact_balance_bound;
+use super::share::Share;
+use super::{Input, Replay, Violations};
+
+/// How much adding or removing one slot on a shard improves the balance. A lower priority `class` always wins. Within a
+/// class, the larger `num / den` wins.
+#[derive(Clone, Copy)]
+struct MarginalGain {
+    class: u8,
+    num: i128,
+    den: i128,
+}
+
+/// The priority class of ordinary balancing moves. Moves off lost shards (class 0) and off shards being emptied (class
+/// 1) take precedence.
+const BALANCED: u8 = 2;
+
+impl MarginalGain {
+    fn cmp(&self, other: &Self) -> Ordering {
+        other.class.cmp(&self.class).then_with(|| (self.num * other.den).cmp(&(other.num * self.den)))
+    }
+
+    /// Whether a move is worthwhile, given the gain `self` at its source shard and the gain `taken` at its target.
+    const fn improves(&self, taken: &Self) -> bool {
+        self.class < BALANCED || self.num * taken.den + taken.num * self.den > 0
+    }
+}
+
+pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_moves: u32, violations: &mut Violations) {
+    if max_moves >= exact_balance_bound(replay, shares) {
+        return; // The plan must then reach exact balance, which the slot count checks verify.
+    }
+    let mut given = Vec::new();
+    let mut kept = Vec::new();
+    let mut taken = Vec::new();
+    let mut left = Vec::new();
+    for (i, share) in shares.iter().enumerate() {
+        let from = replay.count_before[i];
+        let to = replay.count_after[i];
+        let least = from.min(*share.bounds.start());
+        let most = from.max(*share.bounds.end());
+        let id = &input.shards[i].id;
+        if !(least..=most).contains(&to) {
+            violations.add(format_args!("{id} changes from {from} to {to} slots, outside its bounds {least}..={most}"));
+        }
+        let lost = input.lost.contains(id);
+        if to < from {
+            given.push(removal_gain(share, to + 1, lost));
+        }
+        if to <= from && to > least {
+            kept.push(removal_gain(share, to, lost));
+        }
+        if to > from {
+            taken.push(addition_gain(share, to - 1));
+        }
+        if to >= from && to < most {
+            left.push(addition_gain(share, to));
+        }
+    }
+    let worst = |chosen: &[MarginalGain]| chosen.iter().copied().min_by(MarginalGain::cmp);
+    let best = |skipped: &[MarginalGain]| skipped.iter().copied().max_by(MarginalGain::cmp);
+    let is_suboptimal = |chosen: &[MarginalGain], skipped: &[MarginalGain]| {
+        worst(chosen).zip(best(skipped)).is_some_and(|(chosen, skipped)| chosen.cmp(&skipped).is_lt())
+    };
+    if is_suboptimal(&given, &kept) {
+        violations.add("budget: a different donor would improve the balance more");
+    }
+    if is_suboptimal(&taken, &left) {
+        violations.add("budget: a different receiver would improve the balance more");
+    }
+    let moved = replay.moved;
+    let improves = |pair: (MarginalGain, MarginalGain)| pair.0.improves(&pair.1);
+    if moved > max_moves {
+        violations.add(format_args!("budget usage: {moved} moves exceed the limit of {max_moves}"));
+    }
+    if moved < max_moves && best(&kept).zip(best(&left)).is_some_and(improves) {
+        violations.add(format_args!(
+            "budget usage: {moved} of {max_moves} moves used, but another would improve the balance"
+        ));
+    }
+    if moved > 0 && !worst(&given).zip(worst(&taken)).is_some_and(improves) {
+        violations.add(format_args!("budget usage: the last of {moved} moves does not improve the balance"));
+    }
+}
+
+/// Returns how much the balance improves when the shard goes from `count` to `count - 1` slots.
+fn removal_gain(share: &Share, count: u32, lost: bool) -> MarginalGain {
+    let class = match (lost, share.weight) {
+        (true, _) => 0,
+        (false, 0) => 1,
+        (false, _) => BALANCED,
+    };
+    MarginalGain { class, num: 2 * share.deviation(count) - share.den, den: share.den * share.weight.max(1) }
+}
+
+/// Returns how much the balance improves when the shard goes from `count` to `count + 1` slots.
+fn addition_gain(share: &Share, count: u32) -> MarginalGain {
+    MarginalGain { class: BALANCED, num: -2 * share.deviation(count) - share.den, den: share.den * share.weight.max(1) }
+}

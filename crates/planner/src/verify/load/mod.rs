@@ -1,0 +1,412 @@
+//! Verifies the bands (each shard's allowed load range), loads and lower bound of a load plan. Values that the planner
+//! maintains incrementally are recomputed from scratch.
+
+use std::ops::RangeInclusive;
+
+use bound::Bound;
+use slotkeeper_core::domain::{
+    HotSlot, LoadMetric, LoadReport, PlanBody, SLOT_COUNT, ShardState, Slot, SlotTable, Tolerance, UNASSIGNED,
+};
+
+use super::{Input, Replay, Violations, costs, replay, share};
+
+mod bound;
+mod branch_and_bound;
+mod lagrangian;
+mod large_slots;
+
+const MILLION: u128 = 1_000_000;
+
+/// The maximum number of branch-and-bound subproblems to verify. Must be at least the planner's `CASES_MAX`.
+const CASES_MAX: u32 = 4096;
+
+/// A load balancing problem, or one of its branch-and-bound subproblems.
+#[derive(Clone)]
+struct LoadInput<'a> {
+    input: &'a Input<'a>,
+    /// The `(slot, shard)` assignments that this branch-and-bound subproblem assumes. They override the slot table.
+    placed: Vec<(usize, usize)>,
+    loads: &'a [u64],
+    /// Each shard's weight, or 0 if the shard is being emptied.
+    weights: Vec<u128>,
+    /// Each shard's allowed slot count.
+    counts: Vec<RangeInclusive<u32>>,
+    /// Whether each slot may move, indexed by slot number.
+    movable: Vec<bool>,
+    /// The movable slots by descending load.
+    hottest: Vec<usize>,
+}
+
+/// Each shard's minimum and maximum load.
+struct Bands {
+    lo: Vec<u64>,
+    hi: Vec<u64>,
+}
+
+pub(super) fn check(
+    metric: LoadMetric,
+    tolerance: Tolerance,
+    input: &Input<'_>,
+    replay: &Replay,
+    body: &PlanBody,
+    violations: &mut Violations,
+) {
+    let Some(claimed) = &body.figures.load else { return violations.add("load: the load summary is missing") };
+    let Some(loads) = input.statistics.and_then(|statistics| statistics.of(metric)) else {
+        return violations.add("loads cannot be checked without the statistics that the plan was made with");
+    };
+    if (claimed.metric, claimed.requested) != (metric, tolerance) {
+        violations.add("load: metric or tolerance does not match the goal");
+    }
+    costs::load(body, claimed, violations);
+    let problem = LoadInput::new(input, loads);
+    let (bands, bound) = match problem.bands(tolerance.0, &claimed.hot, true) {
+        Ok(bands) => {
+            let bound = bound::bound(&problem, &bands);
+            (bands, bound)
+        }
+        Err(reason) => return violations.add(reason),
+    };
+    let claimed_bound = body.summary.lower_bound;
+    // If no balanced assignment exists, branch and bound can prove any lower bound. Accept its proof only if this plan
+    // shows that one exists, by leaving every shard within its load limits.
+    let reaches = || {
+        let after = problem.sums(&replay.after);
+        (0..after.len()).all(|i| (bands.lo[i]..=bands.hi[i]).contains(&after[i])) && claimed_bound <= body.summary.slots
+    };
+    let by_cases = claimed_bound > bound.moves && claimed.cases <= CASES_MAX && reaches();
+    if !by_cases || !branch_and_bound::proves_bound(&problem, &bands, claimed_bound, claimed.cases) {
+        violations.compare("summary: lower_bound", claimed_bound, bound.moves);
+        violations.compare("load: cases", claimed.cases, 0);
+    }
+    if body.summary.slots < claimed_bound && claimed.unreached.is_none() {
+        violations.add(format_args!("{} slots move, fewer than the lower bound {claimed_bound}", body.summary.slots));
+    }
+    problem.loads(replay, claimed, &bands, &bound, violations);
+    let points = |ppm| {
+        let Ok(narrow) = problem.bands(ppm, &[], false) else { return u32::MAX };
+        let is_within = (0..bands.lo.len()).all(|i| bands.lo[i] <= narrow.lo[i] && narrow.hi[i] <= bands.hi[i]);
+        let known = if ppm <= tolerance.0 && is_within { claimed_bound } else { 0 };
+        bound::fast(&problem, &narrow).max(known)
+    };
+    costs::points(&body.figures.curve, points, violations);
+}
+
+impl<'a> LoadInput<'a> {
+    fn new(input: &'a Input<'a>, loads: &'a [u64]) -> Self {
+        let weight = |shard: &slotkeeper_core::domain::Shard| match shard.state {
+            ShardState::Active => u128::from(shard.weight.get()),
+            ShardState::Draining => 0,
+        };
+        let movable: Vec<bool> = Slot::all().map(|slot| !replay::pinned(input, slot)).collect();
+        let mut hottest: Vec<usize> = (0..SLOT_COUNT).filter(|&slot| movable[slot]).collect();
+        hottest.sort_by(|&a, &b| loads[b].cmp(&loads[a]).then(a.cmp(&b)));
+        let shares = share::balanced(input).expect("check_common validated the shares");
+        let counts = shares.into_iter().map(|share| share.bounds).collect();
+        let weights = input.shards.iter().map(weight).collect();
+        Self { input, placed: Vec::new(), loads, weights, counts, movable, hottest }
+    }
+
+    fn owner(&self, slot: usize) -> Option<usize> {
+        if let Some((_, owner)) = self.placed.iter().find(|(placed, _)| *placed == slot) {
+            return Some(*owner);
+        }
+        let owner = self.input.table.owners()[slot];
+        (owner != UNASSIGNED).then(|| usize::from(owner))
+    }
+
+    /// Returns the total load of each shard's immovable slots.
+    fn pinned(&self) -> Vec<u64> {
+        let mut fixed_load = vec![0; self.weights.len()];
+        for slot in (0..SLOT_COUNT).filter(|&slot| !self.movable[slot]) {
+            if let Some(at) = self.owner(slot) {
+                fixed_load[at] += self.loads[slot];
+            }
+        }
+        fixed_load
+    }
+
+    /// Returns the highest-weight shards that can take the next hot slot (one whose load alone overloads a shard).
+    /// `stay` counts the slots that each shard must keep. A shard qualifies if it is not marked in `fixed`, has room
+    /// for one more slot, and taking it leaves enough slots for every shard to reach its minimum count.
+    fn candidates(&self, fixed: &[bool], stay: &[u32]) -> Vec<usize> {
+        let needed: u32 = stay.iter().zip(&self.counts).map(|(stay, counts)| *stay.max(counts.start())).sum();
+        let has_capacity = |&i: &usize| {
+            let more = u32::from(stay[i] >= *self.counts[i].start());
+            !fixed[i] && stay[i] < *self.counts[i].end() && (needed + more) as usize <= SLOT_COUNT
+        };
+        let mut candidates: Vec<usize> = (0..fixed.len()).filter(has_capacity).collect();
+        let largest = candidates.iter().map(|&i| self.weights[i]).max();
+        candidates.retain(|&i| Some(self.weights[i]) == largest);
+        candidates
+    }
+
+    /// Recomputes each shard's load limits for a tolerance of `ppm` parts per million. Each hot slot (one whose load
+    /// alone overloads a shard) first gets a shard of its own, hottest first. If `follow` is set, validates and uses
+    /// the shards that the plan chose in `listed`. Otherwise picks the shard that needs the fewest moves.
+    fn bands(&self, ppm: u32, listed: &[HotSlot], follow: bool) -> Result<Bands, String> {
+        let ppm = u128::from(ppm).min(MILLION);
+        let mut fixed: Vec<bool> = self.weights.iter().map(|weight| *weight == 0).collect();
+        let mut hot = self.hottest.iter().copied();
+        let mut listed = listed.iter();
+        let total: u128 = self.loads.iter().map(|load| u128::from(*load)).sum();
+        let mut fixed_load = self.pinned();
+        let mut loaded = vec![0_u32; fixed.len()];
+        let mut stay = vec![0_u32; fixed.len()];
+        for slot in 0..SLOT_COUNT {
+            if let Some(owner) = self.owner(slot) {
+                loaded[owner] += u32::from(self.movable[slot] && self.loads[slot] > 0);
+                stay[owner] += u32::from(!self.movable[slot]);
+            }
+        }
+        loop {
+            let kept: u128 = (0..fixed.len()).filter(|&i| fixed[i]).map(|i| u128::from(fixed_load[i])).sum();
+            let left = total.saturating_sub(kept);
+            let weight: u128 = (0..fixed.len()).filter(|&i| !fixed[i]).map(|i| self.weights[i]).sum();
+            let exceeds_band = |load: u64, of: u128| {
+                let has = u128::from(load) * weight;
+                let share = left * of;
+                has * MILLION > share * (MILLION + ppm) && has - share >= weight
+            };
+            let heavy: Vec<usize> =
+                (0..fixed.len()).filter(|&i| !fixed[i] && exceeds_band(fixed_load[i], self.weights[i])).collect();
+            if !heavy.is_empty() {
+                for i in heavy {
+                    fixed[i] = true;
+                }
+                continue;
+            }
+            let candidates = self.candidates(&fixed, &stay);
+            let largest = candidates.first().map(|&i| self.weights[i]);
+            let next =
+                hot.next().filter(|&slot| largest.is_some_and(|largest| exceeds_band(self.loads[slot], largest)));
+            let Some(slot) = next else {
+                if follow && listed.next().is_some() {
+                    return Err("load: a slot is incorrectly listed as hot".to_owned());
+                }
+                return Ok(self.bands_around_shares(&fixed, &fixed_load, left, weight, ppm));
+            };
+            let at = if follow {
+                let claimed =
+                    listed.next().filter(|claimed| claimed.slot.index() == slot && claimed.load == self.loads[slot]);
+                let claimed = claimed
+                    .ok_or_else(|| format!("load: hot slot {slot} is missing, out of order or has the wrong load"))?;
+                let at = self.input.table.index_of(&claimed.shard).map(usize::from);
+                let fits = at.filter(|at| candidates.contains(at));
+                fits.ok_or_else(|| format!("load: hot slot {slot} cannot be placed on {}", claimed.shard))?
+            } else {
+                let moves = |i: usize| if self.owner(slot) == Some(i) { loaded[i] - 1 } else { loaded[i] + 1 };
+                let first =
+                    candidates.into_iter().min_by_key(|&i| (moves(i), self.owner(slot) != Some(i), fixed_load[i]));
+                first.expect("a hot slot has a candidate shard")
+            };
+            fixed_load[at] += self.loads[slot];
+            stay[at] += 1;
+            fixed[at] = true;
+        }
+    }
+
+    fn bands_around_shares(&self, fixed: &[bool], fixed_load: &[u64], left: u128, weight: u128, ppm: u128) -> Bands {
+        let number =
+            |load: u128| u64::try_from(load).expect("a load limit fits in u64: it is at most twice the total load");
+        let band = |i: usize| {
+            let share = left * self.weights[i];
+            match (fixed[i], weight) {
+                (true, 0) => (fixed_load[i], fixed_load[i]),
+                (true, _) => (fixed_load[i], fixed_load[i] + number(share * ppm / (weight * MILLION))),
+                (false, _) => {
+                    let lo = (share * (MILLION - ppm)).div_ceil(weight * MILLION).min(share / weight);
+                    let hi = (share * (MILLION + ppm) / (weight * MILLION)).max(share.div_ceil(weight));
+                    (number(lo), number(hi))
+                }
+            }
+        };
+        let (lo, hi) = (0..fixed.len()).map(band).unzip();
+        Bands { lo, hi }
+    }
+
+    /// Returns each shard's load under `table`.
+    fn sums(&self, table: &SlotTable) -> Vec<u64> {
+        let mut sums = vec![0; self.weights.len()];
+        for slot in Slot::all() {
+            if let Some(owner) = table.owner(slot) {
+                sums[usize::from(table.index_of(owner).expect("the table lists every owner"))] +=
+                    self.loads[slot.index()];
+            }
+        }
+        sums
+    }
+
+    /// Verifies the reported loads and deviations, and that a missed tolerance is reported.
+    fn loads(&self, replay: &Replay, claimed: &LoadReport, bands: &Bands, bound: &Bound, violations: &mut Violations) {
+        let before = self.sums(self.input.table);
+        let after = self.sums(&replay.after);
+        if !claimed.shards.iter().map(|load| &load.shard).eq(self.input.table.shards()) {
+            return violations.add("load: the summary does not list every shard once, ascending by id");
+        }
+        for (i, load) in claimed.shards.iter().enumerate() {
+            let id = &load.shard;
+            violations.compare(format_args!("load: {id} before"), load.before, before[i]);
+            violations.compare(format_args!("load: {id} after"), load.after, after[i]);
+            violations.compare(format_args!("load: {id} lo"), load.lo, bands.lo[i]);
+            violations.compare(format_args!("load: {id} hi"), load.hi, bands.hi[i]);
+            violations.compare(format_args!("load: {id} shed"), load.shed, bound.shed[i]);
+            violations.compare(format_args!("load: {id} fill"), load.fill, bound.fill[i]);
+        }
+        violations.compare("load: total", claimed.total, self.loads.iter().sum());
+        violations.compare("load: before, in ppm", claimed.before.0, self.farthest(&before));
+        let reached = self.farthest(&after);
+        violations.compare("load: reached, in ppm", claimed.reached.0, reached);
+        if (reached > claimed.requested.0) != claimed.unreached.is_some() {
+            violations
+                .add("load: `unreached` is absent although the plan misses the tolerance, or set although it meets it");
+        }
+        let floor = self.floor();
+        violations.compare("load: floor, in ppm", claimed.floor.0, floor);
+        if floor > reached {
+            violations
+                .add(format_args!("load: the floor of {floor} ppm exceeds the reached tolerance of {reached} ppm"));
+        }
+    }
+
+    fn totals(&self) -> (u128, u128) {
+        let is_unweighted =
+            |slot: usize| !self.movable[slot] && self.owner(slot).is_some_and(|owner| self.weights[owner] == 0);
+        let load = (0..SLOT_COUNT).filter(|&slot| !is_unweighted(slot)).map(|slot| u128::from(self.loads[slot])).sum();
+        (load, self.weights.iter().sum::<u128>().max(1))
+    }
+
+    /// Returns the largest relative difference between a shard's load in `after` and its ideal load, in parts per
+    /// million, rounded up.
+    fn farthest(&self, after: &[u64]) -> u32 {
+        let (load, unit) = self.totals();
+        let deviation = |(weight, &after): (&u128, &u64)| {
+            let share = load * weight;
+            let has = u128::from(after) * unit;
+            let gap = has.max(share) - has.min(share);
+            if share == 0 || gap < unit { 0 } else { (gap * MILLION).div_ceil(share) }
+        };
+        u32::try_from(self.weights.iter().zip(after).map(deviation).max().unwrap_or(0)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns a lower bound, in parts per million, on the tolerance that any plan can reach. It is the largest
+    /// deviation forced by any of three causes. First, the `j` hottest slots either occupy `j` shards, or two of them
+    /// share a shard. Second, pinned slots can overload their shard. Third, the hottest slots can leave too little load
+    /// for the other shards.
+    fn floor(&self) -> u32 {
+        let (load, unit) = self.totals();
+        let mut weights: Vec<u128> = self.weights.iter().copied().filter(|weight| *weight > 0).collect();
+        weights.sort_unstable();
+        weights.reverse();
+        if load == 0 || weights.is_empty() {
+            return 0;
+        }
+        let above = |amount: u128, weight: u128| match (amount * unit).checked_sub(load * weight) {
+            Some(above) if above >= unit => above * MILLION / (load * weight),
+            _ => 0,
+        };
+        let fixed_load = self.pinned();
+        let pins = (0..fixed_load.len())
+            .filter(|&i| self.weights[i] > 0)
+            .map(|i| above(fixed_load[i].into(), self.weights[i]));
+        let mut slots: Vec<u64> = (0..SLOT_COUNT)
+            .filter(|&s| self.movable[s] || self.owner(s).is_none_or(|owner| self.weights[owner] > 0))
+            .map(|s| self.loads[s])
+            .collect();
+        slots.sort_unstable();
+        slots.reverse();
+        slots.truncate(weights.len() + 1);
+        let crowded = slots.iter().enumerate().map(|(j, &load)| {
+            let pair = above(2 * u128::from(load), weights[0]);
+            weights.get(j).map_or(pair, |&weight| pair.min(above(load.into(), weight)))
+        });
+        let left = (1..weights.len()).map(|j| {
+            let rest = load - slots.iter().take(j).map(|&load| u128::from(load)).sum::<u128>();
+            let share = load * weights[j..].iter().sum::<u128>();
+            let ppm = share.saturating_sub(rest * unit) * MILLION / share;
+            // Loads are integers, so ignore a deviation that amounts to less than one unit of load on the smallest
+            // shard.
+            if ppm * (load * weights[weights.len() - 1] / unit) < MILLION { 0 } else { ppm }
+        });
+        u32::try_from(crowded.chain(pins).chain(left).max().unwrap_or(0)).unwrap_or(u32::MAX)
+    }
+}
+
+/// Each shard's load and slot count at the start of `problem`, from which the lower bound on moves is computed.
+struct ShardLoads<'a> {
+    problem: &'a LoadInput<'a>,
+    bands: &'a Bands,
+    owner: Vec<Option<usize>>,
+    load: Vec<u64>,
+    count: Vec<u32>,
+    pinned: Vec<u32>,
+    unowned: (u32, u64),
+}
+
+impl<'a> ShardLoads<'a> {
+    fn new(problem: &'a LoadInput<'a>, bands: &'a Bands) -> Self {
+        let shards = problem.weights.len();
+        let owner: Vec<Option<usize>> = (0..SLOT_COUNT).map(|slot| problem.owner(slot)).collect();
+        let mut load = vec![0; shards];
+        let mut count = vec![0; shards];
+        let mut pinned = vec![0; shards];
+        let mut unowned = (0, 0);
+        for slot in 0..SLOT_COUNT {
+            if let Some(owner) = owner[slot] {
+                load[owner] += problem.loads[slot];
+                count[owner] += 1;
+                pinned[owner] += u32::from(!problem.movable[slot]);
+            } else {
+                unowned = (unowned.0 + 1, unowned.1 + problem.loads[slot]);
+            }
+        }
+        Self { problem, bands, owner, load, count, pinned, unowned }
+    }
+
+    fn shards(&self) -> std::ops::Range<usize> {
+        0..self.load.len()
+    }
+
+    fn capacity(&self, shard: usize) -> u64 {
+        self.bands.hi[shard].saturating_sub(self.load[shard])
+    }
+
+    fn spare_load(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.lo[shard])
+    }
+
+    fn excess(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.hi[shard])
+    }
+
+    fn deficit(&self, shard: usize) -> u64 {
+        self.bands.lo[shard].saturating_sub(self.load[shard])
+    }
+
+    fn is_draining(&self, shard: usize) -> bool {
+        self.problem.input.shards[shard].state == ShardState::Draining
+    }
+
+    /// Returns the shard's minimum and maximum slot count.
+    fn counts(&self, shard: usize) -> (u32, u32) {
+        let Input { shards, .. } = self.problem.input;
+        let pins = self.pinned[shard];
+        let least = shards[shard].min_slots.map_or(0, u32::from).max(pins);
+        match (self.is_draining(shard), self.problem.weights[shard]) {
+            (true, _) => (pins, pins),
+            (false, 0) => (least, least),
+            (false, _) => (least, shards[shard].max_slots.map_or(16384, u32::from)),
+        }
+    }
+
+    /// Returns each shard's movable slots by descending load.
+    fn leaving(&self) -> Vec<Vec<usize>> {
+        let mut of = vec![Vec::new(); self.load.len()];
+        for &slot in &self.problem.hottest {
+            if let Some(owner) = self.owner[slot] {
+                of[owner].push(slot);
+            }
+        }
+        of
+    }
+}

@@ -1,0 +1,267 @@
+//! Independent plan verifier: recomputes every claim in a plan from the planner's input.
+//!
+//! This module must not call planner code. It uses a different algorithm wherever possible, so that a planner bug is
+//! unlikely to be repeated here.
+
+use std::fmt;
+
+use bands::Expected;
+use replay::Replay;
+use share::Share;
+use slotkeeper_core::domain::{
+    ActionKind, Goal, Limits, NodeRepair, PlanBody, ShardId, ShardState, Slot, SlotRange, UNASSIGNED,
+};
+
+use super::Input;
+
+mod bands;
+mod budget;
+mod costs;
+mod load;
+mod placement;
+mod replay;
+pub(super) mod share;
+mod waves;
+
+pub use placement::check_placement;
+
+/// Verifies a plan against the input, goal and limits that it was created for.
+///
+/// Each slot must move at most once and from its owner, pinned slots must stay, and every shard must end with a slot
+/// count that the goal accepts. The lower bound, certificate, summary and waves must match their recomputed values.
+/// Actions that move no slots must not share a wave with actions that do.
+///
+/// # Errors
+/// Returns one message per violation.
+pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) -> Result<(), Vec<String>> {
+    let mut violations = Violations::default();
+    if let Some((replay, shares)) = check_common(input, limits, body, &mut violations) {
+        let expected = Expected::of(goal, input, &replay, &shares, &mut violations);
+        if let Goal::Budget { max_moves } = goal {
+            budget::check(input, &replay, &shares, max_moves, &mut violations);
+        }
+        if !expected.fixed_slots {
+            replay.both.iter().for_each(|id| violations.add(format_args!("{id} both gives and receives slots")));
+        }
+        if goal == Goal::DrainOnly {
+            only_draining_give(input, &replay, &mut violations);
+        }
+        if let Goal::BalanceLoad { metric, tolerance } = goal {
+            load::check(metric, tolerance, input, &replay, body, &mut violations);
+        }
+        if let Some(costs) = &body.figures.costs {
+            costs::cheapest(input, &replay, &expected.bands, costs, &mut violations);
+            costs::other(input, &replay, &expected.bands, costs, &mut violations);
+        }
+        costs::curve(goal, &replay, &shares, &body.figures.curve, &mut violations);
+        certificate(input, &replay, &expected, body, &mut violations);
+    }
+    violations.into_result()
+}
+
+/// Verifies a plan from [`revert`](super::revert). It must move back exactly the unpinned slots that `original` moved
+/// and that their target still owns. The goal-independent rules of [`check`] also apply.
+///
+/// # Errors
+/// Returns one message per violation.
+pub fn check_revert(
+    input: &Input<'_>,
+    original: &PlanBody,
+    limits: &Limits,
+    body: &PlanBody,
+) -> Result<(), Vec<String>> {
+    let mut violations = Violations::default();
+    if let Some((replay, _)) = check_common(input, limits, body, &mut violations) {
+        let mut after = input.table.clone();
+        for action in &original.actions {
+            let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
+            for slot in ranges.iter().flat_map(|range| range.slots()) {
+                let stays = replay::pinned(input, slot) || input.table.owner(slot) != Some(to);
+                if !stays && after.assign(SlotRange::single(slot), Some(from)).is_err() {
+                    violations.add(format_args!("slot {slot} would return to {from}, which is not in the cluster"));
+                }
+            }
+        }
+        if let Some(slot) = Slot::all().find(|slot| after.owner(*slot) != replay.after.owner(*slot)) {
+            let name = |owner: Option<&ShardId>| owner.map_or("(unassigned)".to_owned(), ToString::to_string);
+            let expected = name(after.owner(slot));
+            let actual = name(replay.after.owner(slot));
+            violations
+                .add(format_args!("slot {slot} should have owner {expected} after the revert, but has owner {actual}"));
+        }
+        // A revert has no choice of slots, so its lower bound on moves equals the number of slots that it moves back.
+        let expected = Expected { fixed_slots: true, ..Expected::counts(&replay) };
+        violations.compare("summary: lower_bound", body.summary.lower_bound, replay.moved);
+        certificate(input, &replay, &expected, body, &mut violations);
+    }
+    violations.into_result()
+}
+
+/// Verifies a plan from [`repair`](super::repair). It may contain only repairs, at most one per slot, and must
+/// preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
+///
+/// # Errors
+/// Returns one message per violation.
+pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Result<(), Vec<String>> {
+    let mut violations = Violations::default();
+    let mut repaired = std::collections::BTreeSet::new();
+    for action in &body.actions {
+        match &action.kind {
+            ActionKind::RepairSlot { slot, owner } if input.table.owner(*slot).is_none_or(|now| now == owner) => {
+                if !repaired.insert(*slot) {
+                    violations.add(format_args!("slot {slot} is repaired twice"));
+                }
+            }
+            ActionKind::RepairSlot { slot, owner } => {
+                violations.add(format_args!("{}: slot {slot} is not owned by {owner}", action.id));
+            }
+            ActionKind::RepairNode { node, repair } => {
+                let is_valid = match repair {
+                    NodeRepair::Meet => input.shards.iter().any(|shard| shard.nodes().any(|id| id == node)),
+                    NodeRepair::Reattach => input.shards.iter().any(|shard| shard.replicas.contains(node)),
+                    NodeRepair::Forget => input.shards.iter().all(|shard| shard.nodes().all(|id| id != node)),
+                };
+                if !is_valid {
+                    violations.add(format_args!("{}: cannot {} node {node} in its role", action.id, repair.as_str()));
+                }
+            }
+            _ => violations.add(format_args!("{} is not a repair", action.id)),
+        }
+    }
+    if let Some((replay, _)) = check_common(input, limits, body, &mut violations) {
+        certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
+    }
+    violations.into_result()
+}
+
+/// Runs the goal-independent checks. Returns `None` if the input is too inconsistent to continue.
+fn check_common(
+    input: &Input<'_>,
+    limits: &Limits,
+    body: &PlanBody,
+    violations: &mut Violations,
+) -> Option<(Replay, Vec<Share>)> {
+    if !input.shards.iter().map(|shard| &shard.id).eq(input.table.shards()) {
+        violations.add("the shard list does not match the slot table");
+        return None;
+    }
+    let replay = Replay::of(input, limits, body, violations);
+    let shares = match share::balanced(input) {
+        Ok(shares) => shares,
+        Err(reason) => {
+            violations.add(reason);
+            return None;
+        }
+    };
+    shards(input, &replay, &shares, body, violations);
+    summary(input, &replay, &shares, body, violations);
+    costs::check(input, &replay, body, violations);
+    waves::check(limits, body, violations);
+    if body.no_plan_reason.is_some() != body.actions.is_empty() {
+        violations.add("the plan has both actions and a `no_plan_reason`, or has neither");
+    }
+    Some((replay, shares))
+}
+
+fn shards(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
+    if !body.shards.iter().map(|change| &change.id).eq(input.table.shards()) {
+        return violations.add("the plan does not list every shard once, ascending by id");
+    }
+    for (i, (change, shard)) in body.shards.iter().zip(input.shards).enumerate() {
+        let id = &shard.id;
+        violations.compare(format_args!("{id}: slots before"), change.before, replay.count_before[i]);
+        violations.compare(format_args!("{id}: slots after"), change.after, replay.count_after[i]);
+        violations.compare(format_args!("{id}: weight"), change.weight.get(), shard.weight.get());
+        if (change.state, &change.bounds) != (shard.state, &shard.into()) {
+            violations.add(format_args!("{id}: state or bounds do not match the cluster"));
+        }
+        violations.compare(format_args!("{id}: quota"), change.quota, shares[i].quota());
+    }
+}
+
+fn summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody, violations: &mut Violations) {
+    let summary = &body.summary;
+    violations.compare("summary: slots", summary.slots, replay.moved);
+    violations.compare("summary: assigned", summary.assigned, replay.assigned + replay.adopted);
+    violations.compare("summary: ranges_before", summary.ranges_before as usize, input.table.range_count());
+    violations.compare("summary: ranges_after", summary.ranges_after as usize, replay.after.range_count());
+    for (field, claimed, counts) in [
+        ("summary: worst_before", summary.worst_before, &replay.count_before),
+        ("summary: worst_after", summary.worst_after, &replay.count_after),
+    ] {
+        let worst: Vec<i64> = share::farthest(shares, counts);
+        // Accept any value in `worst`, because one shard can be as far above its ideal count as another is below.
+        let true_without_shards = worst.is_empty() && claimed == 0;
+        if !worst.contains(&claimed) && !true_without_shards {
+            violations.add(format_args!("{field}: the plan has {claimed}, expected one of {worst:?}"));
+        }
+    }
+}
+
+fn only_draining_give(input: &Input<'_>, replay: &Replay, violations: &mut Violations) {
+    for (i, shard) in input.shards.iter().enumerate().filter(|(_, shard)| shard.state != ShardState::Draining) {
+        if replay.gave[i] > 0 {
+            violations.add(format_args!("{} is not draining but gives {} slots", shard.id, replay.gave[i]));
+        }
+    }
+}
+
+/// Verifies the plan's proof of minimality: each shard's allowed slot counts, the lower bound on moves that follows
+/// from them, and that the plan moves exactly that many slots.
+fn certificate(input: &Input<'_>, replay: &Replay, expected: &Expected, body: &PlanBody, violations: &mut Violations) {
+    let claimed = &body.certificate;
+    let unassigned = input.table.owners().iter().filter(|owner| **owner == UNASSIGNED).count();
+    violations.compare("certificate: unassigned", claimed.unassigned as usize, unassigned);
+    let mut surplus = 0;
+    let mut deficit = 0;
+    for (i, band) in expected.bands.iter().enumerate() {
+        surplus += replay.count_before[i].saturating_sub(*band.end());
+        deficit += band.start().saturating_sub(replay.count_before[i]);
+        let after = replay.count_after[i];
+        if !band.contains(&after) {
+            let lo = band.start();
+            let hi = band.end();
+            let id = &input.shards[i].id;
+            violations.add(format_args!("{id} ends with {after} slots, outside its band {lo}..={hi}"));
+        }
+    }
+    violations.compare("certificate: surplus", claimed.surplus, surplus);
+    violations.compare("certificate: deficit", claimed.deficit, deficit);
+    let bands = expected.bands.iter().zip(input.shards);
+    if !bands
+        .map(|(band, shard)| (&shard.id, *band.start(), *band.end()))
+        .eq(claimed.bands.iter().map(|band| (&band.shard, band.lo, band.hi)))
+    {
+        violations.add("certificate: the bands do not match the goal; expected one per shard, sorted by id");
+    }
+    let unassigned = u32::try_from(unassigned).expect("at most 16384 slots are unassigned");
+    if !expected.fixed_slots {
+        let bound = surplus.max(deficit.saturating_sub(unassigned));
+        violations.compare("summary: lower_bound", body.summary.lower_bound, bound);
+        if replay.moved != bound {
+            violations.add(format_args!("{} slots move, but the minimum is {bound}", replay.moved));
+        }
+    }
+    let stay = if expected.assigns { 0 } else { unassigned };
+    violations.compare("newly assigned slots", replay.assigned, unassigned - stay);
+}
+
+/// Violation messages in the order of detection.
+#[derive(Default)]
+struct Violations(Vec<String>);
+
+impl Violations {
+    fn add(&mut self, message: impl fmt::Display) {
+        self.0.push(message.to_string());
+    }
+
+    fn compare<T: PartialEq + fmt::Display + Copy>(&mut self, field: impl fmt::Display, claimed: T, computed: T) {
+        if claimed != computed {
+            self.add(format_args!("{field}: the plan has {claimed}, expected {computed}"));
+        }
+    }
+
+    fn into_result(self) -> Result<(), Vec<String>> {
+        if self.0.is_empty() { Ok(()) } else { Err(self.0) }
+    }
+}

@@ -1,0 +1,111 @@
+//! Applies a plan's actions to a copy of the slot table and reports invalid ones.
+
+use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot, SlotRange, SlotSet, SlotTable};
+
+use super::{Input, Violations};
+
+/// The effect of a plan's actions. Vectors of counts are indexed by shard.
+pub(super) struct Replay {
+    pub after: SlotTable,
+    pub count_before: Vec<u32>,
+    pub count_after: Vec<u32>,
+    /// The number of slots that leave each shard.
+    pub gave: Vec<u32>,
+    /// The number of slots that change owner.
+    pub moved: u32,
+    /// The number of unassigned slots that `AssignSlots` gives an owner.
+    pub assigned: u32,
+    /// The number of unassigned slots that `RepairSlot` gives an owner.
+    pub adopted: u32,
+    /// Shards that both give and receive slots. Only load and revert plans may have any.
+    pub both: Vec<ShardId>,
+}
+
+/// Whether the slot is pinned to its owner. Pins on lost shards are ignored.
+pub(super) fn pinned(input: &Input<'_>, slot: Slot) -> bool {
+    let Some(shard) = input.shards.get(usize::from(input.table.owners()[slot.index()])) else { return false };
+    shard.pinned.contains(slot) && !input.lost.contains(&shard.id)
+}
+
+impl Replay {
+    pub fn of(input: &Input<'_>, limits: &Limits, body: &PlanBody, violations: &mut Violations) -> Self {
+        let mut replay = Self {
+            after: input.table.clone(),
+            count_before: input.table.counts(),
+            count_after: Vec::new(),
+            gave: vec![0; input.shards.len()],
+            moved: 0,
+            assigned: 0,
+            adopted: 0,
+            both: Vec::new(),
+        };
+        let mut visited = SlotSet::new();
+        let mut received = vec![false; input.shards.len()];
+        for (number, action) in (1..).zip(&body.actions) {
+            let id = action.id;
+            violations.compare("action id", id.0, number);
+            if let ActionKind::RepairSlot { slot, owner } = &action.kind
+                && replay.after.owner(*slot).is_none()
+            {
+                replay.adopted += 1;
+                if let Err(reason) = replay.after.assign(SlotRange::single(*slot), Some(owner)) {
+                    violations.add(format_args!("{id}: {reason}"));
+                }
+            }
+            let Some(to) = action.kind.target() else { continue };
+            let Some(target) = input.table.index_of(to) else {
+                violations.add(format_args!("{id} moves slots to {to}, which is not in the cluster"));
+                continue;
+            };
+            received[usize::from(target)] = true;
+            let slots = action.kind.slots();
+            let ranges = action.kind.ranges();
+            if slots == 0 || slots > limits.slots_per_move as usize {
+                violations.add(format_args!("{id} moves {slots} slots; 1..={} are allowed", limits.slots_per_move));
+            }
+            if !ranges.is_sorted_by(|a, b| a.last() < b.first()) {
+                violations.add(format_args!("{id}: its ranges are not ascending and disjoint"));
+            }
+            for range in ranges {
+                for slot in range.slots() {
+                    if !visited.insert(slot) {
+                        violations.add(format_args!("slot {slot} changes its owner twice, again in {id}"));
+                    } else if let Err(reason) = replay.step(input, &action.kind, slot) {
+                        violations.add(format_args!("{id}: slot {slot} {reason}"));
+                    }
+                }
+                replay.after.assign(*range, Some(to)).expect("the target shard is in the table");
+            }
+        }
+        replay.count_after = replay.after.counts();
+        let both =
+            input.shards.iter().zip(received).zip(&replay.gave).filter(|((_, received), gave)| *received && **gave > 0);
+        replay.both = both.map(|((shard, _), _)| shard.id.clone()).collect();
+        replay
+    }
+
+    fn step(&mut self, input: &Input<'_>, kind: &ActionKind, slot: Slot) -> Result<(), String> {
+        let owner = input.table.owner(slot);
+        if owner != kind.source() {
+            let name = |shard: Option<&ShardId>| shard.map_or("(unassigned)".to_owned(), ToString::to_string);
+            return Err(format!("has owner {}, but the action's source is {}", name(owner), name(kind.source())));
+        }
+        let Some(from) = owner else {
+            self.assigned += 1;
+            return Ok(());
+        };
+        self.moved += 1;
+        self.gave[usize::from(input.table.index_of(from).expect("the table lists every owner"))] += 1;
+        match kind {
+            _ if Some(from) == kind.target() => Err(format!("stays with {from}")),
+            _ if pinned(input, slot) => Err(format!("is pinned to {from}")),
+            ActionKind::MoveSlots { .. } if input.lost.contains(from) => {
+                Err(format!("is read from {from}, which is lost"))
+            }
+            ActionKind::AssignSlots { .. } if !input.lost.contains(from) => {
+                Err(format!("is reassigned without its keys from {from}, which is not lost"))
+            }
+            _ => Ok(()),
+        }
+    }
+}

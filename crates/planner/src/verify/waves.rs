@@ -1,0 +1,62 @@
+//! Verifies that the waves contain each action once, respect the concurrency limits and are minimal in number.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{ActionId, ActionKind, Limits, PlanBody, ShardId};
+
+use super::Violations;
+
+/// Selects an action's source or target.
+type Endpoint = fn(&ActionKind) -> Option<&ShardId>;
+
+pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violations) {
+    let mut listed: Vec<ActionId> = body.waves.iter().flatten().copied().collect();
+    listed.sort_unstable();
+    if !listed.iter().eq(body.actions.iter().map(|action| &action.id)) {
+        violations.add("the waves do not list each action exactly once");
+    }
+    let mut slotless_waves = 0;
+    for (number, wave) in (1..).zip(&body.waves) {
+        let kinds: Vec<&ActionKind> =
+            wave.iter().filter_map(|id| body.action(*id)).map(|action| &action.kind).collect();
+        if kinds.is_empty() {
+            violations.add(format_args!("wave {number} is empty"));
+        }
+        let without_slots = kinds.iter().filter(|kind| kind.target().is_none()).count();
+        if without_slots > 0 {
+            slotless_waves += 1;
+            if without_slots < kinds.len() {
+                violations.add(format_args!("wave {number} mixes actions with and without slots"));
+            }
+        }
+        let ends: [(_, Endpoint, _); 2] = [
+            ("leave", ActionKind::source, limits.moves_per_source),
+            ("enter", ActionKind::target, limits.moves_per_target),
+        ];
+        for (end, shard_at, limit) in ends {
+            for (shard, degree) in degrees(&kinds, shard_at).into_iter().filter(|(_, degree)| *degree > limit) {
+                violations.add(format_args!("in wave {number}, {degree} actions {end} {shard}; the limit is {limit}"));
+            }
+        }
+    }
+    let all: Vec<&ActionKind> = body.actions.iter().map(|action| &action.kind).collect();
+    let rounds =
+        |end: Endpoint, limit: u32| degrees(&all, end).values().map(|d| d.div_ceil(limit.max(1))).max().unwrap_or(0);
+    let slots =
+        rounds(ActionKind::source, limits.moves_per_source).max(rounds(ActionKind::target, limits.moves_per_target));
+    let bound = slots + slotless_waves;
+    violations.compare("summary: waves_lower_bound", body.summary.waves_lower_bound, bound);
+    violations.compare("summary: waves", body.summary.waves as usize, body.waves.len());
+    if body.waves.len() != bound as usize {
+        violations.add(format_args!("the plan has {} waves, but the minimum is {bound}", body.waves.len()));
+    }
+}
+
+/// Counts the actions per source or per target shard.
+fn degrees<'a>(kinds: &[&'a ActionKind], end: Endpoint) -> BTreeMap<&'a ShardId, u32> {
+    let mut degrees = BTreeMap::new();
+    for shard in kinds.iter().filter_map(|kind| end(kind)) {
+        *degrees.entry(shard).or_insert(0) += 1;
+    }
+    degrees
+}

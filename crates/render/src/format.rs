@@ -1,0 +1,81 @@
+//! Human-readable numbers, durations and slot ranges.
+
+use slotkeeper_core::domain::SlotRange;
+
+/// Formats a duration with at most two units: `52s`, `12m`, `23h41m`, `6d3h`.
+#[must_use]
+pub fn duration(seconds: u64) -> String {
+    let two = |a: u64, x: &str, b: u64, y: &str| if b == 0 { format!("{a}{x}") } else { format!("{a}{x}{b}{y}") };
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3600 => two(seconds / 60, "m", seconds % 60, "s"),
+        3600..86_400 => two(seconds / 3600, "h", seconds / 60 % 60, "m"),
+        _ => two(seconds / 86_400, "d", seconds / 3600 % 24, "h"),
+    }
+}
+
+/// Formats the range from `low` to `high` seconds, such as `10-14m` or `50s-2m`.
+pub fn span(low: u64, high: u64) -> String {
+    let low = duration(low);
+    let high = duration(high);
+    let unit = |text: &str| text.trim_start_matches(|c: char| c.is_ascii_digit()).to_owned();
+    match low.strip_suffix(&unit(&high)) {
+        _ if low == high => low,
+        Some(number) if unit(&low) == unit(&high) => format!("{number}-{high}"),
+        _ => format!("{low}-{high}"),
+    }
+}
+
+pub fn percent(slots: u32) -> String {
+    let tenths = (u64::from(slots) * 1000 + 8192) / 16384;
+    format!("{}.{}%", tenths / 10, tenths % 10)
+}
+
+pub fn signed(number: i64) -> String {
+    if number > 0 { format!("+{number}") } else { number.to_string() }
+}
+
+pub fn join_ranges(ranges: &[SlotRange]) -> String {
+    ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Lists as many slot ranges as fit in `max_width` characters, but at least one. Appends `… N more` if any are omitted.
+pub fn first_ranges(ranges: &[SlotRange], max_width: usize) -> String {
+    let all = join_ranges(ranges);
+    if all.len() <= max_width || ranges.len() == 1 {
+        return all;
+    }
+    let mut kept = ranges.len() - 1;
+    loop {
+        let text = format!("{},… {} more", join_ranges(&ranges[..kept]), ranges.len() - kept);
+        if kept <= 1 || text.chars().count() <= max_width {
+            return text;
+        }
+        kept -= 1;
+    }
+}
+
+/// Formats with a decimal prefix: `8.2M`.
+pub fn si(number: u64) -> String {
+    scaled(number, 1000, &["", "k", "M", "G", "T", "P", "E"])
+}
+
+/// Formats with a binary prefix: `9.7 GiB`.
+pub fn iec(bytes: u64) -> String {
+    scaled(bytes, 1024, &[" B", " KiB", " MiB", " GiB", " TiB", " PiB", " EiB"])
+}
+
+fn scaled(number: u64, base: u64, units: &[&str]) -> String {
+    let mut unit = 0;
+    let mut divisor = 1_u64;
+    while unit + 1 < units.len() && number / divisor >= base {
+        divisor *= base;
+        unit += 1;
+    }
+    let tenths = u128::from(number) * 10 / u128::from(divisor);
+    if unit == 0 || tenths % 10 == 0 {
+        format!("{}{}", tenths / 10, units[unit])
+    } else {
+        format!("{}.{}{}", tenths / 10, tenths % 10, units[unit])
+    }
+}

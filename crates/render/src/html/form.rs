@@ -1,0 +1,144 @@
+//! Submitted forms, input fields and buttons.
+
+use askama::Template;
+use askama::filters::HtmlSafe;
+use slotkeeper_core::domain::Permission;
+use slotkeeper_core::wire::{Problem, WhoAmI};
+
+use super::text::Words;
+
+/// The number of table rows that a page shows by default.
+pub const ROWS_SHOWN: usize = 16;
+
+/// The submitted values of a form, and the error that they caused, if any. A page uses them to refill its fields and to
+/// show the error.
+#[derive(Default)]
+pub struct Form {
+    pub values: Vec<(String, String)>,
+    pub error: Option<Box<Problem>>,
+}
+
+impl Form {
+    /// Returns all values of a parameter.
+    pub fn all(&self, name: &str) -> Vec<&str> {
+        self.values.iter().filter(|(key, _)| key == name).map(|(_, value)| value.as_str()).collect()
+    }
+
+    /// Returns the first value of a parameter, or an empty string.
+    pub fn get(&self, name: &str) -> &str {
+        self.all(name).first().copied().unwrap_or_default()
+    }
+
+    /// Returns the trimmed value of a parameter, unless it is empty.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        Some(self.get(name).trim()).filter(|text| !text.is_empty())
+    }
+
+    /// Splits a parameter at white space and commas.
+    pub fn list(&self, name: &str) -> Vec<&str> {
+        self.get(name).split(|c: char| c.is_whitespace() || c == ',').filter(|word| !word.is_empty()).collect()
+    }
+
+    pub(super) fn has(&self, name: &str, value: &str) -> bool {
+        self.all(name).contains(&value)
+    }
+
+    pub(super) fn row_limit(&self) -> usize {
+        if self.text("all").is_some() { usize::MAX } else { ROWS_SHOWN }
+    }
+
+    pub(super) fn field(&self, name: &'static str, label: &'static str) -> Field<'_> {
+        let error = self.error.as_ref().filter(|error| error.field.as_deref() == Some(name));
+        let error = error.map(|error| error.detail.trim_start_matches(&format!("{name}: ")));
+        Field { name, label, value: self.get(name), error, kind: "text", hint: "", options: "" }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "field.html")]
+pub(super) struct Field<'a> {
+    name: &'static str,
+    label: &'static str,
+    value: &'a str,
+    error: Option<&'a str>,
+    kind: &'static str,
+    hint: &'static str,
+    options: &'static str,
+}
+
+impl HtmlSafe for Field<'_> {}
+
+impl Field<'_> {
+    /// Sets the `type` attribute of the `<input>` element. The value `textarea` renders a `<textarea>` instead.
+    pub const fn kind(self, kind: &'static str) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub const fn hint(self, hint: &'static str) -> Self {
+        Self { hint, ..self }
+    }
+
+    /// Makes the field a choice among the space-separated `options`.
+    pub const fn options(self, options: &'static str) -> Self {
+        Self { options, ..self }
+    }
+}
+
+/// A button that submits its form with the operation name `op`, or opens another page. Disabling a button is only a
+/// hint to the user; the API itself rejects operations that are not allowed.
+pub(super) struct Button {
+    op: &'static str,
+    label: &'static str,
+    style: &'static str,
+    href: Option<String>,
+    forwards_input: bool,
+    disabled: Option<String>,
+}
+
+impl Button {
+    pub const fn new(op: &'static str, label: &'static str, style: &'static str) -> Self {
+        Self { op, label, style, href: None, forwards_input: false, disabled: None }
+    }
+
+    /// Makes the button a link to `{parent}/{op}`.
+    pub fn page_of(self, parent: &str) -> Self {
+        Self { href: Some(format!("{parent}/{}", self.op)), ..self }
+    }
+
+    /// Passes the fields of the enclosing form to the page that the button opens.
+    pub fn forward_input(self) -> Self {
+        Self { forwards_input: true, ..self }
+    }
+
+    /// Disables the button if `condition` holds. A button that is already disabled keeps its earlier reason.
+    pub fn disable_if(self, condition: bool, reason: &str) -> Self {
+        Self { disabled: self.disabled.or_else(|| condition.then(|| reason.to_owned())), ..self }
+    }
+
+    pub fn require(self, user: &WhoAmI, permission: Permission) -> Self {
+        let task = if permission == Permission::Review { "approve or reject" } else { "propose or run" };
+        self.disable_if(!user.role.may(permission), &format!("The {} role cannot {task} plans.", user.role))
+    }
+
+    pub const fn is_enabled(&self) -> bool {
+        self.disabled.is_none()
+    }
+}
+
+/// A row of buttons, followed by the reasons why some are disabled.
+#[derive(Template)]
+#[template(path = "buttons.html")]
+pub(super) struct Buttons {
+    pub buttons: Vec<Button>,
+}
+
+impl HtmlSafe for Buttons {}
+
+impl Buttons {
+    fn reasons(&self) -> String {
+        let mut reasons: Vec<_> = self.buttons.iter().filter_map(|button| button.disabled.as_deref()).collect();
+        reasons.sort_unstable();
+        reasons.dedup();
+        reasons.join(" ")
+    }
+}

@@ -1,0 +1,33 @@
+//! Renders the pages of the web console and of `-o html` from `wire` types. The templates are in `templates/`.
+//!
+//! Templates escape every value. Only the output of another template, [`text::Markup`] and the embedded assets bypass
+//! the escaping.
+
+mod cluster;
+mod flows;
+mod form;
+mod pages;
+mod review;
+mod rollout;
+mod shards;
+mod slot_map;
+mod text;
+
+pub use cluster::{ClusterPage, ClusterSummary, Health, Overview};
+pub use form::Form;
+pub use pages::{Admin, Audit, Compare, Confirm, Diff, ErrorPage, Export, Layout, NewPlan, Page, SignIn};
+pub use review::{Mode, Review, Reviewer};
+pub use rollout::RolloutPage;
+pub use shards::Shards;
+
+/// The stylesheet of all pages.
+pub const STYLESHEET: &str = include_str!("assets/console.css");
+/// The ES module that updates pages live.
+pub const SCRIPT: &str = include_str!("assets/console.js");
+/// The logo, as SVG.
+pub const ICON: &str = include_str!("assets/icon.svg");
+
+/// Returns the URL path of a plan's review page.
+pub fn review_path(cluster: &slotkeeper_core::domain::ClusterName, plan: &slotkeeper_core::domain::PlanId) -> String {
+    format!("/ui/clusters/{cluster}/plans/{plan}")
+}

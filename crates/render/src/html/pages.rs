@@ -1,0 +1,185 @@
+//! The layout that surrounds every console page, and the simple pages that consist mostly of a template.
+
+use std::cmp::Reverse;
+
+use askama::Template;
+use slotkeeper_core::domain::{CauseCode, Family, Permission};
+use slotkeeper_core::wire::{
+    AuditView, CauseView, ComparisonView, FamilyView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount,
+    Timestamp, TokenCreated, TokenView, WhoAmI,
+};
+
+use super::form::{Button, Buttons};
+use super::text::{Number, ToHtml, Words};
+use super::{Form, Review, Shards};
+
+/// The rendered content of a page.
+pub struct Page {
+    title: String,
+    body: String,
+    /// The label and path of each breadcrumb.
+    parents: Vec<(String, String)>,
+    live: bool,
+}
+
+impl Page {
+    pub fn new(title: &str, body: &impl Template) -> Self {
+        Self { title: title.to_owned(), body: body.to_string(), parents: Vec::new(), live: false }
+    }
+
+    /// Makes the browser keep the page up to date.
+    pub fn live(self) -> Self {
+        Self { live: true, ..self }
+    }
+
+    /// Sets the breadcrumb links, starting with the overview page. `names` is `[]`, `[cluster]` or `[cluster, plan]`.
+    pub fn under(mut self, names: &[&str]) -> Self {
+        let mut path = "/ui".to_owned();
+        self.parents.push(("Overview".to_owned(), path.clone()));
+        for (collection, name) in ["/clusters/", "/plans/"].into_iter().zip(names) {
+            path.extend([collection, name]);
+            self.parents.push(((*name).to_owned(), path.clone()));
+        }
+        self
+    }
+}
+
+#[derive(Template)]
+#[template(path = "layout.html")]
+pub struct Layout<'a> {
+    pub page: Page,
+    pub path: &'a str,
+    pub user: Option<&'a WhoAmI>,
+    pub form: &'a Form,
+    pub has_leader: bool,
+    pub now: Timestamp,
+}
+
+impl Layout<'_> {
+    /// Returns the navigation bar's entries as `(label, URL path, whether the current page belongs to it)`.
+    fn sections(&self) -> Vec<(&'static str, &'static str, bool)> {
+        let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit"), ("Compare", "/ui/compare")];
+        if self.user.is_some_and(|user| user.role.may(Permission::Administer) && user.clusters.is_all()) {
+            sections.push(("Admin", "/ui/admin"));
+        }
+        let current = sections.iter().rposition(|(_, path)| self.path.starts_with(path));
+        sections.into_iter().enumerate().map(|(index, (label, path))| (label, path, Some(index) == current)).collect()
+    }
+}
+
+/// The review page as a self-contained file.
+#[derive(Template)]
+#[template(path = "export.html")]
+pub struct Export<'a> {
+    pub review: Review<'a>,
+    pub cluster: &'a str,
+    pub now: Timestamp,
+}
+
+#[derive(Template)]
+#[template(path = "new_plan.html")]
+pub struct NewPlan<'a> {
+    pub user: &'a WhoAmI,
+    pub form: &'a Form,
+    /// The cluster's open plan, which submitting this form would supersede.
+    pub open_plan: Option<&'a PlanItem>,
+    pub dry_run: bool,
+    pub preview: Option<Review<'a>>,
+    pub no_plan_reason: Option<&'a str>,
+}
+
+impl NewPlan<'_> {
+    fn has_changes(&self) -> bool {
+        ["add", "drain", "drain_shards", "reweight"].iter().any(|name| self.form.text(name).is_some())
+    }
+
+    fn has_options(&self) -> bool {
+        ["replica_of", "drain", "tolerance", "slots_per_second"].iter().any(|name| self.form.text(name).is_some())
+            || self.form.text("metric").is_some_and(|metric| metric != "slots")
+    }
+
+    fn buttons(&self) -> Buttons {
+        let (first, second) = if self.preview.is_some() { ("", "primary") } else { ("primary", "") };
+        let buttons = [Button::new("preview", "Preview", first), Button::new("propose", "Propose plan", second)];
+        Buttons { buttons: buttons.map(|button| button.require(self.user, Permission::Operate)).into() }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "diff.html")]
+pub struct Diff<'a> {
+    pub diff: PlanDiff,
+    pub shards: Shards<'a>,
+}
+
+impl Diff<'_> {
+    /// Returns each shard's slot count under the two compared plans, starting with the shard that differs most.
+    fn counts(&self) -> Vec<&ShardCount> {
+        let mut counts: Vec<_> = self.diff.shards.iter().collect();
+        counts.sort_by_cached_key(|count| {
+            (Reverse(count.first.unwrap_or(0).abs_diff(count.second.unwrap_or(0))), self.shards.order(&count.shard))
+        });
+        counts
+    }
+}
+
+#[derive(Template)]
+#[template(path = "audit.html")]
+pub struct Audit<'a> {
+    pub form: &'a Form,
+    pub records: Vec<AuditView>,
+    /// The value of the `before` query parameter in the link to older audit records, if there are any.
+    pub older: Option<u64>,
+}
+
+#[derive(Template)]
+#[template(path = "compare.html")]
+pub struct Compare<'a> {
+    pub form: &'a Form,
+    /// The comparison and its SVG chart, which is inserted without escaping.
+    pub result: Option<(ComparisonView, String)>,
+}
+
+impl Compare<'_> {
+    fn family_name(family: &FamilyView) -> &'static str {
+        Family::from(family.family).as_str()
+    }
+}
+
+#[derive(Template)]
+#[template(path = "admin.html")]
+pub struct Admin<'a> {
+    pub form: &'a Form,
+    pub members: Vec<MemberView>,
+    pub tokens: Vec<TokenView>,
+    pub created: Option<TokenCreated>,
+}
+
+/// States the effect of an action and asks for confirmation.
+#[derive(Template)]
+#[template(path = "confirm.html")]
+pub struct Confirm<'a> {
+    pub form: &'a Form,
+    pub action: &'a str,
+    pub subject: String,
+    pub effect: &'a str,
+    pub destructive: bool,
+    /// The name and label of each required acknowledgement.
+    pub acks: Vec<(String, String)>,
+    /// What blocks or delays the rollout.
+    pub cause: Option<&'a CauseView>,
+    /// The URL path that the Cancel link opens.
+    pub back: &'a str,
+}
+
+#[derive(Template)]
+#[template(path = "sign_in.html")]
+pub struct SignIn<'a> {
+    pub form: &'a Form,
+}
+
+#[derive(Template)]
+#[template(path = "error.html")]
+pub struct ErrorPage<'a> {
+    pub problem: &'a Problem,
+}

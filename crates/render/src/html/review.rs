@@ -1,0 +1,355 @@
+//! The plan review page. The preview of a new plan and `-o html` use it too.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::{BTreeMap, BTreeSet};
+
+use askama::Template;
+use slotkeeper_core::domain::{CheckLevel, Permission, PlanId, PlanState, ShardId, ShardState, Slot, SlotTable};
+use slotkeeper_core::wire::plan::{ActionKindView, CheckView, GoalView, MoveView, ShardChangeView};
+use slotkeeper_core::wire::{ClusterView, PlanView, WhoAmI};
+
+use super::flows::Flows;
+use super::form::{Button, Buttons, ROWS_SHOWN};
+use super::slot_map::{Cell, SlotMap};
+use super::text::{Markup, Number, ToHtml, Words};
+use super::{Form, Shards, review_path};
+use crate::format::{duration, span};
+
+/// The signed-in user who views a stored plan.
+#[derive(Clone, Copy)]
+pub struct Reviewer<'a> {
+    pub user: &'a WhoAmI,
+    pub cluster: &'a ClusterView,
+    pub form: &'a Form,
+}
+
+#[derive(Clone, Copy)]
+pub enum Mode<'a> {
+    Interactive(Reviewer<'a>),
+    /// A preview of an unsaved plan, embedded in the page that proposes a new plan.
+    Preview,
+    /// A file without links or forms, which lists every shard and move.
+    Export,
+}
+
+#[derive(Template)]
+#[template(path = "review.html")]
+pub struct Review<'a> {
+    pub(super) plan: &'a PlanView,
+    pub(super) shards: Shards<'a>,
+    /// Maximum number of rows per table.
+    pub(super) limit: usize,
+    /// The slot table, if available. It supplies the owners of the slots that the plan does not move.
+    table: Option<&'a SlotTable>,
+    mode: Mode<'a>,
+}
+
+struct Row<'a> {
+    shard: &'a ShardChangeView,
+    is_new: bool,
+    change: String,
+    target: u32,
+    bar: Markup,
+}
+
+impl<'a> Review<'a> {
+    /// Creates the page. A plan records only the slots that it moves, so `table` supplies the owners of the other
+    /// slots. `table` is ignored if it does not match the plan's slot counts, which happens once a later plan has run.
+    pub fn new(plan: &'a PlanView, table: Option<&'a SlotTable>, mode: Mode<'a>) -> Self {
+        let (selected, limit) = match mode {
+            Mode::Interactive(Reviewer { form, .. }) => (Some(form.get("shard")), form.row_limit()),
+            Mode::Preview => (None, ROWS_SHOWN),
+            Mode::Export => (None, usize::MAX),
+        };
+        let review = Self { plan, shards: Shards::of_plan(plan, selected), limit, table, mode };
+        let mut counts = BTreeMap::<_, usize>::new();
+        for run in review.cells(false, |_| false).chunk_by(PartialEq::eq) {
+            *counts.entry(run[0].map(|(shard, _)| shard)).or_default() += run.len();
+        }
+        let matches = |shard: &ShardChangeView| *counts.get(&Some(&shard.id)).unwrap_or(&0) == shard.before as usize;
+        Self { table: table.filter(|_| plan.shards.iter().all(matches)), ..review }
+    }
+
+    /// Describes the change in one sentence.
+    pub fn title(&self) -> String {
+        let intent = &self.plan.intent;
+        let mut parts: Vec<_> = self.plan.reverts.iter().map(|plan| format!("revert {plan}")).collect();
+        let groups: [(&str, Vec<&ShardId>); 3] = [
+            ("add", intent.add.iter().map(|entry| &entry.shard).collect()),
+            ("drain", intent.drain.iter().collect()),
+            ("reweight", intent.reweight.iter().map(|entry| &entry.shard).collect()),
+        ];
+        for (verb, ids) in groups {
+            match ids.as_slice() {
+                [] => {}
+                [id] => parts.push(format!("{verb} {}", self.shards.name(id))),
+                _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
+            }
+        }
+        let mut others = BTreeMap::<_, usize>::new();
+        for action in &self.plan.actions {
+            let words = match action.kind {
+                ActionKindView::Promote { .. } => ("promote", "replica"),
+                ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
+                ActionKindView::RepairSlot { .. } => ("repair", "slot"),
+                ActionKindView::RepairNode { repair, .. } => (repair.as_str(), "node"),
+                _ => continue,
+            };
+            *others.entry(words).or_default() += 1;
+        }
+        parts.extend(others.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))));
+        match parts.as_slice() {
+            [] => "Rebalance the cluster".to_owned(),
+            [only] => only.sentence(),
+            [first @ .., last] => format!("{} and {last}", first.join(", ")).sentence(),
+        }
+    }
+
+    /// Returns each slot's owner for the slot map. A slot that the plan moves belongs to its target shard if
+    /// `has_moved` returns true, and otherwise to its source shard. With `dim`, every slot that has not moved is
+    /// dimmed.
+    pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(Slot) -> bool) -> Vec<Cell<'a>> {
+        let mut cells: Vec<_> = Slot::all().map(|slot| Some((self.table?.owner(slot)?, dim))).collect();
+        for entry in &self.plan.moves {
+            for slot in entry.ranges.iter().flat_map(|range| range.slots()) {
+                let source = entry.from.as_ref().map(|from| (from, dim));
+                cells[slot.index()] = if has_moved(slot) { Some((&entry.to, false)) } else { source };
+            }
+        }
+        cells
+    }
+
+    fn before(&self) -> SlotMap {
+        SlotMap::new("Slot owners before the plan", &self.cells(false, |_| false), &self.shards)
+    }
+
+    pub(super) fn after(&self) -> SlotMap {
+        SlotMap::new("Slot owners after the plan", &self.cells(true, |_| true), &self.shards)
+    }
+
+    fn flows(&self) -> Flows {
+        Flows::new(&self.plan.moves, &self.shards)
+    }
+
+    pub(super) fn moves(&self) -> &[MoveView] {
+        &self.plan.moves[..self.limit.min(self.plan.moves.len())]
+    }
+
+    fn rows(&self) -> Vec<Row<'a>> {
+        let mut shards: Vec<_> = self.plan.shards.iter().collect();
+        let max = shards.iter().map(|shard| shard.before.max(shard.after).max(quota(shard))).max().unwrap_or(0);
+        shards.sort_by_cached_key(|&shard| {
+            let priority = (self.shards.is_selected(&shard.id), shard.after.abs_diff(shard.before));
+            (Reverse(priority), self.shards.order(&shard.id))
+        });
+        let row = |shard: &'a ShardChangeView| Row {
+            shard,
+            is_new: self.plan.intent.add.iter().any(|added| added.shard == shard.id),
+            change: match shard.after.cmp(&shard.before) {
+                Ordering::Greater => format!("+{}", (shard.after - shard.before).grouped()),
+                Ordering::Less => format!("−{}", (shard.before - shard.after).grouped()),
+                Ordering::Equal => "0".to_owned(),
+            },
+            target: quota(shard),
+            bar: self.shards.bar(&shard.id, Some(shard.before), shard.after, quota(shard), max),
+        };
+        shards.into_iter().take(self.limit).map(row).collect()
+    }
+
+    /// Describes the plan's actions other than slot moves, such as promotions and repairs.
+    fn steps(&self) -> BTreeSet<String> {
+        let actions =
+            self.plan.actions.iter().filter(|action| !matches!(action.kind, ActionKindView::MoveSlots { .. }));
+        actions.map(|action| self.shards.action(action)).collect()
+    }
+
+    /// Returns the plan checks that did not pass: first the failures, then the warnings.
+    fn findings(&self) -> Vec<&CheckView> {
+        let mut checks: Vec<_> = self.plan.checks.iter().filter(|check| check.level != CheckLevel::Ok).collect();
+        checks.sort_by_key(|check| (check.level != CheckLevel::Fail, !check.needs_ack));
+        checks
+    }
+
+    fn passed(&self) -> Vec<&CheckView> {
+        self.plan.checks.iter().filter(|check| check.level == CheckLevel::Ok).collect()
+    }
+
+    fn is_acknowledged(&self, check: &CheckView) -> bool {
+        self.plan.acks.contains(&check.code) || self.plan.acks.contains(&check.name)
+    }
+
+    fn required_acks(&self) -> Vec<&CheckView> {
+        self.plan.checks.iter().filter(|check| check.needs_ack && !self.is_acknowledged(check)).collect()
+    }
+
+    fn acknowledged(&self) -> String {
+        let checks = self.plan.checks.iter().filter(|check| self.is_acknowledged(check));
+        checks.map(|check| check.name.as_str()).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns a label that says whether the plan can be rolled back, and a short explanation to show with it.
+    fn rollback(&self) -> (&'static str, &'static str) {
+        let has = |name: &str| self.plan.checks.iter().any(|check| check.name == name);
+        let is_final = |kind: &_| {
+            matches!(
+                kind,
+                ActionKindView::AssignSlots { .. }
+                    | ActionKindView::RepairSlot { .. }
+                    | ActionKindView::RepairNode { .. }
+            )
+        };
+        if self.plan.state.is_final() {
+            ("Closed", "The plan has ended")
+        } else if self.findings().iter().any(|check| check.name == "no-rollback") {
+            ("Not possible", "The slots cannot move back")
+        } else if has("one-way") {
+            let all = self.plan.actions.iter().all(|action| is_final(&action.kind));
+            (if all { "Not possible" } else { "Partial" }, "Assignments and repairs are final")
+        } else if has("stale-cache") {
+            ("Possible", "May expose stale cache values")
+        } else {
+            ("Possible", "Until the rollout ends")
+        }
+    }
+
+    fn eta(&self) -> String {
+        match (self.plan.summary.eta_seconds, self.plan.limits.slots_per_second) {
+            (Some((low, high)), _) => span(low, high),
+            (None, Some(rate @ 1..)) => format!("≥ {}", duration(self.plan.summary.slots.div_ceil(rate).into())),
+            _ => "Unknown".to_owned(),
+        }
+    }
+
+    fn rate_limits(&self) -> String {
+        let slots = self.plan.limits.slots_per_second.map(|rate| rate.counted("slot"));
+        let limits: Vec<_> = slots.into_iter().chain(self.plan.limits.bytes_per_second.map(Number::iec)).collect();
+        if limits.is_empty() { "No rate limit".to_owned() } else { format!("At most {}/s", limits.join("/s, ")) }
+    }
+
+    fn goal(&self) -> String {
+        let percent = |ppm: u32| format!("{}.{:02}%", ppm / 10_000, ppm / 100 % 100);
+        let goal = match self.plan.intent.goal {
+            GoalView::Balance { tolerance_ppm: 0 } => "Balance slots exactly".to_owned(),
+            GoalView::Balance { tolerance_ppm } => format!("Balance slots within {}", percent(tolerance_ppm)),
+            GoalView::BalanceAbove { trigger_ppm } => {
+                format!("Balance slots if a shard deviates by more than {}", percent(trigger_ppm))
+            }
+            GoalView::DrainOnly {} => "Only empty the draining shards".to_owned(),
+            GoalView::Budget { max_moves } => format!("Best balance with {}", max_moves.counted("move")),
+            GoalView::BalanceLoad { metric, tolerance_ppm } => {
+                format!("Balance {} within {}", metric.as_str(), percent(tolerance_ppm))
+            }
+        };
+        let Some(load) = &self.plan.load else { return goal };
+        format!("{goal}. The largest deviation goes from {} to {}", percent(load.before_ppm), percent(load.reached_ppm))
+    }
+
+    fn authors(&self) -> String {
+        let authors: BTreeSet<_> = self.plan.authors.iter().chain([&self.plan.author]).collect();
+        authors.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ")
+    }
+
+    fn related(&self) -> Vec<(&'static str, &PlanId)> {
+        let plan = self.plan;
+        let all = [("Replaces", &plan.supersedes), ("Reverts", &plan.reverts)];
+        all.into_iter().filter_map(|(label, id)| Some((label, id.as_ref()?))).collect()
+    }
+
+    fn state(&self) -> &'static str {
+        match self.plan.rollout_state {
+            Some(state) => state.as_str(),
+            None if self.plan.freshness.fresh => self.plan.state.as_str(),
+            None => "stale",
+        }
+    }
+
+    const fn is_open(&self) -> bool {
+        matches!(self.plan.state, PlanState::Proposed | PlanState::Approved)
+    }
+
+    const fn is_preview(&self) -> bool {
+        matches!(self.mode, Mode::Preview)
+    }
+
+    const fn reviewer(&self) -> Option<Reviewer<'a>> {
+        if let Mode::Interactive(reviewer) = self.mode { Some(reviewer) } else { None }
+    }
+
+    fn has_failures(&self) -> bool {
+        self.plan.checks.iter().any(|check| check.level == CheckLevel::Fail)
+    }
+
+    const fn guidance(&self) -> &'static str {
+        match self.plan.state {
+            PlanState::Proposed => "An approval applies to this exact plan. No slot moves until an operator starts it.",
+            PlanState::Approved => "The plan is approved. An operator can start the rollout.",
+            PlanState::Running => "The rollout has started.",
+            PlanState::Superseded => "A newer plan has replaced this one and needs its own review.",
+            PlanState::Aborted => "The rollout was aborted. A new plan can continue its changes.",
+            _ if self.plan.rollout_state.is_some() => "The rollout has ended.",
+            _ => "The plan was closed before any slot moved.",
+        }
+    }
+
+    fn require_startable(&self, button: Button) -> Button {
+        button
+            .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
+            .disable_if(self.has_failures(), "A check failed. Fix the cause, then refresh the plan.")
+    }
+
+    fn approve_button(&self, user: &WhoAmI) -> Button {
+        let plan = self.plan;
+        self.require_startable(Button::new("approve", "Approve", "primary"))
+            .require(user, Permission::Review)
+            .disable_if(
+                plan.authors.contains(&user.name) && !plan.author_may_approve,
+                "You are an author of this plan, so another user must approve it.",
+            )
+            .disable_if(plan.approvals.iter().any(|approval| approval.by == user.name), "You have already approved.")
+    }
+
+    fn can_approve(&self) -> bool {
+        self.plan.state == PlanState::Proposed
+            && self.reviewer().is_some_and(|reviewer| self.approve_button(reviewer.user).is_enabled())
+    }
+
+    fn buttons(&self) -> Buttons {
+        let mut buttons = Vec::new();
+        let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
+        let path = review_path(&cluster.name, &self.plan.id);
+        let refresh = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
+        match self.plan.state {
+            PlanState::Proposed => buttons.push(self.approve_button(user)),
+            PlanState::Approved => {
+                let start = Button::new("start", "Start rollout", "primary").page_of(&path);
+                buttons.push(self.require_startable(start).require(user, Permission::Operate));
+            }
+            PlanState::Aborted => buttons.push(refresh("continue", "Propose the rest")),
+            _ => {}
+        }
+        if self.is_open() {
+            if !self.plan.freshness.fresh || self.has_failures() {
+                buttons.push(refresh("refresh", "Refresh plan"));
+            }
+            let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
+            buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));
+            if user.role.may(Permission::Operate) {
+                buttons.push(close("withdraw", "Withdraw", ""));
+            }
+        } else if self.plan.rollout_state.is_some() {
+            buttons.push(Button::new("rollout", "View rollout", "").page_of(&path));
+        }
+        Buttons { buttons }
+    }
+}
+
+/// Returns the shard's fair share of slots, rounded to the nearest integer. `shard.quota` holds the exact share as
+/// text, such as `4096` or `16384/3`.
+fn quota(shard: &ShardChangeView) -> u32 {
+    let rounded = || {
+        let (numerator, denominator) = shard.quota.split_once('/').unwrap_or((&shard.quota, "1"));
+        let denominator: u32 = denominator.parse().ok()?;
+        numerator.parse::<u32>().ok()?.checked_add(denominator / 2)?.checked_div(denominator)
+    };
+    rounded().unwrap_or(shard.target)
+}

@@ -1,0 +1,98 @@
+//! The rollout page.
+
+use askama::Template;
+use slotkeeper_core::domain::{Instant, Permission, RolloutState, RolloutVerb, SlotSet};
+use slotkeeper_core::wire::RolloutView;
+use slotkeeper_core::wire::plan::MoveView;
+
+use super::form::{Button, Buttons};
+use super::slot_map::SlotMap;
+use super::text::{Number, ToHtml, Words};
+use super::{Review, Reviewer, review_path};
+use crate::format::{duration, span};
+
+#[derive(Template)]
+#[template(path = "rollout.html")]
+pub struct RolloutPage<'a> {
+    pub review: Review<'a>,
+    pub reviewer: Reviewer<'a>,
+    pub rollout: &'a RolloutView,
+    /// The slots that have reached their target.
+    pub moved: SlotSet,
+    pub now: Instant,
+}
+
+impl RolloutPage<'_> {
+    fn moved(&self, entry: &MoveView) -> usize {
+        entry.ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.moved.contains(*slot)).count()
+    }
+
+    fn map(&self) -> SlotMap {
+        let cells = self.review.cells(true, |slot| self.moved.contains(slot));
+        SlotMap::new("Slots moved so far", &cells, &self.review.shards)
+    }
+
+    fn percent(&self) -> u32 {
+        let progress = &self.rollout.progress;
+        let by_actions = 100 * progress.actions_done / progress.actions_total.max(1);
+        (100 * progress.slots_done).checked_div(progress.slots_total).unwrap_or(by_actions)
+    }
+
+    fn elapsed_seconds(&self) -> u64 {
+        self.rollout.ended_at.map_or(self.now, |time| time.0).since_ms(self.rollout.started_at.0) / 1000
+    }
+
+    fn elapsed(&self) -> String {
+        duration(self.elapsed_seconds())
+    }
+
+    fn rate(&self) -> String {
+        let tenths = u64::from(self.rollout.progress.slots_done) * 10 / self.elapsed_seconds().max(1);
+        format!("{}.{}", (tenths / 10).grouped(), tenths % 10)
+    }
+
+    /// Formats the rollout's remaining time. Uses the controller's estimate if there is one, and otherwise extrapolates
+    /// from the average rate so far.
+    fn eta(&self) -> String {
+        let progress = &self.rollout.progress;
+        let remaining = u64::from(progress.slots_total - progress.slots_done);
+        match (self.rollout.eta_seconds, (remaining * self.elapsed_seconds()).checked_div(progress.slots_done.into())) {
+            (Some((low, high)), _) => span(low, high),
+            (None, Some(seconds)) if self.rollout.state == RolloutState::Running => format!("~{}", duration(seconds)),
+            _ => "–".to_owned(),
+        }
+    }
+
+    fn rate_limit(&self) -> String {
+        match (self.rollout.slots_per_second, self.rollout.slots_per_second_max) {
+            (Some(rate), _) => format!("Throttled to {} per second.", rate.counted("slot")),
+            (None, Some(rate)) => format!("The approved rate is {} per second.", rate.counted("slot")),
+            (None, None) => "The slot rate is not limited.".to_owned(),
+        }
+    }
+
+    const fn can_operate(&self) -> bool {
+        self.reviewer.user.role.may(Permission::Operate)
+    }
+
+    fn buttons(&self) -> Buttons {
+        let path = review_path(&self.reviewer.cluster.name, &self.rollout.plan);
+        let allows = |verb| self.rollout.state.after(verb).is_some();
+        let resume = Button::new("resume", "Resume", "primary");
+        let buttons = [
+            if allows(RolloutVerb::Pause) {
+                Some(Button::new("pause", "Pause", "primary"))
+            } else if self.rollout.cause.is_some() {
+                // Link to the confirmation page instead of resuming directly. The user may have to acknowledge what
+                // stopped the rollout, even during an abort or a rollback.
+                Some(resume.page_of(&path))
+            } else {
+                allows(RolloutVerb::Resume).then_some(resume)
+            },
+            allows(RolloutVerb::Abort).then(|| Button::new("abort", "Abort", "danger").page_of(&path)),
+            allows(RolloutVerb::RollBack).then(|| Button::new("rollback", "Roll back", "danger").page_of(&path)),
+        ];
+        let buttons = buttons.into_iter().flatten();
+        Buttons { buttons: buttons.map(|button| button.require(self.reviewer.user, Permission::Operate)).collect() }
+    }
+}

@@ -1,0 +1,196 @@
+//! The names and colours of shards, shared by all pictures and tables of a page.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{ShardId, ShardState, Topology};
+use slotkeeper_core::wire::PlanView;
+use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
+
+use super::text::{Markup, Number, Words, escape};
+
+/// CSS classes of the shard colours. If a page has more shards than colours, it colours them by role instead, such as
+/// source or target.
+const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
+/// The length of a Redis node ID.
+const REDIS_ID_BYTES: usize = 40;
+
+#[derive(Default)]
+pub struct Shards<'a> {
+    /// The address of each shard's primary, by shard ID.
+    primaries: BTreeMap<&'a str, String>,
+    /// The address of each node, by node ID.
+    nodes: BTreeMap<&'a str, String>,
+    classes: BTreeMap<&'a str, &'static str>,
+    /// The `(CSS class, legend label)` of each shard role, such as source or target. Empty if every shard has its own
+    /// colour.
+    roles: &'static [(&'static str, &'static str)],
+    /// The ID of the highlighted shard, or an empty string if there is none. `None` if the page does not support
+    /// selection.
+    selected: Option<&'a str>,
+}
+
+impl<'a> Shards<'a> {
+    pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
+        let roles =
+            &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
+        let mut shards = Self { roles, selected, ..Self::default() };
+        let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
+        let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
+        for shard in &plan.shards {
+            let class = match (sources.contains(&shard.id), targets.contains(&shard.id)) {
+                (true, true) => "both",
+                (true, false) => "source",
+                (false, true) => "target",
+                (false, false) => "unchanged",
+            };
+            let nodes = shard.nodes.iter().zip(&shard.addresses);
+            shards.insert(&shard.id, class, nodes.map(|(id, address)| (id.as_str(), address.to_string())).collect());
+        }
+        shards.with_palette()
+    }
+
+    pub fn of_topology(topology: &'a Topology, selected: Option<&'a str>) -> Self {
+        let roles = &[("active", "Active"), ("source", "Draining")];
+        let mut shards = Self { roles, selected, ..Self::default() };
+        for shard in &topology.shards {
+            let class = if shard.state == ShardState::Draining { "source" } else { "active" };
+            let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
+            shards.insert(&shard.id, class, nodes.map(|node| (node.id.as_str(), node.to_string())).collect());
+        }
+        shards.with_palette()
+    }
+
+    fn insert(&mut self, id: &'a ShardId, class: &'static str, nodes: Vec<(&'a str, String)>) {
+        self.classes.insert(id.as_str(), class);
+        self.primaries.extend(nodes.first().map(|(_, address)| (id.as_str(), address.clone())));
+        self.nodes.extend(nodes);
+    }
+
+    fn with_palette(mut self) -> Self {
+        if self.classes.len() <= PALETTE.len() {
+            let mut ids: Vec<_> = self.classes.keys().copied().collect();
+            ids.sort_by_key(|id| (!self.primaries.contains_key(id), self.primaries.get(id)));
+            self.classes = ids.into_iter().zip(PALETTE).collect();
+            self.roles = &[];
+        }
+        self
+    }
+
+    /// Returns the primary's `host:port`, or the shard ID if the address is unknown.
+    pub(super) fn name<'b>(&'b self, id: &'b ShardId) -> &'b str {
+        address(&self.primaries, id.as_str())
+    }
+
+    /// Returns a sort key that puts `10.0.0.9` before `10.0.0.10`, by padding each number.
+    pub(super) fn order(&self, id: &ShardId) -> Vec<u8> {
+        let mut key = Vec::new();
+        for run in self.name(id).as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit()) {
+            if run[0].is_ascii_digit() {
+                key.resize(key.len() + 5_usize.saturating_sub(run.len()), b'0');
+            }
+            key.extend_from_slice(run);
+        }
+        key
+    }
+
+    pub(super) fn is_selected(&self, id: &ShardId) -> bool {
+        self.selected == Some(id.as_str())
+    }
+
+    pub(super) fn class(&self, id: &ShardId) -> &'static str {
+        if self.is_selected(id) { "selected" } else { self.classes.get(id.as_str()).copied().unwrap_or("unchanged") }
+    }
+
+    /// Renders the shard's colour and name, as a link that toggles its selection if the page supports that.
+    pub(super) fn chip(&self, id: &ShardId) -> Markup {
+        let class = self.class(id);
+        let name = escape(self.name(id));
+        let title = escape(id);
+        // Messages refer to shards by ID, so show the ID next to the address, unless the ID is too long.
+        let has_alias = id.as_str().len() <= 20 && self.name(id) != id.as_str();
+        let alias = if has_alias { format!(r#" <span class="muted wide">{title}</span>"#) } else { String::new() };
+        let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}{alias}"#);
+        Markup(match self.selected {
+            None => format!("<span {content}</span>"),
+            Some(_) if self.is_selected(id) => format!(r#"<a href="?#map" {content}</a>"#),
+            Some(_) => format!(r#"<a href="?shard={title}#map" {content}</a>"#),
+        })
+    }
+
+    /// Returns the class and label of each colour in use.
+    pub(super) fn legend(&self) -> Vec<(&'static str, &str)> {
+        let mut legend: Vec<(&'static str, &str)> = self.roles.to_vec();
+        legend.retain(|(role, _)| self.classes.values().any(|class| class == role));
+        for (&id, &class) in &self.classes {
+            if self.selected == Some(id) {
+                legend.push(("selected", address(&self.primaries, id)));
+            } else if self.roles.is_empty() {
+                legend.push((class, address(&self.primaries, id)));
+            }
+        }
+        legend.sort_by_key(|(_, label)| *label);
+        legend
+    }
+
+    /// Renders a bar for the shard's `slots`, a thinner bar for its count `before` the plan, and a tick mark at its
+    /// `target` count. The full width represents `max` slots.
+    pub(super) fn bar(&self, id: &ShardId, before: Option<u32>, slots: u32, target: u32, max: u32) -> Markup {
+        let x = |count: u32| u64::from(count) * 148 / u64::from(max.max(1));
+        let y = if before.is_some() { 8 } else { 5 };
+        Markup(format!(
+            "<svg class=\"bar {}\" aria-hidden=\"true\"><rect class=\"before\" y=\"2\" width=\"{}\" height=\"5\"/>\
+             <rect y=\"{y}\" width=\"{}\" height=\"8\"/>\
+             <rect class=\"tick\" x=\"{}\" width=\"2\" height=\"18\"/></svg>",
+            self.class(id),
+            x(before.unwrap_or(0)),
+            x(slots),
+            x(target),
+        ))
+    }
+
+    /// Replaces each Redis ID in a message with the node's address. If the message already contains that address, the
+    /// ID is abbreviated instead.
+    pub(super) fn describe(&self, message: &str) -> String {
+        let is_separator = |c: char| !c.is_ascii_alphanumeric();
+        let mut text = String::new();
+        for part in message.split_inclusive(is_separator) {
+            let word = part.trim_end_matches(is_separator);
+            // A shard's ID is usually the node ID of its first primary. After a failover, the ID could mean the shard
+            // (at the new primary's address) or the old primary. Leave such an ambiguous ID unchanged.
+            let name = match (self.primaries.get(word), self.nodes.get(word)) {
+                (Some(primary), Some(node)) if primary != node => None,
+                (primary, node) => primary.or(node),
+            };
+            text += match name.filter(|_| word.len() == REDIS_ID_BYTES) {
+                Some(name) if message.contains(name.as_str()) => &word[..8],
+                Some(name) => name.as_str(),
+                None => word,
+            };
+            text += &part[word.len()..];
+        }
+        text.sentence()
+    }
+
+    pub(super) fn action(&self, action: &ActionView) -> String {
+        let node = |id: &slotkeeper_core::domain::NodeId| address(&self.nodes, id.as_str()).to_owned();
+        match &action.kind {
+            ActionKindView::MoveSlots { from, to, ranges } => {
+                let slots: usize = ranges.iter().map(|range| range.count()).sum();
+                format!("Move {} from {} to {}", slots.counted("slot"), self.name(from), self.name(to))
+            }
+            ActionKindView::AssignSlots { to, .. } => format!("Assign slots to {} without their keys", self.name(to)),
+            ActionKindView::Promote { from, to, .. } => format!("Promote {} in place of {}", node(to), node(from)),
+            ActionKindView::SetReplicaOf { node: id, shard } => {
+                format!("Make {} a replica of {}", node(id), self.name(shard))
+            }
+            ActionKindView::RepairNode { node: id, repair } => {
+                format!("{} node {}", repair.as_str(), node(id)).sentence()
+            }
+            ActionKindView::RepairSlot { slot, owner } => format!("Repair slot {slot} at {}", self.name(owner)),
+        }
+    }
+}
+
+fn address<'a>(addresses: &'a BTreeMap<&str, String>, id: &'a str) -> &'a str {
+    addresses.get(id).map_or(if id.len() == REDIS_ID_BYTES { &id[..8] } else { id }, String::as_str)
+}

@@ -1,0 +1,58 @@
+//! Draws the 16,384 slots as a 128 × 128 grid, with one SVG path per shard.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use askama::Template;
+use slotkeeper_core::domain::ShardId;
+
+use super::Shards;
+use super::text::Number;
+
+const SIDE: usize = 128;
+
+/// A slot's owner, and whether the slot is dimmed. A cell that is `None` is drawn blank.
+pub type Cell<'a> = Option<(&'a ShardId, bool)>;
+
+#[derive(Template)]
+#[template(path = "slot_map.html")]
+pub struct SlotMap {
+    label: &'static str,
+    paths: Vec<ShardPath>,
+}
+
+struct ShardPath {
+    shard: ShardId,
+    class: String,
+    title: String,
+    outline: String,
+}
+
+impl SlotMap {
+    /// Builds the slot map from `cells`, which has one entry per slot, in slot order.
+    pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &Shards<'_>) -> Self {
+        let mut outlines = BTreeMap::<_, (usize, String, usize)>::new();
+        for (y, row) in cells.chunks(SIDE).enumerate() {
+            let mut x = 0;
+            for run in row.chunk_by(PartialEq::eq) {
+                if let Some(cell) = run[0] {
+                    let (_, outline, slots) = outlines.entry(cell).or_insert((y * SIDE + x, String::new(), 0));
+                    let _ = write!(outline, "M{x} {y}h{}v1H{x}z", run.len());
+                    *slots += run.len();
+                }
+                x += run.len();
+            }
+        }
+        // Sort the paths by first slot. The stylesheet shades every second path, so adjacent shards of the same colour
+        // can then be told apart.
+        let mut outlines: Vec<_> = outlines.into_iter().collect();
+        outlines.sort_by_key(|(_, (first_slot, _, _))| *first_slot);
+        let paths = outlines.into_iter().map(|((shard, dimmed), (_, outline, slots))| ShardPath {
+            shard: shard.clone(),
+            class: format!("{}{}", shards.class(shard), if dimmed { " unmoved" } else { "" }),
+            title: format!("{}: {}", shards.name(shard), slots.counted("slot")),
+            outline,
+        });
+        Self { label, paths: paths.collect() }
+    }
+}

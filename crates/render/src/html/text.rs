@@ -1,0 +1,123 @@
+//! Formatting methods for templates.
+
+use std::fmt;
+
+use askama::filters::{Html, HtmlSafe};
+use slotkeeper_core::domain::SlotRange;
+use slotkeeper_core::wire::{MemberView, Timestamp};
+
+use crate::format::{duration, iec};
+
+/// HTML that a template inserts without escaping. Text in it must have passed through [`escape`].
+pub struct Markup(pub String);
+
+impl HtmlSafe for Markup {}
+
+impl fmt::Display for Markup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+pub fn escape(text: impl fmt::Display) -> impl fmt::Display {
+    let Ok(escaped) = askama::filters::escape(text, Html);
+    escaped
+}
+
+pub trait Number: Copy + fmt::Display + TryInto<u64> {
+    /// Formats the number with thousands separators: `16,384`.
+    fn grouped(self) -> String {
+        let mut digits = self.to_string();
+        for position in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
+            digits.insert(position, ',');
+        }
+        digits
+    }
+
+    /// Formats the number with a singular or plural noun: `1 slot`, `4,096 slots`.
+    fn counted(self, noun: &str) -> String {
+        let number = self.grouped();
+        format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+    }
+
+    /// Formats a byte count in binary units: `9.7 GiB`.
+    fn iec(self) -> String {
+        iec(self.try_into().unwrap_or(u64::MAX))
+    }
+}
+
+impl Number for u32 {}
+impl Number for u64 {}
+impl Number for usize {}
+
+pub trait Words {
+    /// Capitalizes the first word, unless it looks like an identifier or an address.
+    fn sentence(&self) -> String;
+    /// Renders the name of a state as a coloured label.
+    fn badge(&self) -> Markup;
+}
+
+impl Words for str {
+    fn sentence(&self) -> String {
+        let mut text = self.to_owned();
+        let is_word = self.bytes().take_while(|byte| *byte != b' ').all(|byte| byte.is_ascii_lowercase());
+        if let Some(first) = text.get_mut(..1).filter(|_| is_word) {
+            first.make_ascii_uppercase();
+        }
+        text
+    }
+
+    fn badge(&self) -> Markup {
+        let tone = match self {
+            "approved" | "succeeded" | "healthy" | "passed" | "new" => "good",
+            "proposed" | "running" | "leader" | "moving" => "info",
+            "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" => "warn",
+            "failed"
+            | "action failed"
+            | "blocked"
+            | "rejected"
+            | "completed_with_data_loss"
+            | "drift"
+            | "unreachable"
+            | "unhealthy"
+            | "lost" => "bad",
+            _ => "",
+        };
+        let label = if self == "proposed" { "awaiting review" } else { self };
+        Markup(format!(r#"<span class="badge {tone}">{}</span>"#, escape(label.replace('_', " ").sentence())))
+    }
+}
+
+pub trait ToHtml {
+    fn html(&self) -> Markup;
+}
+
+impl ToHtml for Timestamp {
+    fn html(&self) -> Markup {
+        let time = self.to_string();
+        Markup(format!(r#"<time datetime="{time}" title="{time}">{} {} UTC</time>"#, &time[..10], &time[11..16]))
+    }
+}
+
+/// Renders slot ranges as a comma-separated list. More than three ranges go in a collapsed `<details>` element.
+impl ToHtml for [SlotRange] {
+    fn html(&self) -> Markup {
+        let list = self.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        Markup(match self.len() {
+            0 => "None".to_owned(),
+            1..=3 => list,
+            count => format!("<details><summary>{}</summary>{list}</details>", count.counted("range")),
+        })
+    }
+}
+
+/// Describes the member's last contact with the leader.
+impl ToHtml for MemberView {
+    fn html(&self) -> Markup {
+        match self.last_contact_ms.or(self.leader.then_some(0)) {
+            Some(0..3000) => Markup("Just now".to_owned()),
+            Some(ms) => Markup(format!("{} ago {}", duration(ms / 1000), "unreachable".badge())),
+            None => "unknown".badge(),
+        }
+    }
+}

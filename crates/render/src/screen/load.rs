@@ -1,0 +1,189 @@
+//! The cost and load sections of the plan screen.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use slotkeeper_core::domain::{LoadMetric, ShardId, ShardState, Tolerance};
+use slotkeeper_core::wire::plan::{CostView, LoadView, PlanView, ShardChangeView};
+
+use super::{ShortIds, WIDTH, fit};
+use crate::format::{iec, si};
+use crate::text::{escape, plural, wrap};
+
+/// Maximum number of shards listed without `--full`.
+const SHARDS_SHOWN: usize = 20;
+const NOTE_WIDTH: usize = 11;
+
+/// Formats the cost and load lines of the summary.
+pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
+    let mut text = String::new();
+    if let Some(costs) = &plan.costs {
+        let cost = |cost: &CostView| format!("{} ranges, {} moved", cost.ranges, iec(cost.bytes));
+        let (chosen, other) = match costs.objective.as_str() {
+            "bytes" => ("bytes", "ranges"),
+            _ => ("ranges", "bytes"),
+        };
+        let _ =
+            writeln!(text, "  minimizing {chosen} (chosen): {} | {other}: {}", cost(&costs.chosen), cost(&costs.other));
+    }
+    if let Some(load) = &plan.load {
+        if load.costs.ranges != load.costs.moves {
+            for (objective, cost) in load.costs.by_objective() {
+                let mark = if objective == load.costs.objective { " (chosen)" } else { "" };
+                let mut moved = vec![plural(cost.slots, "slot")];
+                moved.extend(cost.keys.map(|keys| format!("{} keys", si(keys))));
+                moved.extend(cost.bytes.map(iec));
+                let name = objective.as_str();
+                let ranges = plural(cost.ranges, "range");
+                let _ = writeln!(text, "  --objective {name:6}  leaves {ranges}; moves {}{mark}", moved.join(", "));
+            }
+        }
+        let percent = |ppm| Tolerance(ppm).percent();
+        let _ = writeln!(
+            text,
+            "  {}: largest deviation {} % -> {} % (tolerance {} %)",
+            load.metric.as_str(),
+            percent(load.before_ppm),
+            percent(load.reached_ppm),
+            percent(load.requested_ppm)
+        );
+        if let Some(message) = &load.unreached {
+            let message = format!("NOT REACHED: {}", names.shorten(&escape(message)));
+            for line in wrap(&message, WIDTH - 2) {
+                let _ = writeln!(text, "  {line}");
+            }
+        }
+    }
+    text
+}
+
+/// Formats a line that names the shard whose slot count is farthest from its weighted share, both before and after the
+/// plan. Returns an empty string if there is no change to report.
+pub(super) fn farthest(plan: &PlanView, names: &ShortIds) -> String {
+    let worst = &plan.summary.worst_deviation;
+    let is_same = worst.before == worst.after;
+    if is_same && (worst.after == 0 || plan.shards.iter().all(|shard| shard.before == shard.after)) {
+        return String::new();
+    }
+    let describe = |excess: i64, slots: fn(&ShardChangeView) -> u32| {
+        if excess == 0 {
+            return Some("none".to_owned());
+        }
+        let shard = plan.shards.iter().find(|shard| deviation(shard, slots(shard)) == Some(excess))?;
+        let direction = if excess < 0 { "few" } else { "many" };
+        let slots = plural(excess.unsigned_abs(), "slot");
+        Some(format!("{}, {slots} too {direction}", names.show(shard.id.as_str())))
+    };
+    let (Some(before), Some(after)) =
+        (describe(worst.before, |shard| shard.before), describe(worst.after, |shard| shard.after))
+    else {
+        return String::new();
+    };
+    let message = format!("largest deviation: {before}; afterwards {after}");
+    wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect()
+}
+
+/// Returns how far `slots` is above (positive) or below the shard's weighted share of the slots, rounded toward zero.
+/// Returns `None` if `shard.quota` is not a valid fraction.
+fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
+    let (numerator, denominator) = shard.quota.split_once('/').unwrap_or((&shard.quota, "1"));
+    let numerator = numerator.parse::<i128>().ok()?;
+    let denominator = denominator.parse::<i128>().ok()?;
+    if denominator == 0 {
+        return None;
+    }
+    i64::try_from((i128::from(slots) * denominator - numerator) / denominator).ok()
+}
+
+/// Formats a table of each shard's load before and after the plan, the deviation from its weighted share, and the
+/// minimum and maximum load allowed.
+pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortIds, everything: bool) -> String {
+    let shown = if everything { load.shards.len() } else { load.shards.len().min(SHARDS_SHOWN) };
+    let amount = |amount: u64| match load.metric {
+        LoadMetric::Bytes => iec(amount),
+        LoadMetric::Keys | LoadMetric::Ops => amount.to_string(),
+    };
+    let shares = Shares::of(load, changes);
+    let mut rows: Vec<[String; 7]> = load.shards[..shown]
+        .iter()
+        .map(|shard| {
+            let deviation = |amount| shares.deviation(&shard.shard, amount);
+            let before = amount(shard.before);
+            let after = amount(shard.after);
+            let name = names.show(shard.shard.as_str()).to_owned();
+            [name, before, deviation(shard.before), after, deviation(shard.after), amount(shard.min), amount(shard.max)]
+        })
+        .collect();
+    let head = ["LOAD", "BEFORE", "DEV", "AFTER", "DEV", "MIN", "MAX"];
+    let widest = |column: usize| {
+        let cells = rows.iter().map(|row| row[column].chars().count());
+        cells.chain([head[column].len()]).max().unwrap_or(0)
+    };
+    let mut widths: [usize; 7] = std::array::from_fn(widest);
+    let numbers_width: usize = widths[1..].iter().map(|width| width + 2).sum();
+    widths[0] = widths[0].min(WIDTH.saturating_sub(numbers_width + NOTE_WIDTH).clamp(8, 30));
+    for row in &mut rows {
+        row[0] = fit(&row[0], widths[0]);
+    }
+    let line = |cells: [&str; 7]| {
+        let mut text = format!("{:width$}", cells[0], width = widths[0]);
+        for (cell, width) in cells.into_iter().zip(widths).skip(1) {
+            let _ = write!(text, "  {cell:>width$}");
+        }
+        text
+    };
+    let mut text = line(head) + "\n";
+    for (row, shard) in rows.iter().zip(&load.shards) {
+        let hot = load.hot.iter().filter(|hot| hot.shard == shard.shard).count();
+        let note = if !(shard.min..=shard.max).contains(&shard.after) {
+            "   outside"
+        } else if hot > 0 {
+            "   hot slot"
+        } else {
+            ""
+        };
+        let _ = writeln!(text, "{}{note}", line(std::array::from_fn(|column| row[column].as_str())));
+    }
+    if shown < load.shards.len() {
+        let _ = writeln!(text, "… and {} more (--full lists all)", load.shards.len() - shown);
+    }
+    text
+}
+
+/// The inputs for each shard's target load, which is `load * weight / total_weight`. `load` excludes the load that must
+/// stay on draining or zero-weight shards.
+struct Shares<'a> {
+    weights: BTreeMap<&'a ShardId, i128>,
+    total_weight: i128,
+    load: i128,
+}
+
+impl<'a> Shares<'a> {
+    fn of(load: &LoadView, changes: &'a [ShardChangeView]) -> Self {
+        let active = changes.iter().filter(|change| change.state == ShardState::Active);
+        let weights: BTreeMap<&ShardId, i128> =
+            active.map(|change| (&change.id, i128::from(change.weight.get()))).filter(|(_, w)| *w > 0).collect();
+        let excluded = load.shards.iter().filter(|shard| !weights.contains_key(&shard.shard));
+        let kept: i128 = excluded.map(|shard| i128::from(shard.min)).sum();
+        Self { total_weight: weights.values().sum(), load: i128::from(load.total) - kept, weights }
+    }
+
+    /// Formats how far the load `amount` is from the shard's target load, such as `+1.9%`. Returns an empty string if
+    /// the target is zero.
+    fn deviation(&self, shard: &ShardId, amount: u64) -> String {
+        let target = self.weights.get(shard).map_or(0, |weight| weight * self.load);
+        if target <= 0 {
+            return String::new();
+        }
+        let excess = i128::from(amount) * self.total_weight - target;
+        let tenths = (excess.abs() * 1000 + target / 2) / target;
+        let sign = if tenths == 0 {
+            ""
+        } else if excess < 0 {
+            "-"
+        } else {
+            "+"
+        };
+        format!("{sign}{}.{}%", tenths / 10, tenths % 10)
+    }
+}

@@ -1,0 +1,93 @@
+//! Renders a plan as GitHub Flavored Markdown, for a ticket or pull request.
+
+use std::fmt::Write as _;
+
+use slotkeeper_core::domain::CheckLevel;
+
+use super::labels::Labels;
+use super::{Screen, ShortIds, sections};
+use crate::format::signed;
+use crate::text::escape;
+
+impl Screen<'_> {
+    /// Renders the same sections as [`Self::render`], with the shards and checks as tables.
+    #[must_use]
+    pub fn markdown(&self) -> String {
+        let plan = self.plan;
+        let names = ShortIds::of_plan(self.plan);
+        let mut text = format!("# Plan {}: {}\n\n", plan.id, inline(&sections::title(plan, &names)));
+        text += &code_block(&format!("{}{}\n{}", self.header(&names), self.changes(), self.summary(&names)));
+        text += &self.shard_table(&names);
+        if let Some(load) = &plan.load {
+            text += "\n## Load\n\n";
+            text += &code_block(&super::load::loads(load, &plan.shards, &names, self.full));
+        }
+        text += &self.check_table(&names);
+        if !plan.actions.is_empty() {
+            text += "\n## Moves\n\n";
+            text += &code_block(&self.moves(&names));
+        }
+        text + "\n## Next steps\n\n" + &code_block(&self.footer())
+    }
+
+    fn shard_table(&self, names: &ShortIds) -> String {
+        let mut text =
+            "\n## Shards\n\n| Shard | Weight | Before | After | Change | Note |\n|---|--:|--:|--:|--:|---|\n"
+                .to_owned();
+        let labels = Labels::of(self.plan, names);
+        let shown = self.shown_shards();
+        for shard in &shown {
+            let name = labels.shard(&shard.id, usize::MAX);
+            let note = self.shard_note(shard);
+            let flag = if self.is_new(shard) { " (new)" } else { "" };
+            let weight = shard.weight.get();
+            let before = shard.before;
+            let after = shard.after;
+            let change = signed(i64::from(after) - i64::from(before));
+            let _ = writeln!(text, "| `{name}`{flag} | {weight} | {before} | {after} | {change} | {note} |");
+        }
+        if shown.len() < self.plan.shards.len() {
+            let _ = writeln!(text, "\n… and {} more (`?full=true` lists all)", self.plan.shards.len() - shown.len());
+        }
+        text
+    }
+
+    fn check_table(&self, names: &ShortIds) -> String {
+        let mut text = "\n## Checks\n\n| Result | Code | Check | Details |\n|---|---|---|---|\n".to_owned();
+        for check in &self.plan.checks {
+            let result = match check.level {
+                CheckLevel::Ok => "ok",
+                CheckLevel::Warn if check.needs_ack && !sections::is_acknowledged(self.plan, check) => {
+                    "**WARN** (needs ack)"
+                }
+                CheckLevel::Warn => "**WARN**",
+                CheckLevel::Fail => "**FAIL**",
+            };
+            let code = inline(&check.code);
+            let name = inline(&check.name);
+            let _ = writeln!(text, "| {result} | {code} | {name} | {} |", inline(&names.shorten(&check.message)));
+        }
+        text
+    }
+}
+
+/// Escapes untrusted text for a heading or table cell.
+fn inline(text: &str) -> String {
+    escape(text).chars().flat_map(|c| r"\`*_[]<>|&~$".contains(c).then_some('\\').into_iter().chain([c])).collect()
+}
+
+/// Wraps newline-terminated text in a fence that is longer than any run of backticks in the text.
+fn code_block(text: &str) -> String {
+    let longest_run = text.split(|c| c != '`').map(str::len).max().unwrap_or(0);
+    let fence = "`".repeat(longest_run.max(2) + 1);
+    format!("{fence}text\n{text}{fence}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn untrusted_text_cannot_add_markup() {
+        assert_eq!(super::inline("a|b\n<img> [x](y)"), r"a\|b\\n\<img\> \[x\](y)");
+        assert_eq!(super::code_block("````\n# x\n"), "`````text\n````\n# x\n`````\n");
+    }
+}

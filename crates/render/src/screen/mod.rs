@@ -1,0 +1,234 @@
+//! Renders a plan for review, followed by the next command to run.
+
+mod load;
+mod sections;
+mod labels;
+mod markdown;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Write as _;
+
+pub use sections::next;
+use slotkeeper_core::domain::{CheckLevel, Instant, PlanState};
+use slotkeeper_core::wire::plan::PlanView;
+use slotkeeper_planner::METHOD_CHECK;
+
+use crate::short_ids::ShortIds;
+use crate::text::{Style, WIDTH, escape, wrap};
+
+/// Maximum number of changes listed without `--full`.
+const CHANGES_SHOWN: usize = 10;
+
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
+pub struct Screen<'a> {
+    pub plan: &'a PlanView,
+    pub cluster: &'a str,
+    /// Flags to include in suggested commands, such as ` --cluster prod`. May be empty.
+    pub global_flags: &'a str,
+    pub now: Instant,
+    /// List every shard and range.
+    pub full: bool,
+    /// Do not truncate or wrap.
+    pub wide: bool,
+    /// Whether the plan is stored. False for a dry run.
+    pub stored: bool,
+    /// The file that the plan was read from, if any.
+    pub file: Option<&'a str>,
+    /// Use ANSI colors.
+    pub color: bool,
+}
+
+impl Screen<'_> {
+    #[must_use]
+    pub fn render(&self) -> String {
+        let names = if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) };
+        let mut text = self.header(&names);
+        text += &self.changes();
+        text.push('\n');
+        text += &self.summary(&names);
+        if !self.plan.shards.is_empty() {
+            text.push('\n');
+            text += &self.shards(&names);
+        }
+        if let Some(load) = &self.plan.load {
+            text.push('\n');
+            text += &load::loads(load, &self.plan.shards, &names, self.full || self.wide);
+        }
+        text.push('\n');
+        text += &self.checks();
+        if !self.plan.actions.is_empty() {
+            text.push('\n');
+            text += &self.moves(&names);
+        }
+        text.push('\n');
+        text += &self.footer();
+        text
+    }
+
+    fn paint(&self, style: Style, text: &str) -> String {
+        style.paint(self.color, text)
+    }
+
+    fn header(&self, names: &ShortIds) -> String {
+        let plan = self.plan;
+        let state = plan.state.as_str().to_uppercase().replace('_', " ");
+        let state = match plan.state {
+            PlanState::Proposed | PlanState::Approved => {
+                format!("{state} ({} of {} approvals)", plan.approvals.len(), plan.approvals_required)
+            }
+            _ => state,
+        };
+        let max_width = WIDTH.saturating_sub(plan.id.as_str().len() + state.chars().count() + 11);
+        let head = format!("Plan {}  \"{}\"", plan.id, fit(&sections::title(plan, names), max_width));
+        let padding = WIDTH.saturating_sub(head.chars().count() + state.chars().count()).max(1);
+        let mut text = format!("{head}{:padding$}{}\n", "", self.paint(state_style(plan.state), &state));
+        let created = sections::minute(plan.created_at);
+        let _ = write!(text, "cluster {} | by {} {created}", self.cluster, plan.author);
+        if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+            let _ = write!(text, " | {}", sections::expiry(plan.expires_at.0, self.now));
+        }
+        let _ = writeln!(text, "\ndigest {}", plan.digest);
+        let freshness = &plan.freshness;
+        let fresh = if plan.state.is_final() || self.file.is_some() {
+            String::new()
+        } else if freshness.fresh {
+            format!(", now {}: {}", freshness.epoch, self.paint(Style::Good, "FRESH"))
+        } else {
+            format!(", now {}: {}", freshness.epoch, self.paint(Style::Bad, "STALE"))
+        };
+        let _ = writeln!(text, "based on epoch {}{fresh}", plan.base.epoch);
+        if !plan.intent.reason.is_empty() {
+            // Reviewers need the full reason, so wrap it instead of truncating.
+            let reason = format!("reason: {}", names.shorten(&escape(&plan.intent.reason)));
+            let _ = writeln!(text, "{}", wrap(&reason, WIDTH).join("\n"));
+        }
+        for approval in &plan.approvals {
+            let _ = writeln!(text, "approved by {} {}", approval.by, sections::minute(approval.at));
+        }
+        if let Some(ended) = &plan.ended {
+            let reason = ended.reason.as_deref().map(|reason| format!(": {}", escape(reason))).unwrap_or_default();
+            let _ = writeln!(text, "ended by {} {}{reason}", ended.by, sections::minute(ended.at));
+        }
+        if !plan.limits.windows.is_empty() {
+            let windows: Vec<String> = plan.limits.windows.iter().map(ToString::to_string).collect();
+            let message = format!("maintenance windows: {} UTC", windows.join(", "));
+            let _ = writeln!(text, "{}", wrap(&message, WIDTH).join("\n"));
+        }
+        for (label, other) in
+            [("supersedes", &plan.supersedes), ("superseded by", &plan.superseded_by), ("reverts", &plan.reverts)]
+        {
+            if let Some(id) = other {
+                let _ = writeln!(text, "{label} {id}");
+            }
+        }
+        for change in freshness.changes.iter().filter(|_| !freshness.fresh) {
+            let message = format!("changed since: {}", escape(change));
+            let _ = writeln!(text, "  {}", wrap(&message, WIDTH - 4).join("\n    "));
+        }
+        text
+    }
+
+    fn changes(&self) -> String {
+        let plan = self.plan;
+        let mut text = String::new();
+        if plan.authors.len() > 1 {
+            let authors: Vec<String> = plan.authors.iter().map(ToString::to_string).collect();
+            let _ = writeln!(text, "{}", wrap(&format!("authors: {}", authors.join(", ")), WIDTH).join("\n"));
+        }
+        for (label, changes) in [("change", &plan.changes), ("discarded", &plan.discarded)] {
+            let names = if self.wide { ShortIds::full() } else { ShortIds::within(changes.iter().map(String::as_str)) };
+            let shown = if self.full || self.wide { changes.len() } else { CHANGES_SHOWN };
+            for change in changes.iter().take(shown) {
+                let line = format!("{label}: {}", names.shorten(&escape(change)));
+                let _ = writeln!(text, "{}", wrap(&line, WIDTH - 2).join("\n  "));
+            }
+            if changes.len() > shown {
+                let _ = writeln!(text, "{label}: {} more (--full lists them)", changes.len() - shown);
+            }
+        }
+        text
+    }
+
+    fn checks(&self) -> String {
+        let count = |level| self.plan.checks.iter().filter(|check| check.level == level).count();
+        let ok = count(CheckLevel::Ok);
+        let warn = count(CheckLevel::Warn);
+        let fail = count(CheckLevel::Fail);
+        let warn_style = if warn > 0 { Style::Warn } else { Style::Good };
+        let fail_style = if fail > 0 { Style::Bad } else { Style::Good };
+        let mut text = format!(
+            "CHECKS   ok {ok}   {}   {}\n",
+            self.paint(warn_style, &format!("WARN {warn}")),
+            self.paint(fail_style, &format!("FAIL {fail}"))
+        );
+        let shown: Vec<_> = self
+            .plan
+            .checks
+            .iter()
+            .filter(|check| self.full || self.wide || check.level != CheckLevel::Ok || check.name == METHOD_CHECK)
+            .collect();
+        let width = shown.iter().map(|check| check.name.chars().count()).max().unwrap_or(0);
+        let messages = self.plan.checks.iter().map(|check| check.message.as_str());
+        let ids = self.plan.shards.iter().map(|shard| shard.id.as_str());
+        let names = if self.full || self.wide { ShortIds::full() } else { ShortIds::within(messages.chain(ids)) };
+        for check in shown {
+            let (level, style) = match check.level {
+                CheckLevel::Ok => ("ok  ", Style::Good),
+                CheckLevel::Warn => ("WARN", Style::Warn),
+                CheckLevel::Fail => ("FAIL", Style::Bad),
+            };
+            let needs =
+                if check.needs_ack && !sections::is_acknowledged(self.plan, check) { "  [needs ack]" } else { "" };
+            let start = format!(" {} {:width$}  ", escape(&check.code), escape(&check.name));
+            let indent = 6 + start.chars().count();
+            let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
+            let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };
+            let _ = writeln!(text, "  {}{start}{}", self.paint(style, level), lines[0]);
+            for line in &lines[1..] {
+                let _ = writeln!(text, "{:indent$}{line}", "");
+            }
+        }
+        text
+    }
+
+    fn footer(&self) -> String {
+        let mut text = sections::totals(self.plan);
+        if !self.stored {
+            text += "Dry run: nothing was changed or stored.\n";
+            return text;
+        }
+        if let Some(file) = self.file {
+            let file = if file == "-" { "FILE" } else { file };
+            let _ =
+                writeln!(text, "Read from a file; not verified.\nNext: {}", sections::check(self.plan, &escape(file)));
+            return text;
+        }
+        for line in sections::next(self.plan, self.global_flags) {
+            let _ = writeln!(text, "{line}");
+        }
+        text
+    }
+}
+
+const fn state_style(state: PlanState) -> Style {
+    match state {
+        PlanState::Approved | PlanState::Succeeded => Style::Good,
+        PlanState::Proposed | PlanState::Running => Style::Bold,
+        PlanState::Expired | PlanState::Superseded | PlanState::Withdrawn => Style::Warn,
+        PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack | PlanState::CompletedWithDataLoss => {
+            Style::Bad
+        }
+    }
+}
+
+/// Truncates `text` to `max_width` characters with an ellipsis.
+#[must_use]
+pub fn fit(text: &str, max_width: usize) -> String {
+    if text.chars().count() <= max_width {
+        return text.to_owned();
+    }
+    let kept: String = text.chars().take(max_width.saturating_sub(1)).collect();
+    format!("{kept}…")
+}

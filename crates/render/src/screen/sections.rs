@@ -1,0 +1,443 @@
+//! The summary, shard, move and footer sections of the plan screen.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, ShardId, ShardState, Slot, SlotRange, ranges_of};
+use slotkeeper_core::wire::plan::{
+    ActionKindView, CheckView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
+};
+use slotkeeper_core::wire::timestamp::Timestamp;
+
+use super::labels::Labels;
+use super::{Screen, WIDTH, fit};
+use crate::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span};
+use crate::short_ids::ShortIds;
+use crate::text::{Style, escape, plural};
+
+/// Maximum number of shards listed without `--full`.
+const SHARDS_SHOWN: usize = 40;
+/// Without `--full`, the MOVES section lists at most this many source-target shard pairs and this many other actions.
+const MOVES_SHOWN: usize = 40;
+/// Column width for a shard and its address.
+const SHARD_WIDTH: usize = 44;
+/// Maximum width in characters of a shard or node label in actions other than slot moves, such as promotions.
+const STEP_WIDTH: usize = 30;
+
+impl Screen<'_> {
+    pub(super) fn summary(&self, names: &ShortIds) -> String {
+        let summary = &self.plan.summary;
+        if let Some(message) = &self.plan.no_plan_reason {
+            let message = format!("nothing to do: {}", names.shorten(&escape(message)));
+            return super::wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
+        }
+        let verdict = if self.plan.load.as_ref().is_some_and(|load| load.unreached.is_some()) {
+            // Do not compare the move count with the lower bound, which holds only for plans that meet the load
+            // tolerance.
+            self.paint(Style::Warn, "tolerance not reached")
+        } else if summary.minimal {
+            self.paint(Style::Good, "MINIMAL")
+        } else if self.plan.load.as_ref().is_some_and(|load| summary.slots > load.costs.moves.slots) {
+            "fewer ranges preferred".to_owned()
+        } else {
+            let gap = i64::from(summary.slots) - i64::from(summary.lower_bound);
+            self.paint(Style::Warn, &format!("gap {gap}"))
+        };
+        let mut text = format!(
+            "  {} of 16384 slots move ({}), ranges {} -> {} | lower bound {}: {verdict}\n",
+            summary.slots,
+            percent(summary.slots),
+            summary.ranges_before,
+            summary.ranges_after,
+            summary.lower_bound,
+        );
+        if summary.assigned > 0 {
+            let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);
+        }
+        if let Some(placement) = &self.plan.placement {
+            let _ = writeln!(text, "  {}", placement_summary(placement));
+        }
+        let mut facts = Vec::new();
+        let sizes = [
+            summary.keys_est.map(|keys| format!("~{} keys", si(keys))),
+            summary.bytes_est.map(|b| format!("~{}", iec(b))),
+        ];
+        let sizes: Vec<String> = sizes.into_iter().flatten().collect();
+        if !sizes.is_empty() {
+            facts.push(sizes.join(", "));
+        }
+        facts.push(format!("{} (bound {})", plural(u64::from(summary.waves), "wave"), summary.waves_lower_bound));
+        facts.extend(self.eta());
+        let _ = writeln!(text, "  {}", facts.join(" | "));
+        text += &super::load::lines(self.plan, names);
+        if self.plan.load.is_none() {
+            text += &super::load::farthest(self.plan, names);
+        }
+        text
+    }
+
+    /// Formats the rollout's estimated duration. If the planner gave no estimate, uses the minimum duration that the
+    /// slots-per-second limit allows.
+    fn eta(&self) -> Option<String> {
+        let summary = &self.plan.summary;
+        let limits = &self.plan.limits;
+        let slots = limits.slots_per_second.map(|slots| format!("{slots} slots/s"));
+        let rate_limits: Vec<String> =
+            limits.bytes_per_second.map(|b| format!("{}/s", iec(b))).into_iter().chain(slots).collect();
+        let suffix = if rate_limits.is_empty() { String::new() } else { format!(" at {}", rate_limits.join(", ")) };
+        if let Some((low, high)) = summary.eta_seconds {
+            let span = span(low, high);
+            return Some(format!("ETA {span}{suffix}"));
+        }
+        let rate = limits.slots_per_second.filter(|rate| *rate > 0 && summary.slots > 0)?;
+        Some(format!("ETA {} or more{suffix}", duration(u64::from(summary.slots.div_ceil(rate)))))
+    }
+
+    pub(super) fn shown_shards(&self) -> Vec<&ShardChangeView> {
+        let all = self.full || self.wide || self.plan.shards.len() <= SHARDS_SHOWN;
+        let changed = |shard: &&ShardChangeView| shard.before != shard.after || self.is_new(shard);
+        if all {
+            self.plan.shards.iter().collect()
+        } else {
+            self.plan.shards.iter().filter(changed).take(SHARDS_SHOWN).collect()
+        }
+    }
+
+    pub(super) fn shards(&self, names: &ShortIds) -> String {
+        let shown = self.shown_shards();
+        let max_width = if self.wide { usize::MAX } else { SHARD_WIDTH };
+        let labels = Labels::of(self.plan, names);
+        let name = |shard: &ShardChangeView| fit(&labels.shard(&shard.id, max_width), max_width);
+        let deltas: Vec<String> =
+            shown.iter().map(|shard| signed(i64::from(shard.after) - i64::from(shard.before))).collect();
+        let notes: Vec<String> = shown.iter().map(|shard| self.shard_note(shard)).collect();
+        let width = shown.iter().map(|shard| name(shard).chars().count()).max().unwrap_or(0).max(5);
+        let digits = deltas.iter().map(String::len).max().unwrap_or(0).max(5);
+        let head = if notes.iter().all(String::is_empty) { "" } else { "   NOTE" };
+        let mut text = format!("{:width$}     WEIGHT  BEFORE  AFTER  {:>digits$}{head}\n", "SHARD", "DELTA");
+        for ((shard, delta), note) in shown.iter().zip(deltas).zip(notes) {
+            let flag = if self.is_new(shard) { "NEW" } else { "" };
+            let note = if self.wide { note } else { fit(&note, WIDTH.saturating_sub(width + digits + 31)) };
+            let weight = shard.weight.get();
+            let before = shard.before;
+            let after = shard.after;
+            let row = format!(
+                "{:width$}  {flag:3}{weight:>6}  {before:>6}  {after:>5}  {delta:>digits$}   {note}",
+                name(shard)
+            );
+            let _ = writeln!(text, "{}", row.trim_end());
+        }
+        if shown.len() < self.plan.shards.len() {
+            let _ = writeln!(text, "… and {} more (--full lists all)", self.plan.shards.len() - shown.len());
+        }
+        text
+    }
+
+    pub(super) fn is_new(&self, shard: &ShardChangeView) -> bool {
+        self.plan.intent.add.iter().any(|added| added.shard == shard.id)
+    }
+
+    pub(super) fn shard_note(&self, shard: &ShardChangeView) -> String {
+        let mut notes = Vec::new();
+        if shard.state == ShardState::Draining {
+            notes.push("draining".to_owned());
+        }
+        if self.plan.intent.reweight.iter().any(|entry| entry.shard == shard.id) {
+            notes.push("new weight".to_owned());
+        }
+        for action in &self.plan.actions {
+            if let ActionKindView::Promote { shard: promoted, .. } = &action.kind
+                && *promoted == shard.id
+            {
+                notes.push("new primary".to_owned());
+            }
+        }
+        notes.extend(shard.min_slots.map(|bound| format!("min {bound}")));
+        notes.extend(shard.max_slots.map(|bound| format!("max {bound}")));
+        if !shard.pinned.is_empty() {
+            let pinned: usize = shard.pinned.iter().map(|range| range.count()).sum();
+            notes.push(format!("{pinned} pinned"));
+        }
+        notes.join(", ")
+    }
+
+    pub(super) fn moves(&self, names: &ShortIds) -> String {
+        let plan = self.plan;
+        let everything = self.full || self.wide;
+        let mut text =
+            if everything { "MOVES\n".to_owned() } else { "MOVES (first ranges; --full lists all)\n".to_owned() };
+        let shown = if everything { plan.moves.len() } else { plan.moves.len().min(MOVES_SHOWN) };
+        let mut lossy_pairs = BTreeSet::new();
+        for action in &plan.actions {
+            if let ActionKindView::AssignSlots { from: Some(from), to, .. } = &action.kind {
+                lossy_pairs.insert((from, to));
+            }
+        }
+        let digits = plan.moves.first().map_or(0, |entry| entry.slots.to_string().len());
+        let labels = Labels::of(plan, names);
+        // Limit the width of the source and target labels, so that at least 20 columns remain for the slot ranges.
+        let max_width = if self.wide { usize::MAX } else { (WIDTH - 32 - digits) / 2 };
+        let pair = |entry: &MoveView| {
+            let from =
+                entry.from.as_ref().map_or_else(|| "(unassigned)".to_owned(), |from| labels.shard(from, max_width));
+            let without_keys = entry.from.as_ref().is_some_and(|from| lossy_pairs.contains(&(from, &entry.to)));
+            format!("{from} {} {}", if without_keys { "=>" } else { "->" }, labels.shard(&entry.to, max_width))
+        };
+        let width = plan.moves[..shown].iter().map(|entry| pair(entry).chars().count()).max().unwrap_or(0);
+        let start = 2 + width + 3 + digits + 3;
+        for entry in &plan.moves[..shown] {
+            let head = format!("  {:width$}   {:>digits$}   ", pair(entry), entry.slots);
+            if self.full {
+                let lines = super::wrap(&join_ranges(&entry.ranges).replace(',', ", "), WIDTH.saturating_sub(start));
+                let _ = writeln!(text, "{head}{}", lines[0]);
+                for line in &lines[1..] {
+                    let _ = writeln!(text, "{:start$}{line}", "");
+                }
+            } else if self.wide {
+                let _ = writeln!(text, "{head}{}", join_ranges(&entry.ranges));
+            } else {
+                let _ = writeln!(text, "{head}{}", first_ranges(&entry.ranges, WIDTH.saturating_sub(start)));
+            }
+        }
+        if shown < plan.moves.len() {
+            let _ = writeln!(text, "  … and {} more pairs", plan.moves.len() - shown);
+        }
+        if !lossy_pairs.is_empty() {
+            text += "  => slots are reassigned without their keys\n";
+        }
+        let max_width = if self.wide { usize::MAX } else { STEP_WIDTH };
+        let mut others: Vec<String> =
+            plan.actions.iter().filter_map(|action| other_action(&action.kind, &labels, max_width)).collect();
+        others.extend(repairs(plan, &labels, max_width));
+        let shown = if everything { others.len() } else { others.len().min(MOVES_SHOWN) };
+        for line in &others[..shown] {
+            let lines = if self.wide { vec![line.clone()] } else { super::wrap(line, WIDTH - 4) };
+            let _ = writeln!(text, "  {}", lines.join("\n    "));
+        }
+        if shown < others.len() {
+            let _ = writeln!(text, "  … and {} more steps (--full lists all)", others.len() - shown);
+        }
+        text
+    }
+}
+
+fn placement_summary(placement: &PlacementView) -> String {
+    let spread = match placement.goal.spread {
+        SpreadView::Zone => "zone",
+        SpreadView::Host => "host",
+    };
+    format!(
+        "{} change shard (bound {}), {} (bound {}): {} per shard, spread by {spread}",
+        plural(u64::from(placement.changes), "node"),
+        placement.lower_bound,
+        plural(u64::from(placement.failovers), "failover"),
+        placement.failovers_lower_bound,
+        plural(u64::from(placement.goal.replicas), "replica"),
+    )
+}
+
+/// Describes an action on a node, such as a promotion. Returns `None` for actions that move, assign or repair slots.
+fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
+    Some(match kind {
+        ActionKindView::MoveSlots { .. } | ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } => {
+            return None;
+        }
+        ActionKindView::Promote { shard, from, to } => {
+            let from = labels.node(from, max_width);
+            let to = labels.node(to, max_width);
+            // Pass a width of 0 to show only the shard's ID. Its address would repeat that of the old primary, `from`.
+            format!("promote {to} to primary of {} in place of {from}", labels.shard(shard, 0))
+        }
+        ActionKindView::RepairNode { node, repair } => {
+            format!("{} node {}", repair.as_str(), labels.node(node, max_width))
+        }
+        ActionKindView::SetReplicaOf { node, shard } => {
+            format!("make {} a replica of {}", labels.node(node, max_width), labels.shard(shard, max_width))
+        }
+    })
+}
+
+/// Returns one line per contiguous range of repaired slots.
+fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String> {
+    let mut owned: BTreeMap<&ShardId, Vec<Slot>> = BTreeMap::new();
+    for action in &plan.actions {
+        if let ActionKindView::RepairSlot { slot, owner } = &action.kind {
+            owned.entry(owner).or_default().push(*slot);
+        }
+    }
+    let mut runs: Vec<(SlotRange, &ShardId)> = Vec::new();
+    for (owner, slots) in owned {
+        runs.extend(ranges_of(slots).into_iter().map(|range| (range, owner)));
+    }
+    runs.sort_by_key(|(range, _)| range.slots().next());
+    let line = |(range, owner): (SlotRange, &ShardId)| {
+        let slots = if range.count() == 1 { "slot" } else { "slots" };
+        format!("repair {slots} {range} at {}", labels.shard(owner, max_width))
+    };
+    runs.into_iter().map(line).collect()
+}
+
+/// Returns whether the plan has at least one action that can be undone. Repairs and `AssignSlots`, which sets a slot's
+/// owner without moving keys, cannot be undone.
+fn can_be_undone(plan: &PlanView) -> bool {
+    let is_final = |kind: &ActionKindView| {
+        matches!(
+            kind,
+            ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } | ActionKindView::RepairNode { .. }
+        )
+    };
+    plan.actions.iter().any(|action| !is_final(&action.kind))
+}
+
+pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
+    let list = |ids: Vec<&str>| {
+        let more = if ids.len() > 3 { format!(" and {} more", ids.len() - 3) } else { String::new() };
+        let first: Vec<&str> = ids.iter().take(3).map(|id| names.show(id)).collect();
+        format!("{}{more}", first.join(", "))
+    };
+    let ids = |entries: &[ShardWeight]| entries.iter().map(|entry| entry.shard.to_string()).collect::<Vec<_>>();
+    let mut words = Vec::new();
+    if let Some(reverted) = &plan.reverts {
+        words.push(format!("revert {reverted}"));
+    }
+    let repairs = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::RepairSlot { .. })).count();
+    if repairs > 0 {
+        words.push(format!("repair {}", plural(repairs as u64, "slot")));
+    }
+    let nodes = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::RepairNode { .. })).count();
+    if nodes > 0 {
+        words.push(format!("repair {}", plural(nodes as u64, "node")));
+    }
+    let drain: Vec<String> = plan.intent.drain.iter().map(ToString::to_string).collect();
+    let groups = [("add", ids(&plan.intent.add)), ("drain", drain), ("reweight", ids(&plan.intent.reweight))];
+    for (verb, ids) in groups {
+        if !ids.is_empty() {
+            words.push(format!("{verb} {}", list(ids.iter().map(String::as_str).collect())));
+        }
+    }
+    let promoted = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::Promote { .. })).count();
+    if let Some(goal) = plan.intent.placement {
+        words.push(format!("place {}", plural(u64::from(goal.replicas), "replica")));
+    } else if promoted > 0 {
+        words.push(format!("promote {}", plural(promoted as u64, "replica")));
+    }
+    // A plan without changes or actions uses its `reason` as the title.
+    if words.is_empty() && plan.actions.is_empty() && !plan.intent.reason.is_empty() {
+        return names.shorten(&escape(&plan.intent.reason));
+    }
+    if words.is_empty() { "rebalance".to_owned() } else { words.join("; ") }
+}
+
+pub(super) fn is_acknowledged(plan: &PlanView, check: &CheckView) -> bool {
+    plan.acks.iter().any(|ack| *ack == check.code || *ack == check.name)
+}
+
+pub(super) fn totals(plan: &PlanView) -> String {
+    let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
+    let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
+    let warnings = plan.checks.iter().filter(|check| check.level == CheckLevel::Warn).count();
+    let mut text = format!(
+        "{}, {}, {}, {}.",
+        plural(u64::from(plan.summary.slots), "slot"),
+        plural(sources.len() as u64, "source"),
+        plural(targets.len() as u64, "target"),
+        plural(warnings as u64, "warning"),
+    );
+    if !plan.actions.is_empty() && !plan.state.is_final() {
+        let is_one_way = plan.checks.iter().any(|check| check.name == "one-way");
+        text += match (is_one_way, can_be_undone(plan)) {
+            (false, _) => " Abort keeps moved slots; rollback returns them.",
+            (true, true) => {
+                " Abort keeps moved slots; rollback returns them, but not those assigned or repaired (one-way)."
+            }
+            (true, false) => " Abort keeps completed actions, and a rollback does not undo them (one-way).",
+        };
+    }
+    super::wrap(&text, WIDTH).join("\n") + "\n"
+}
+
+/// Returns the command that verifies the plan in `file`.
+pub(super) fn check(plan: &PlanView, file: &str) -> String {
+    let stats = if plan.load.is_some() || plan.costs.is_some() { " --stats FILE" } else { "" };
+    // A plan made with `--offline` that spreads replicas across zones needs `--zones` to be verified, because
+    // `CLUSTER NODES` output does not include zones.
+    let needs_zones =
+        plan.placement.as_ref().is_some_and(|placement| matches!(placement.goal.spread, SpreadView::Zone));
+    let zones = if needs_zones && plan.author.as_str() == "offline" { " --zones FILE" } else { "" };
+    format!("slotkeeper plan check {file} --nodes FILE{stats}{zones}")
+}
+
+/// Returns the suggested next commands, ready to paste.
+#[must_use]
+pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
+    let id = &plan.id;
+    let failed = plan.checks.iter().any(|check| check.level == CheckLevel::Fail);
+    match plan.state {
+        PlanState::Proposed if plan.author.as_str() == "offline" => {
+            vec![format!("Next: add -o json > plan.json, then {}", check(plan, "plan.json"))]
+        }
+        PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-running") => {
+            vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
+        }
+        PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || failed => {
+            let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
+            // If a check failed because of the nodes' state, a refreshed plan would fail it too. Suggest
+            // `cluster check` first.
+            let is_node_failure = |check: &&CheckView| {
+                check.level == CheckLevel::Fail
+                    && ["open-slots", "nodes-disagree", "reachable"].contains(&check.name.as_str())
+            };
+            if plan.freshness.fresh && plan.checks.iter().any(|check| is_node_failure(&check)) {
+                vec![
+                    format!("Next: slotkeeper{global_flags} cluster check    # shows how to fix the nodes"),
+                    format!("      {refresh}"),
+                ]
+            } else {
+                vec![format!("Next: {refresh}")]
+            }
+        }
+        PlanState::Proposed => {
+            let mut acks = String::new();
+            for check in plan.checks.iter().filter(|check| check.needs_ack && !is_acknowledged(plan, check)) {
+                acks.extend([" --ack ", &escape(&check.code)]);
+            }
+            vec![
+                format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),
+                format!("        --digest {}", plan.digest),
+                "To reject the plan and discard its changes (operators: use withdraw):".to_owned(),
+                format!("      slotkeeper{global_flags} plan reject {id}"),
+            ]
+        }
+        PlanState::Approved => vec![format!("Next: slotkeeper{global_flags} plan start {id}")],
+        PlanState::Running => vec![format!("Next: slotkeeper{global_flags} rollout watch {id}")],
+        PlanState::Superseded => {
+            plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
+        }
+        PlanState::Aborted => {
+            let undo =
+                can_be_undone(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
+            std::iter::once(format!("To continue: slotkeeper{global_flags} plan refresh {id}")).chain(undo).collect()
+        }
+        PlanState::Succeeded | PlanState::CompletedWithDataLoss if can_be_undone(plan) => {
+            vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn fails(plan: &PlanView, name: &str) -> bool {
+    plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.name == name)
+}
+
+/// Formats a time to the minute: `2026-03-02 14:05Z`.
+pub(super) fn minute(time: Timestamp) -> String {
+    let text = time.to_string();
+    format!("{} {}Z", &text[..10], &text[11..16])
+}
+
+pub(super) fn expiry(at: Instant, now: Instant) -> String {
+    if at <= now {
+        return "expired".to_owned();
+    }
+    format!("expires in {}", duration(at.since_ms(now) / 1000))
+}

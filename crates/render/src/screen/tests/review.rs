@@ -1,0 +1,99 @@
+//! Details that reviewers depend on: the reason, irreversible actions and node addresses.
+
+use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
+
+use super::*;
+
+/// Returns a plan that reassigns slots from shard-d without their keys. Slots from the other shards move with their
+/// keys if `moves` is true, and without them otherwise.
+fn lossy_plan(moves: bool) -> PlanView {
+    let mut view = view();
+    for action in &mut view.actions {
+        let ActionKindView::MoveSlots { from, to, ranges } = action.kind.clone() else {
+            unreachable!("the fixture has only moves")
+        };
+        if !moves || from.as_str() == "shard-d" {
+            action.kind = ActionKindView::AssignSlots { from: Some(from), to, ranges };
+        }
+    }
+    let text = "877 slots are assigned without a move: a rollback does not undo that".to_owned();
+    view.checks[1] = CheckView { name: "one-way".to_owned(), message: text, ..view.checks[1].clone() };
+    view
+}
+
+#[test]
+fn lossy_plan_is_shown_as_irreversible() {
+    let text = render(&lossy_plan(true), Format::Table, false);
+    let moves = "  shard-d => shard-e   877   12230-13106\n";
+    assert!(text.contains(moves) && text.contains("  shard-a -> shard-e   723 "), "{text}");
+    assert!(text.contains("\n  => slots are reassigned without their keys\n"), "{text}");
+    let footer = text.split("Abort keeps").nth(1).unwrap().replace('\n', " ");
+    assert!(footer.starts_with(" moved slots; rollback returns them, but not those assigned or repaired"), "{text}");
+    let text = render(&lossy_plan(false), Format::Table, false).replace('\n', " ");
+    assert!(!text.contains("returns") && text.contains("a rollback does not undo them"), "{text}");
+}
+
+#[test]
+fn revert_is_suggested_only_for_reversible_plans() {
+    let undo = "\nTo undo: slotkeeper --cluster prod-eu plan create --revert p-7q2m4xkz\n";
+    for (mut plan, state, expected) in [
+        (view(), PlanState::Succeeded, true),
+        (view(), PlanState::Aborted, true),
+        (view(), PlanState::RolledBack, false),
+        (lossy_plan(true), PlanState::Succeeded, true),
+        (lossy_plan(false), PlanState::Succeeded, false),
+    ] {
+        plan.state = state;
+        let text = render(&plan, Format::Table, false);
+        assert_eq!(text.ends_with(undo), expected, "{state:?}: {text}");
+    }
+}
+
+#[test]
+fn shards_and_nodes_are_shown_with_addresses() {
+    let mut view = view();
+    for (shard, port) in view.shards.iter_mut().zip(7001..) {
+        shard.nodes = vec![format!("node-{}", shard.id).parse().unwrap(), format!("replica-{port}").parse().unwrap()];
+        shard.addresses = [port, port + 100].map(|port| format!("10.0.0.1:{port}").parse().unwrap()).to_vec();
+    }
+    // Give one shard an address that is too long for its column. The output must omit it.
+    view.shards[3].addresses[0] = format!("{}.example:7004", "d".repeat(50)).parse().unwrap();
+    let (from, to) = ("node-shard-a".parse().unwrap(), "replica-7001".parse().unwrap());
+    view.actions[0].kind = ActionKindView::Promote { shard: "shard-a".parse().unwrap(), from, to };
+    let text = render(&view, Format::Table, false);
+    for line in [
+        "\nshard-a 10.0.0.1:7001          1    4000   3277   -723   new primary\n",
+        "\nshard-d                        1    4154   3277   -877\n",
+        "\n  shard-b 10.0.0.1:7002 -> shard-e 10.0.0.1:7005   980   4000-4979\n",
+        "\n  shard-d -> shard-e 10.0.0.1:7005                 877   12230-13106\n",
+        "\n  promote replica-7001 10.0.0.1:7101 to primary of shard-a in place of node-shard-a\n    10.0.0.1:7001\n",
+    ] {
+        assert!(text.contains(line), "{line}{text}");
+    }
+}
+
+#[test]
+fn reason_is_not_truncated() {
+    let mut view = view();
+    let words: Vec<String> = (0..60).map(|n| format!("word-{n}")).collect();
+    view.intent.reason = words.join(" ");
+    let text = render(&view, Format::Table, false);
+    assert!(text.replace('\n', " ").contains(&format!(" reason: {} ", view.intent.reason)), "{text}");
+}
+
+#[test]
+fn long_replica_action_list_is_truncated() {
+    let mut view = view();
+    let template = view.actions[0].clone();
+    view.actions = (0..100)
+        .map(|n| {
+            let node = format!("replica-{n:03}").parse().unwrap();
+            let kind = ActionKindView::SetReplicaOf { node, shard: "shard-a".parse().unwrap() };
+            ActionView { kind, ..template.clone() }
+        })
+        .collect();
+    let text = render(&view, Format::Table, false);
+    assert!(text.contains("make replica-039 a") && !text.contains("replica-040"), "{text}");
+    assert!(text.contains("\n  … and 60 more steps (--full lists all)\n"), "{text}");
+    assert!(render(&view, Format::Table, true).contains("replica-099"));
+}

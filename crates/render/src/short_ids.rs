@@ -1,0 +1,109 @@
+//! Abbreviates 40-digit Redis node ids to unique prefixes.
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
+
+const MIN_PREFIX_LEN: usize = 8;
+const DIGEST_PREFIX_LEN: usize = 12;
+
+/// Abbreviates ids for display.
+#[derive(Clone, Debug, Default)]
+pub struct ShortIds {
+    /// Prefix length, or `None` to show full ids.
+    prefix_len: Option<usize>,
+}
+
+impl ShortIds {
+    #[must_use]
+    pub const fn full() -> Self {
+        Self { prefix_len: None }
+    }
+
+    /// Picks the shortest prefix length that keeps `ids` distinct.
+    pub fn of<'a>(ids: impl IntoIterator<Item = &'a str>) -> Self {
+        let long: BTreeSet<&str> = ids.into_iter().filter(|id| is_long(id)).collect();
+        let mut prefix_len = MIN_PREFIX_LEN;
+        for (a, b) in long.iter().zip(long.iter().skip(1)) {
+            let shared = a.bytes().zip(b.bytes()).take_while(|(x, y)| x == y).count();
+            prefix_len = prefix_len.max(shared + 1);
+        }
+        Self { prefix_len: Some(prefix_len) }
+    }
+
+    /// Like [`Self::of`], for the shard and node ids in a plan.
+    #[must_use]
+    pub fn of_plan(plan: &PlanView) -> Self {
+        let nodes = plan.actions.iter().flat_map(|action| match &action.kind {
+            ActionKindView::Promote { from, to, .. } => vec![from.as_str(), to.as_str()],
+            ActionKindView::SetReplicaOf { node, .. } | ActionKindView::RepairNode { node, .. } => vec![node.as_str()],
+            _ => Vec::new(),
+        });
+        Self::of(plan.shards.iter().map(|shard| shard.id.as_str()).chain(nodes))
+    }
+
+    /// Like [`Self::of`], for the ids that occur in `texts`.
+    pub fn within<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
+        Self::of(texts.into_iter().flat_map(|text| text.split(is_separator)))
+    }
+
+    /// Abbreviates the ids and SHA-256 digests in `text`.
+    #[must_use]
+    pub fn shorten(&self, text: &str) -> String {
+        let parts = text.split_inclusive(is_separator).map(|part| {
+            let word = part.trim_end_matches(is_separator);
+            let shown = match self.prefix_len {
+                Some(_) if is_hex(word, 64) => [&word[..DIGEST_PREFIX_LEN], "…"].concat(),
+                _ => self.show(word).to_owned(),
+            };
+            shown + &part[word.len()..]
+        });
+        parts.collect()
+    }
+
+    #[must_use]
+    pub fn show<'a>(&self, id: &'a str) -> &'a str {
+        match self.prefix_len {
+            Some(prefix_len) if is_long(id) => &id[..prefix_len.min(id.len())],
+            _ => id,
+        }
+    }
+}
+
+fn is_separator(c: char) -> bool {
+    !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
+}
+
+fn is_long(id: &str) -> bool {
+    is_hex(id, 40)
+}
+
+fn is_hex(word: &str, digits: usize) -> bool {
+    word.len() == digits && word.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefixes_stay_unique() {
+        let (a, b, c) = ("0123456789abcdef".repeat(3), "0123456789abcdee".repeat(3), "shard-e".to_owned());
+        let (a, b) = (&a[..40], &b[..40]);
+        let names = ShortIds::of([a, b, &c]);
+        assert_eq!([names.show(a), names.show(b), names.show(&c)], ["0123456789abcdef", "0123456789abcdee", "shard-e"]);
+        assert_eq!(ShortIds::of([a]).show(a), "01234567");
+        assert_eq!(ShortIds::full().show(a), a);
+    }
+
+    #[test]
+    fn only_ids_and_digests_are_shortened() {
+        let (a, b) = ("0123456789abcdef0123456789abcdef01234567", "0123456789fedcba0123456789abcdef01234567");
+        let text = format!("slot 7: {a}, primary {b}@h:1; digest sha256:{}, new-{a} \u{e9}", "ab".repeat(32));
+        let names = ShortIds::within([text.as_str()]);
+        let expected =
+            format!("slot 7: 0123456789a, primary 0123456789f@h:1; digest sha256:abababababab…, new-{a} \u{e9}");
+        assert_eq!(names.shorten(&text), expected);
+        assert_eq!(ShortIds::full().shorten(&text), text);
+    }
+}

@@ -1,0 +1,360 @@
+//! Collects live node data for preflight checks, drift reports and repair plans.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join;
+use slotkeeper_core::domain::{
+    Action, ActionKind, ClusterName, DriverKind, Goal, Instant, LoadMetric, NodeId, NodeState, PlanId, Rejection,
+    Rollout, ShardId, Slot, SlotSet, Statistics, Topology, Version,
+};
+use slotkeeper_driver::drift::{self, Drift, DriftKind, ExpectedChanges};
+use slotkeeper_driver::nodes::{Depth, Durability, NodeSurvey, Sample, Survey, missed_s};
+use slotkeeper_driver::{Driver, NodeAdmin};
+use slotkeeper_planner::{self as planner, DriftFact, Facts, NodeFacts, SampleFacts};
+use tokio::time::{self, sleep};
+
+use super::migration;
+use crate::controller::planning::draft::{self, Observations};
+use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose, Receipt};
+use crate::raft::off_thread;
+
+/// How long to keep querying the nodes while the drift found could be caused by gossip delay. This is a time limit
+/// rather than a retry count, because unreachable nodes make each survey slow.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
+const GOSSIP_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The drivers of this controller by kind.
+pub type Drivers = BTreeMap<DriverKind, Arc<dyn Driver>>;
+
+/// A driver that is known to be able to query its nodes.
+pub(in crate::controller) struct NodeInspector(Arc<dyn Driver>);
+
+impl NodeInspector {
+    pub fn driver(&self) -> &dyn Driver {
+        &*self.0
+    }
+
+    pub fn nodes(&self) -> &dyn NodeAdmin {
+        self.0.nodes().expect("a `NodeInspector` only wraps drivers that can query nodes")
+    }
+}
+
+/// The differences between the nodes and the slot table.
+#[derive(Clone, Debug)]
+pub struct DriftReport {
+    /// The version of the table that the nodes were compared with.
+    pub version: Version,
+    /// The number of nodes queried, and the number that responded.
+    pub nodes: (usize, usize),
+    /// The differences, the most urgent first.
+    pub drift: Vec<Drift>,
+}
+
+impl Controller {
+    /// Installs the drivers. Call this once, before serving requests.
+    pub fn set_drivers(&self, drivers: Drivers) {
+        // Ignore the error from a repeated call: the drivers from the first call stay installed.
+        drop(self.inner.drivers.set(drivers));
+        self.register_leader_handler();
+    }
+
+    /// Returns the driver of this kind, if it can query nodes.
+    pub(in crate::controller) fn inspector(&self, driver: DriverKind) -> Option<NodeInspector> {
+        let driver = self.inner.drivers.get()?.get(&driver)?;
+        driver.nodes().map(|_| NodeInspector(Arc::clone(driver)))
+    }
+
+    /// Returns the cluster's driver. Fails with `Rejection::Conflict` if that driver cannot query nodes.
+    pub(in crate::controller) fn require_inspector(&self, cluster: &Cluster) -> Result<NodeInspector, ControlError> {
+        self.inspector(cluster.driver).ok_or_else(|| {
+            let name = &cluster.name;
+            let driver = cluster.driver.as_str();
+            Rejection::conflict(format!("cluster {name} has driver {driver}, which does not query nodes")).into()
+        })
+    }
+
+    /// Surveys every node of a cluster and compares the replies with the slot table.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not exist or its driver does not query nodes.
+    pub async fn drift(&self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
+        let before = self.cluster(cluster)?;
+        let inspector = self.require_inspector(&before)?;
+        let survey = inspector.nodes().survey(&before.topology(), Depth::Views).await;
+        let after = self.cluster(cluster)?;
+        let topology = after.topology();
+        let expected_changes = expected_changes_between(&before, &after);
+        let nodes = (survey.nodes.len(), survey.reports().count());
+        let drift = compare_off_thread(move || drift::drift(&topology, &survey, &expected_changes)).await;
+        Ok(DriftReport { version: after.version(), nodes, drift })
+    }
+
+    /// Repeats the preflight checks against the live nodes, then starts an approved plan.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::ChecksFailed`] with the failed checks, and the errors of [`Self::submit`].
+    pub async fn start(&self, caller: &Caller, cluster: &ClusterName, id: &PlanId) -> Result<Receipt, ControlError> {
+        let op = Op::Start { cluster: cluster.clone(), plan: id.clone() };
+        // Catch up with the leader first. A lagging member might not have the plan yet, and would then skip the
+        // preflight checks.
+        if self.cluster(cluster).map_or(true, |current| self.inspector(current.driver).is_some()) {
+            self.linearize().await?;
+        }
+        let current = self.cluster(cluster)?;
+        if let (Some(inspector), Some(record)) = (self.inspector(current.driver), current.plans.get(id)) {
+            // If the state machine will reject the start anyway, skip the checks and return that rejection.
+            if self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok() {
+                let body = &record.plan.body;
+                let mut observations = collect_observations(&inspector, &current, &body.moved_slots(), false).await;
+                migration::probe_plan(inspector.nodes(), &current, body, &mut observations.facts).await;
+                let shards: Vec<_> = current.shards.values().map(|shard| shard.value.clone()).collect();
+                let mut failed = planner::obstacles(body, &shards, &observations.facts);
+                failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acknowledged()));
+                if !failed.is_empty() {
+                    return Err(Rejection::ChecksFailed { plan: id.to_string(), failed }.into());
+                }
+            }
+        }
+        self.submit(caller, op).await
+    }
+
+    /// Adds key counts and estimated sizes from the nodes to a request that needs statistics and has none. If sampling
+    /// fails, the planner reports the missing statistics.
+    pub(in crate::controller) async fn with_live_statistics(&self, cluster: &Cluster, propose: Propose) -> Propose {
+        let needed = match propose.goal {
+            Goal::BalanceLoad { metric, .. } => metric != LoadMetric::Ops,
+            _ => propose.choice.objective.is_some(),
+        };
+        let needed = needed && propose.choice.statistics.is_none();
+        let Some(inspector) = self.inspector(cluster.driver).filter(|_| needed) else { return propose };
+        let owned: SlotSet = Slot::all().filter(|slot| cluster.table.owner(*slot).is_some()).collect();
+        let sample = inspector.nodes().sample(&cluster.topology(), &owned).await;
+        let statistics = statistics(&sample, self.now()).map(Arc::new);
+        Propose { choice: Choice { statistics, ..propose.choice }, ..propose }
+    }
+
+    /// Collects the node data for a new plan. Returns `None` if the driver does not query nodes.
+    pub(in crate::controller) async fn observe_for_plan(
+        &self,
+        caller: &Caller,
+        before: &Cluster,
+        changes: &[Change],
+        propose: &Propose,
+    ) -> Option<Observations> {
+        let inspector = self.inspector(before.driver)?;
+        // Make a trial plan to learn which slots to sample. Ignore planning errors: the caller plans again with the
+        // collected data and reports them then.
+        let mut changes = changes.to_vec();
+        changes.extend(draft::implied_changes(before, propose).ok()?);
+        let after = before.with_changes(&changes).ok()?;
+        let first = draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, None);
+        let first = first.ok().and_then(|draft| draft.plan);
+        let moved = first.as_ref().map(|plan| plan.body.moved_slots());
+        let mut observations =
+            collect_observations(&inspector, &after, &moved.unwrap_or_default(), propose.repair).await;
+        if let Some(plan) = &first {
+            migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
+        }
+        migration::probe_repairs(inspector.nodes(), &after, &observations.repairs, &mut observations.facts).await;
+        // Do not report the nodes that this request adds as missing: in a dry run, they have not joined the cluster.
+        let is_new = |fact: &DriftFact| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
+        observations.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode.as_str() || !is_new(fact));
+        Some(observations)
+    }
+}
+
+/// Queries the state of every node and samples the keys in `slots`. If `repairs` is set, also determines which slots
+/// and nodes need repair.
+async fn collect_observations(
+    inspector: &NodeInspector,
+    cluster: &Cluster,
+    slots: &SlotSet,
+    repairs: bool,
+) -> Observations {
+    let topology = Arc::new(cluster.topology());
+    let expected_changes = Arc::new(expected_changes(cluster));
+    let sampled =
+        async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
+    // Query the nodes' state and sample the keys concurrently, because each may wait for unreachable nodes.
+    let ((survey, drift), sample) = join(survey(inspector, &topology, &expected_changes), sampled).await;
+    let cluster = cluster.clone();
+    let (nodes, repairs, node_repairs) = compare_off_thread(move || {
+        let runs = drift::runs(&topology, &survey);
+        let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
+        let node_repairs = if repairs { drift::node_repairs(&topology, &survey) } else { BTreeSet::new() };
+        let repairs = if repairs { drift::repairs(&topology, &survey, &expected_changes) } else { BTreeMap::new() };
+        (survey.nodes.iter().map(facts).collect(), repairs, node_repairs)
+    })
+    .await;
+    let drift = drift.iter().map(drift_fact).collect();
+    let big_key_bytes = inspector.nodes().big_key_bytes();
+    let fenced = inspector.nodes().are_fenced();
+    Observations {
+        facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced, ..Facts::default() },
+        repairs,
+        node_repairs,
+    }
+}
+
+/// Queries all nodes and returns their replies and the drift found. Retries for up to [`GOSSIP_TIMEOUT`] while any of
+/// the drift might be only gossip delay.
+async fn survey(
+    inspector: &NodeInspector,
+    topology: &Arc<Topology>,
+    expected_changes: &Arc<ExpectedChanges>,
+) -> (Survey, Vec<Drift>) {
+    let started = time::Instant::now();
+    loop {
+        let survey = inspector.nodes().survey(topology, Depth::Full).await;
+        let topology = Arc::clone(topology);
+        let expected_changes = Arc::clone(expected_changes);
+        let (survey, drift) = compare_off_thread(move || {
+            let drift = drift::drift(&topology, &survey, &expected_changes);
+            (survey, drift)
+        })
+        .await;
+        if started.elapsed() >= GOSSIP_TIMEOUT || !drift.iter().any(|drift| may_be_gossip_delay(drift.kind)) {
+            return (survey, drift);
+        }
+        sleep(GOSSIP_RETRY_DELAY).await;
+    }
+}
+
+/// Runs `compare` on a blocking thread, because comparing the nodes' replies with the topology can be slow: 1,000 nodes
+/// return a million `CLUSTER NODES` lines.
+async fn compare_off_thread<T: Send + 'static>(compare: impl FnOnce() -> T + Send + 'static) -> T {
+    off_thread(compare).await.expect("the drift comparison task runs to completion")
+}
+
+const fn may_be_gossip_delay(kind: DriftKind) -> bool {
+    matches!(kind, DriftKind::Disagreement | DriftKind::Failover | DriftKind::ClusterDown | DriftKind::MarkedFailed)
+}
+
+/// Returns what drift detection should tolerate: the slots and node roles that running actions are changing, and the
+/// nodes that were removed.
+fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
+    ExpectedChanges {
+        busy: busy(cluster),
+        removed: cluster.removed.iter().cloned().collect(),
+        roles: in_flight(cluster).flat_map(|action| action.kind.nodes()).cloned().collect(),
+    }
+}
+
+/// Like [`expected_changes`], but also tolerates the slot owners and node roles that changed between `before` and
+/// `after`, the cluster's states before and after the nodes were queried.
+pub(in crate::controller) fn expected_changes_between(before: &Cluster, after: &Cluster) -> ExpectedChanges {
+    let mut expected_changes = expected_changes(after);
+    for (slot, shards) in busy(before) {
+        expected_changes.busy.entry(slot).or_default().extend(shards);
+    }
+    for slot in before.table.differing_slots(&after.table) {
+        let owners = [before, after].into_iter().filter_map(|cluster| cluster.table.owner(slot).cloned());
+        expected_changes.busy.entry(slot).or_default().extend(owners);
+    }
+    expected_changes.roles.extend(in_flight(before).flat_map(|action| action.kind.nodes()).cloned());
+    let previous = node_roles(before);
+    let changed = node_roles(after)
+        .into_iter()
+        .filter(|(node, place)| previous.get(node).is_some_and(|previous| previous != place));
+    expected_changes.roles.extend(changed.map(|(node, _)| node.clone()));
+    expected_changes
+}
+
+/// Returns each node's shard and whether the node is its primary.
+fn node_roles(cluster: &Cluster) -> BTreeMap<&NodeId, (&ShardId, bool)> {
+    let shards = cluster.shards.values().map(|shard| &shard.value);
+    shards.flat_map(|shard| shard.nodes().map(move |node| (node, (&shard.id, shard.primary == *node)))).collect()
+}
+
+fn in_flight(cluster: &Cluster) -> impl Iterator<Item = &Action> {
+    cluster.active_plan().into_iter().flat_map(|record| {
+        let ids = record.rollout.iter().flat_map(Rollout::in_flight);
+        ids.filter_map(move |id| record.plan.body.action(id))
+    })
+}
+
+/// Returns the slots of the actions in flight, with the shards that may currently claim each.
+fn busy(cluster: &Cluster) -> BTreeMap<Slot, BTreeSet<ShardId>> {
+    let mut busy = BTreeMap::new();
+    for action in in_flight(cluster) {
+        let shards: BTreeSet<ShardId> = action.kind.source().into_iter().chain(action.kind.target()).cloned().collect();
+        for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {
+            busy.insert(slot, shards.clone());
+        }
+        if let ActionKind::RepairSlot { slot, .. } = &action.kind {
+            // Any shard may claim a slot that is being repaired.
+            busy.insert(*slot, cluster.shards.keys().cloned().collect());
+        }
+    }
+    busy
+}
+
+/// Converts a sample to per-slot statistics. Returns `None` if any server could not be sampled.
+fn statistics(sample: &Sample, now: Instant) -> Option<Statistics> {
+    let mut statistics = Statistics::new(&[LoadMetric::Keys, LoadMetric::Bytes], Some(now)).ok()?;
+    for (number, keys) in sample.keys.iter().filter(|_| sample.errors.is_empty()) {
+        let bytes = sample.slot_bytes.get(number)?;
+        statistics.add(Slot::at(usize::from(*number)), &[*keys, *bytes]).ok()?;
+    }
+    (!statistics.listed().is_empty()).then_some(statistics)
+}
+
+fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&NodeId) -> bool) -> NodeFacts {
+    let lost = cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
+    let alive = lost && runs(id);
+    let address = node.address.to_string();
+    let (view, facts) = match &node.report {
+        Ok(answer) => (&answer.view, &answer.facts),
+        Err(reason) => {
+            return NodeFacts { address, unreachable: Some(reason.to_string()), lost, alive, ..NodeFacts::default() };
+        }
+    };
+    let replicated_shard = cluster.shards.values().map(|shard| &shard.value).find(|shard| shard.replicas.contains(id));
+    NodeFacts {
+        address,
+        unreachable: facts.loading.then(|| "the node is still loading its data".to_owned()),
+        lost,
+        alive,
+        server: facts.server.clone(),
+        version: facts.version.clone(),
+        lossy: (facts.durability != Durability::Always).then(|| facts.durability.as_str().to_owned()),
+        used_bytes: facts.used_bytes,
+        max_bytes: facts.max_bytes,
+        host_bytes: facts.host_bytes,
+        evicts: facts.evicts,
+        offset: facts.offset,
+        link_up: facts.link_up,
+        missed_s: replicated_shard.and_then(|shard| missed_s(view, &shard.primary, facts.link_lost_ms)),
+        replica_migration: facts.replica_migration,
+        node_timeout_ms: facts.node_timeout_ms,
+        user: facts.user.clone(),
+        denied: facts.denied.clone(),
+        acl_hidden: facts.acl_hidden,
+        unknown: facts.unknown.clone(),
+    }
+}
+
+fn drift_fact(drift: &Drift) -> DriftFact {
+    DriftFact {
+        kind: drift.kind.as_str().to_owned(),
+        message: drift.message.clone(),
+        node: drift.node.clone(),
+        slots: drift.slots.iter().collect(),
+    }
+}
+
+fn sample_facts(sample: Sample) -> SampleFacts {
+    let slot = |number: u16| Slot::at(usize::from(number));
+    SampleFacts {
+        keys: sample.keys.into_iter().map(|(number, keys)| (slot(number), keys)).collect(),
+        measured: (sample.measured, sample.bytes),
+        largest: sample.largest.into_iter().map(|key| (slot(key.slot), key.name, key.bytes)).collect(),
+        stray_keys: sample.stray_keys,
+        errors: sample.errors,
+    }
+}
+
+#[cfg(test)]
+mod tests;
