@@ -97,7 +97,7 @@ def prepare_slotkeeper(stack, args, servers):
     cli("cluster", "import", "--seed", servers[0].address)
     plan = json.loads(cli("node", "add", servers[3].address))["plan"]["id"]
     details = json.loads(cli("plan", "show", plan))
-    acks = [f"--ack={check['code']}" for check in details["checks"] if check.get("needs_ack")]
+    acks = [f"--ack={check['name']}" for check in details["checks"] if check.get("needs_ack")]
     cli("plan", "approve", plan, "--digest", details["digest"], *acks)
     return lambda: (cli("plan", "start", plan, "--yes"), cli("rollout", "watch", plan))
 

@@ -115,7 +115,7 @@ def propose(member, name, request):
 def execute(member, name, request):
     plan = propose(member, name, request)
     path = f"{CLUSTER}/plans/{plan['id']}"
-    acks = [check["code"] for check in plan["checks"] if check["needs_ack"]]
+    acks = [check["name"] for check in plan["checks"] if check["needs_ack"]]
     with timed("approve"):
         member.call(f"{path}/approvals", {"digest": plan["digest"], "acks": acks})
     with timed(f"roll out: {name}"):

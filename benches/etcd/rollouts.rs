@@ -90,7 +90,7 @@ async fn begin(client: &Sdk) -> PlanHandle {
     let request = PlanRequest { reweight, ..PlanRequest::default() };
     let plan = cluster.propose(&request, false).await.expect("feasible goal").plan.expect("slots to move");
     let needed = plan.checks.iter().filter(|check| check.needs_ack);
-    let acks = needed.map(|check| Text::new(&check.code).expect("a short text")).collect();
+    let acks = needed.map(|check| check.name.into()).collect();
     let handle = cluster.plan(&plan.id);
     let approval = ApprovalRequest { digest: plan.digest, acks, reason: None };
     handle.approve(&approval).await.expect("approve the plan");

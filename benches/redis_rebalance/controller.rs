@@ -47,7 +47,7 @@ pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, throttle: Throttle)
     let mut approve =
         vec!["plan", "approve", &prepared.plan, "--digest", details["digest"].as_str().expect("a digest")];
     for check in details["checks"].as_array().expect("checks").iter().filter(|check| check["needs_ack"] == true) {
-        approve.extend(["--ack", check["code"].as_str().expect("a code")]);
+        approve.extend(["--ack", check["name"].as_str().expect("a name")]);
     }
     prepared.call_ok(&approve);
     prepared

@@ -249,7 +249,7 @@ impl RolloutRunner {
         calls: &InFlightCalls,
     ) {
         let topology = Arc::new(cluster.topology());
-        let acks = Arc::new(record.acknowledged());
+        let acks = Arc::new(record.acks.clone());
         let ending = is_ending(record);
         for id in ids {
             let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant,
-    LOST_NODE_ACK, Moving, Node, NodeHealth, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role,
-    Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
+    Ack, ActionId, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant, Moving, Node,
+    NodeHealth, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId,
+    SharedMap, SlotTable, TokenId, Version,
 };
 
 use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
@@ -135,8 +135,8 @@ pub struct PlanRecord {
     pub state: PlanState,
     /// The approvals given so far.
     pub approvals: Vec<Approval>,
-    /// Codes or names of the warnings that approvers acknowledged.
-    pub acks: BTreeSet<String>,
+    /// The warnings that approvers acknowledged, and the nodes that operators declared lost during the rollout.
+    pub acks: BTreeSet<Ack>,
     /// Set if the plan was rejected or withdrawn.
     pub ended: Option<PlanClosure>,
     /// The plan that replaced this one, if any.
@@ -249,15 +249,6 @@ impl PlanRecord {
             superseded_by: None,
             rollout: None,
         }
-    }
-
-    /// Returns the plan's acknowledgements of checks and of lost nodes. Checks are identified by name, because a code
-    /// such as `W1` means different checks in different plans.
-    #[must_use]
-    pub fn acknowledged(&self) -> BTreeSet<String> {
-        let is_acknowledged = |check: &&Check| self.acks.contains(&check.code) || self.acks.contains(&check.name);
-        let checks = self.plan.checks.iter().filter(is_acknowledged).map(|check| &check.name);
-        checks.chain(self.acks.iter().filter(|ack| ack.starts_with(LOST_NODE_ACK))).cloned().collect()
     }
 }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, HealthStatus,
-    Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard,
-    ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
+    Ack, ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind,
+    HealthStatus, Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName,
+    Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 use super::Precondition;
@@ -126,7 +126,7 @@ pub enum Op {
         /// The digest of the plan that the approver reviewed.
         digest: Digest,
         /// Codes or names of the warnings acknowledged.
-        acks: BTreeSet<String>,
+        acks: BTreeSet<Ack>,
     },
     /// Reject a plan and discard its changes.
     Reject {
@@ -158,7 +158,7 @@ pub enum Op {
         /// The requested transition.
         verb: SteerVerb,
         /// The risks that the operator accepts, such as `stale-cache` when rolling back a cache cluster.
-        acks: BTreeSet<String>,
+        acks: BTreeSet<Ack>,
     },
     /// Set or clear a rollout's throttle.
     Throttle {

@@ -361,8 +361,7 @@ class OneMember(Case):
     def test_link_cannot_tick_an_acknowledgement(self):
         output = cli("node", "drain", "10.0.0.2:6379", "--lost", "--yes", "--cluster", "shop", *self.flags()).stdout
         plan = re.search(r"/clusters/shop/plans/\S+", output)[0]
-        code = next(check["code"] for check in self.api(plan)["checks"] if check["name"] == "data-loss")
-        browser.sign_in(self.url(f"{plan}?acks={code}"), self.admin)
+        browser.sign_in(self.url(f"{plan}?acks=data-loss"), self.admin)
         self.assertFalse(browser.find(".ack input").is_selected())
         # A rejection needs no acknowledgement, and keeps the comment.
         browser.submit("#reject", reason="The disk is intact")

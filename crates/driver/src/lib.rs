@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    Action, ActionKind, ClusterName, DriverKind, Limits, Node, PlanId, ShardId, SlotSet, Topology,
+    Ack, Action, ActionKind, ClusterName, DriverKind, Limits, Node, PlanId, ShardId, SlotSet, Topology,
 };
 use tracing::{error, warn};
 
@@ -58,7 +58,7 @@ pub struct Job {
     /// The plan's rate and concurrency limits.
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
-    pub acks: Arc<BTreeSet<String>>,
+    pub acks: Arc<BTreeSet<Ack>>,
     /// Whether the rollout was aborting or rolling back when this job was created. If so, the driver reverts an action
     /// that cannot complete.
     pub ending: bool,

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
+    ActionKind, ActionState, PlanBody, Rejection, Rollback, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
 };
 use slotkeeper_driver::NodeAdmin;
-use slotkeeper_planner::{Facts, NO_ROLLBACK_CHECK};
+use slotkeeper_planner::Facts;
 
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
 use crate::state::SteerVerb;
@@ -49,7 +49,7 @@ impl Controller {
         let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
         // A migration that is known to be unsupported always prevents the rollback. A failure to query the nodes
         // prevents it only if the plan already warned that it cannot be rolled back.
-        let one_way = record.plan.checks.iter().any(|check| check.name == NO_ROLLBACK_CHECK);
+        let one_way = record.plan.rollback() == Rollback::Refused;
         methods
             .into_values()
             .filter_map(Result::err)

@@ -262,7 +262,7 @@ async fn revert_plan_restores_the_slot_table() {
     assert_eq!(fixture.cluster().table.count_of(&id("d")), 4096);
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
     assert_eq!(undo.plan.reverts.as_ref(), Some(&record.plan.id));
-    let warning = undo.plan.checks.iter().find(|check| check.name == "stale-cache").unwrap();
+    let warning = undo.plan.checks.iter().find(|check| check.name.as_str() == "stale-cache").unwrap();
     assert!(warning.needs_ack && warning.level == CheckLevel::Warn);
     fixture.execute(&undo).await;
     let owners = |table: &SlotTable| Slot::all().map(|slot| table.owner(slot).cloned()).collect::<Vec<_>>();
@@ -322,7 +322,7 @@ async fn revert_undrains_the_drained_shard() {
         (ShardState::Active, NodeState::Active)
     );
     assert_eq!(undo.plan.intent.add, [], "a withdrawal must not take the shard away");
-    let emptied = undo.plan.checks.iter().find(|check| check.name == "emptied").unwrap();
+    let emptied = undo.plan.checks.iter().find(|check| check.name.as_str() == "emptied").unwrap();
     assert_eq!(emptied.text, "d will own no slots but remain active: drain or remove them");
     fixture.execute(&undo).await;
     let owners = |table: &SlotTable| Slot::all().map(|slot| table.owner(slot).cloned()).collect::<Vec<_>>();

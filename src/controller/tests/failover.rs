@@ -118,7 +118,7 @@ async fn return_waits_for_other_plans_and_is_proposed_once() {
     assert_eq!(fleet.probe(1, &[]).await.returning_nodes().len(), 1);
     // A new plan inherits the pending change that returns the node to service, so it must also warn of `stale-cache`.
     let record = fleet.fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
-    assert!(record.plan.checks.iter().any(|check| check.name == "stale-cache" && check.needs_ack));
+    assert!(record.plan.checks.iter().any(|check| check.name.as_str() == "stale-cache" && check.needs_ack));
     fleet.fixture.submit(Op::Reject { cluster: main(), plan: record.plan.id.clone() }).await.unwrap();
     assert!(fleet.probe(5, &[]).await.is_idle());
 }

@@ -8,6 +8,7 @@ mod review;
 mod preflight;
 mod tokens;
 mod revert;
+mod rollback;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -70,7 +71,7 @@ impl Fixture {
     /// Approves and starts a plan of a `flip` (cache) cluster, and executes its first `count` actions.
     async fn begin(&self, record: &PlanRecord, count: usize) {
         let (cluster, plan) = (main(), record.plan.id.clone());
-        let acks = record.plan.checks.iter().filter(|c| c.needs_ack).map(|c| c.name.clone()).collect();
+        let acks = record.plan.required_acks().collect();
         let approve = Op::Approve { cluster: cluster.clone(), plan: plan.clone(), digest: record.digest, acks };
         self.submit(approve).await.unwrap();
         self.submit(Op::Start { cluster: cluster.clone(), plan: plan.clone() }).await.unwrap();

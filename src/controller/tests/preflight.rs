@@ -132,7 +132,7 @@ async fn planning_is_bounded_when_nodes_are_down_or_disagree() {
     // another controller.
     assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     let record = changed.plan.unwrap();
-    let found = record.plan.checks.iter().find(|check| check.name == "nodes-disagree").unwrap();
+    let found = record.plan.checks.iter().find(|check| check.name.as_str() == "nodes-disagree").unwrap();
     assert!(found.level == CheckLevel::Fail && found.text.contains("slot 10922"), "{}", found.text);
 }
 
@@ -158,7 +158,7 @@ async fn unjoined_node_passes_planning_but_prevents_the_start() {
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let checks: Vec<&str> = record.plan.checks.iter().map(|check| check.name.as_str()).collect();
     assert!(checks.contains(&"nodes-agree"), "{checks:?}");
-    let acks = record.plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.clone()).collect();
+    let acks = record.plan.required_acks().collect();
     let plan = record.plan.id.clone();
     fixture.submit(Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks }).await.unwrap();
     let error = fixture.controller.start(&admin(), &main(), &plan).await.unwrap_err();

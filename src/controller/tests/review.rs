@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Check, CheckLevel, PlanState, Slot, Zone};
+use slotkeeper_core::domain::{Ack, Check, CheckLevel, PlanState, Slot, Zone};
 use slotkeeper_planner::{DriftFact, Facts};
 
 use super::*;
 use crate::controller::planning::draft::{Observations, draft};
 
 fn find_check<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {
-    record.plan.checks.iter().find(|check| check.name == name)
+    record.plan.checks.iter().find(|check| check.name.as_str() == name)
 }
 
 #[tokio::test]
@@ -22,7 +22,7 @@ async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
         assert_eq!((check.level, check.needs_ack), (CheckLevel::Warn, needs_ack));
         assert!(check.text.contains("5462 slots of b"), "{}", check.text);
         assert_eq!(record.plan.intent.drain, [id("b")]);
-        let approve = |acks: BTreeSet<String>| Op::Approve {
+        let approve = |acks: BTreeSet<Ack>| Op::Approve {
             cluster: main(),
             plan: record.plan.id.clone(),
             digest: record.digest,
@@ -31,7 +31,7 @@ async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
         let error = fixture.submit(approve(BTreeSet::new())).await;
         assert_eq!(error.is_err(), needs_ack);
         if needs_ack {
-            fixture.submit(approve([check.code.clone()].into())).await.unwrap();
+            fixture.submit(approve([check.name.into()].into())).await.unwrap();
         }
     }
 }
@@ -51,7 +51,7 @@ async fn empty_repair_reports_the_remaining_drift() {
 }
 
 #[tokio::test]
-async fn checks_are_numbered_by_level_and_name_the_shards() {
+async fn checks_are_sorted_by_level_and_name_the_shards() {
     let fixture = Fixture::of(DriverKind::Manual, &THIRDS).await;
     let place = Place::ReplicaOf { shard: id("a") };
     let zone = Some(Zone::new("z1").unwrap());
@@ -70,16 +70,16 @@ async fn checks_are_numbered_by_level_and_name_the_shards() {
         fixture.controller.change(&admin(), &main(), vec![change, set], None, false).await.unwrap();
     }
     let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
-    let codes: Vec<_> = record.plan.checks.iter().map(|check| (check.code.as_str(), check.name.as_str())).collect();
+    let names: Vec<_> = record.plan.checks.iter().map(|check| (check.level, check.name.as_str())).collect();
     let expected = [
-        ("W1", "single-node-shard"),
-        ("W2", "zone-single"),
-        ("C1", "checked"),
-        ("C2", "driver"),
-        ("C3", "coverage"),
-        ("C4", "open-slots"),
+        (CheckLevel::Warn, "single-node-shard"),
+        (CheckLevel::Warn, "zone-single"),
+        (CheckLevel::Ok, "checked"),
+        (CheckLevel::Ok, "driver"),
+        (CheckLevel::Ok, "coverage"),
+        (CheckLevel::Ok, "open-slots"),
     ];
-    assert_eq!(codes, expected);
+    assert_eq!(names, expected);
     assert!(find_check(&record, "single-node-shard").unwrap().text.ends_with("of b, c, d"));
     assert!(find_check(&record, "zone-single").unwrap().text.contains("all nodes of a are in one zone"));
 }

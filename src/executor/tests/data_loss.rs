@@ -33,11 +33,11 @@ impl Fixture {
     }
 
     async fn assert_needs_ack(&self, verb: SteerVerb, acks: &[&str], expected: &str) {
-        let acks = acks.iter().map(ToString::to_string).collect();
+        let acks = acks.iter().copied().map(id).collect();
         let op = Op::Steer { cluster: main_cluster(), plan: id("p-1"), verb, acks };
         match self.controller.submit(&admin(), op).await {
             Err(ControlError::Rejected(Rejection::AcknowledgementMissing { missing, .. })) => {
-                assert_eq!(missing, [expected]);
+                assert_eq!(missing, [id(expected)]);
             }
             other => panic!("expected a missing acknowledgement, got {other:?}"),
         }

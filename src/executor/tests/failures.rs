@@ -1,6 +1,6 @@
 //! Failed and incomplete actions, warnings, and fencing.
 
-use slotkeeper_core::domain::{ActionKind, Check, CheckLevel, Digest, Node, Topology};
+use slotkeeper_core::domain::{ActionKind, Check, CheckName, Digest, Node, Topology};
 use slotkeeper_driver::Lease;
 use slotkeeper_driver::{Hint, Reason};
 
@@ -296,14 +296,13 @@ async fn warnings_are_committed_before_the_outcome_and_audited() {
     }
 }
 
-/// Reviewers acknowledge checks by code, but drivers look them up by name.
 #[tokio::test]
-async fn driver_receives_acknowledgements_by_name() {
+async fn driver_receives_acknowledgements() {
     let received = Arc::new(Mutex::new(Vec::new()));
     let driver = scripted({
         let received = Arc::clone(&received);
         move |job, _| {
-            received.lock().unwrap().push(job.acks.iter().cloned().collect::<Vec<_>>());
+            received.lock().unwrap().push(job.acks.iter().map(ToString::to_string).collect::<Vec<_>>());
             ready(Ok(()))
         }
     });
@@ -311,17 +310,17 @@ async fn driver_receives_acknowledgements_by_name() {
     fixture.until_rollout(RolloutState::Succeeded).await;
     received.lock().unwrap().clear();
 
-    let check = |code: &str, name: &str, needs_ack| {
-        let (code, name) = (code.to_owned(), name.to_owned());
-        Check { code, name, level: CheckLevel::Warn, text: String::new(), needs_ack }
-    };
-    let checks = vec![check("W1", "data-loss", true), check("W2", "big-key", true), check("W3", "durability", false)];
+    let checks = vec![
+        Check::ack(CheckName::DataLoss, ""),
+        Check::ack(CheckName::BigKey, ""),
+        Check::warn(CheckName::Durability, ""),
+    ];
     let (now, moves) = (fixture.controller.now(), [("a", "c", "8000-8003")]);
     let second = plan(&fixture.cluster(), "p-2", &moves);
     let second = Arc::new(Plan { checks, created_at: now, expires_at: now.plus_ms(60_000), ..second });
     let (cluster, plan, digest) = (main_cluster(), id::<PlanId>("p-2"), Digest::of_plan(&second));
     fixture.submit(Op::Change { cluster: cluster.clone(), changes: Vec::new(), plan: Some(second) }).await;
-    let acks = ["W1", "big-key"].map(str::to_owned).into();
+    let acks = ["data-loss", "big-key"].map(id).into();
     let reviewer = Caller { principal: principal("rev", Role::Admin), ..admin() };
     let approve = Op::Approve { cluster: cluster.clone(), plan: plan.clone(), digest, acks };
     fixture.controller.submit(&reviewer, approve).await.unwrap();

@@ -83,7 +83,7 @@ impl Fixture {
     }
 
     async fn steer(&self, verb: SteerVerb, acks: &[&str]) {
-        let acks = acks.iter().map(ToString::to_string).collect();
+        let acks = acks.iter().copied().map(id).collect();
         self.submit(Op::Steer { cluster: main_cluster(), plan: id("p-1"), verb, acks }).await;
     }
 

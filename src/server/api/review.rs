@@ -59,7 +59,7 @@ pub async fn approve_plan(
         cluster: path.cluster.clone(),
         plan: path.plan.clone(),
         digest: approval.digest,
-        acks: approval.acks.iter().map(|ack| ack.as_str().to_owned()).collect(),
+        acks: approval.acks.iter().cloned().collect(),
     };
     app.review(&input.caller_for(Resource::Plan(path.plan.clone()), approval.reason.as_ref()), &path, op).await
 }

@@ -124,7 +124,7 @@ impl App {
         verb: SteerVerb,
     ) -> Result<Json<RolloutResponse>, ApiError> {
         let MaybeJson(request) = &input.body;
-        let acks = request.acks.iter().map(|ack| ack.as_str().to_owned()).collect();
+        let acks = request.acks.iter().cloned().collect();
         let op = Op::Steer { cluster: path.cluster.clone(), plan: path.plan.clone(), verb, acks };
         let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
         self.steer(&caller, path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)

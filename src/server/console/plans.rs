@@ -1,7 +1,7 @@
 //! The pages of a plan: review, rollout, diff and confirmations.
 
 use serde_json::{Value, json};
-use slotkeeper_core::domain::{SlotSet, SlotTable};
+use slotkeeper_core::domain::{CheckName, Rollback, SlotSet, SlotTable};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
 use slotkeeper_render::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
@@ -38,7 +38,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         }
         (Some(op), _) => {
             let subject = format!("{} (cluster {cluster})", review.title());
-            confirm(reviewer, op, subject, &path, rollout.as_ref())?.under(&[cluster, id])
+            confirm(reviewer, op, subject, &path, plan.rollback, rollout.as_ref())?.under(&[cluster, id])
         }
     }))
 }
@@ -110,6 +110,7 @@ fn confirm(
     op: &str,
     subject: String,
     path: &str,
+    rollback: Rollback,
     rollout: Option<&RolloutView>,
 ) -> Result<Page> {
     const CLOSES: &str = "The plan is closed permanently and its changes are discarded. Nodes that were added for it \
@@ -126,20 +127,23 @@ fn confirm(
         ),
         "rollback" => (
             "Roll back",
-            "Moved slots return to their previous owners, and the plan's changes are discarded. Assigned and repaired \
-             slots do not return.",
+            match rollback {
+                Rollback::Full | Rollback::StaleCache => {
+                    "Moved slots return to their previous owners, and the plan's changes are discarded."
+                }
+                Rollback::Partial => "Moved slots return to their previous owners. Assignments and repairs are final.",
+                Rollback::Ineffective => "No completed action is undone, because assignments and repairs are final.",
+                Rollback::Refused => "The rollback is refused if the slots still cannot move back.",
+            },
         ),
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
     if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data {
-        acks.push((
-            "stale-cache".to_owned(),
-            "I acknowledge that the previous owners may serve stale values".to_owned(),
-        ));
+        acks.push((CheckName::StaleCache.into(), "I acknowledge that the previous owners may serve stale values"));
     }
     if let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone()).filter(|_| op != "abort") {
-        acks.push((name, "I acknowledge the reported data loss".to_owned()));
+        acks.push((name, "I acknowledge the reported data loss"));
     }
     let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });
     let destructive = !matches!(op, "start" | "resume");

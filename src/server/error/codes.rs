@@ -19,7 +19,7 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
     ("method-not-allowed", 405, "Method not allowed", "Use a method from the `Allow` header."),
     ("not-acceptable", 406, "Not acceptable", "Accept one of the media types in `detail`."),
     ("request-timeout", 408, "Request timeout", "Send the body within 10 seconds."),
-    ("acknowledgement-missing", 409, "Warning not acknowledged", "Review `missing` and add its codes to `acks`."),
+    ("acknowledgement-missing", 409, "Warning not acknowledged", "Review `missing` and add its names to `acks`."),
     ("action-refused", 409, "Action update rejected", "Read the action's state, and wait if a limit applies."),
     ("already-exists", 409, "Resource already exists", "Use another name or address."),
     ("checks-failed", 409, "Plan checks failed", "Fix the checks in `missing`, then refresh the plan."),

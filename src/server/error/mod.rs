@@ -190,10 +190,13 @@ impl From<Rejection> for ApiError {
                 problem.plan = Some(plan);
                 problem.state = Some(state);
             }
-            Rejection::AcknowledgementMissing { plan, missing: list }
-            | Rejection::ChecksFailed { plan, failed: list } => {
+            Rejection::AcknowledgementMissing { plan, missing } => {
                 problem.plan = Some(plan);
-                problem.missing = list;
+                problem.missing = missing.into_iter().map(String::from).collect();
+            }
+            Rejection::ChecksFailed { plan, failed } => {
+                problem.plan = Some(plan);
+                problem.missing = failed;
             }
             Rejection::RolloutActive { plan, .. }
             | Rejection::ApprovalRefused { plan, .. }

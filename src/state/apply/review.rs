@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
+use slotkeeper_core::domain::{Ack, Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
 
 use super::discard::resolve_pending;
 use super::staleness::{check_startable, invalid_plan_state};
@@ -21,7 +21,7 @@ pub(super) fn approve(
     context: &Context<'_>,
     id: &PlanId,
     digest: Digest,
-    acks: &BTreeSet<String>,
+    acks: &BTreeSet<Ack>,
 ) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
     if record.state != PlanState::Proposed {
@@ -56,21 +56,13 @@ pub(super) fn approve(
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 
-/// Checks the approvers' acknowledgements. Every entry of `acks` must be the code or name of one of the plan's checks,
+/// Checks the approvers' acknowledgements. Every entry of `acks` must be the name of one of the plan's checks,
 /// and every check that requires acknowledgement must be listed.
-pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
-    if let Some(ack) =
-        acks.iter().find(|ack| !plan.checks.iter().any(|check| check.code == **ack || check.name == **ack))
-    {
-        let shown: String = ack.chars().take(64).collect();
-        return Err(Rejection::invalid("acks", &format!("plan {} has no check {shown:?}", plan.id)));
+pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {
+    if let Some(ack) = acks.iter().find(|ack| !matches!(ack, Ack::Check(name) if plan.has_check(*name))) {
+        return Err(Rejection::invalid("acks", &format!("plan {} has no check \"{ack}\"", plan.id)));
     }
-    let missing: Vec<_> = plan
-        .checks
-        .iter()
-        .filter(|check| check.needs_ack && !acks.contains(&check.code) && !acks.contains(&check.name))
-        .map(|check| format!("{} ({})", check.code, check.name))
-        .collect();
+    let missing: Vec<Ack> = plan.required_acks().filter(|ack| !acks.contains(ack)).collect();
     if missing.is_empty() {
         Ok(())
     } else {

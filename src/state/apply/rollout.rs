@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
+    Ack, ActionState, Cause, CheckName, DataLossReport, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
     RolloutState, RolloutVerb,
 };
 
@@ -16,7 +16,7 @@ use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
 
 /// The acknowledgement that an operator must give to roll back a cache cluster (`flip` driver). The slots return to
 /// their previous owners, which may still cache outdated values.
-const STALE_CACHE: &str = "stale-cache";
+const STALE_CACHE: Ack = Ack::Check(CheckName::StaleCache);
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.
 const WARNINGS_MAX: usize = 16;
 
@@ -71,7 +71,7 @@ pub(super) fn steer(
     context: &Context<'_>,
     id: &PlanId,
     command: SteerVerb,
-    acks: &BTreeSet<String>,
+    acks: &BTreeSet<Ack>,
 ) -> Result<Outcome, Rejection> {
     let (verb, name) = match command {
         SteerVerb::Pause => (RolloutVerb::Pause, "pause"),
@@ -88,8 +88,8 @@ pub(super) fn steer(
     let has_progress =
         rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
     let exposes_stale_cache = has_progress && !cluster.driver.capabilities().moves_data;
-    if verb == RolloutVerb::RollBack && exposes_stale_cache && !acks.contains(STALE_CACHE) {
-        let missing = vec![STALE_CACHE.to_owned()];
+    if verb == RolloutVerb::RollBack && exposes_stale_cache && !acks.contains(&STALE_CACHE) {
+        let missing = vec![STALE_CACHE];
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing });
     }
     let moves_slots = matches!(state, RolloutState::Running | RolloutState::RollingBack);
@@ -116,22 +116,25 @@ pub(super) fn steer(
     let in_flight = rollout.in_flight().count();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
     for node in lost {
-        cluster.record_mut(id)?.acks.insert(format!("{LOST_NODE_ACK}{node}"));
+        cluster.record_mut(id)?.acks.insert(Ack::LostNode(node.clone()));
         events.push(AuditEvent::NodeLossAcknowledged { node });
     }
     Ok(end_when_idle(cluster, context, id, events))
 }
 
 /// Returns the nodes that `acks` declares lost. Each may be given as an unambiguous prefix of its id.
-fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<String>) -> Result<Vec<NodeId>, Rejection> {
-    let resolve = |prefix: &str| {
-        let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix));
+fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<NodeId>, Rejection> {
+    let resolve = |prefix: &NodeId| {
+        let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix.as_str()));
         match (matches.next(), matches.next()) {
             (Some(node), None) => Ok(node.clone()),
-            _ => Err(Rejection::invalid("acks", &format!("expected the id of one node after `{LOST_NODE_ACK}`"))),
+            _ => Err(Rejection::invalid("acks", &format!("expected the id of one node, got {prefix}"))),
         }
     };
-    acks.iter().filter_map(|ack| ack.strip_prefix(LOST_NODE_ACK)).map(resolve).collect()
+    acks.iter()
+        .filter_map(|ack| if let Ack::LostNode(prefix) = ack { Some(prefix) } else { None })
+        .map(resolve)
+        .collect()
 }
 
 /// Returns the rollout's state after the operator command `verb`, or `None` if the command is not allowed now. If

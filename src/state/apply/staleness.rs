@@ -197,7 +197,7 @@ pub(super) fn check_startable(cluster: &Cluster, plan: &Plan, now: Instant, verb
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
     let failing = plan.checks.iter().filter(|check| check.level == CheckLevel::Fail);
-    let failed: Vec<_> = failing.map(|check| format!("{} {}: {}", check.code, check.name, check.text)).collect();
+    let failed: Vec<_> = failing.map(|check| format!("{}: {}", check.name, check.text)).collect();
     if failed.is_empty() { Ok(()) } else { Err(Rejection::ChecksFailed { plan: plan.id.to_string(), failed }) }
 }
 

@@ -123,15 +123,14 @@ fn warnings_are_deduplicated_bounded_and_keep_the_cause() {
 #[test]
 fn lost_node_can_be_acknowledged_during_an_abort() {
     let mut fixture = Fixture::with_rollout();
-    let steer =
-        |verb, ack: &str| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [ack.to_owned()].into() };
+    let steer = |verb, ack: &str| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [id(ack)].into() };
     fixture.accept(Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)] });
-    fixture.accept(steer(SteerVerb::Abort, "unrelated"));
+    fixture.accept(steer(SteerVerb::Abort, "big-key"));
     let summary = fixture.accept(steer(SteerVerb::Resume, "lost-node:node-b")).audit.unwrap().summary();
     assert!(summary.contains("loss of node node-b acknowledged"), "{summary}");
     assert_eq!(fixture.rollout().state, RolloutState::Aborting);
     let cluster = fixture.state.clusters.values().next().unwrap();
-    assert_eq!(cluster.active_plan().unwrap().acknowledged(), ["lost-node:node-b".to_owned()].into());
+    assert_eq!(cluster.active_plan().unwrap().acks, [id("lost-node:node-b")].into());
 }
 
 #[test]

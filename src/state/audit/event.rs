@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use slotkeeper_core::domain::{
-    Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch, Generation,
-    HealthStatus, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
+    Ack, Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch,
+    Generation, HealthStatus, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
 };
 
 use crate::state::{PendingChange, ShardSettings, SteerVerb};
@@ -45,7 +45,7 @@ pub enum AuditEvent {
     FailoverObserved { shard: ShardId, from: NodeId, to: NodeId },
 
     PlanProposed(ProposedPlan),
-    PlanApproved { approvals: usize, required: u8, acks: BTreeSet<String>, digest: Digest },
+    PlanApproved { approvals: usize, required: u8, acks: BTreeSet<Ack>, digest: Digest },
     PlanRejected,
     PlanWithdrawn,
     PlanExpired { cluster: ClusterName, plan: PlanId },

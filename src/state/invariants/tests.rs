@@ -214,8 +214,7 @@ fn valid_clusters() -> Vec<Cluster> {
     {
         let (mut state, cluster) = mid_rollout_with(driver, others);
         found.push(cluster);
-        let steer =
-            |verb| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: ["stale-cache".to_owned()].into() };
+        let steer = |verb| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [id("stale-cache")].into() };
         state.apply(&command(100, steer(crate::state::SteerVerb::RollBack))).outcome.unwrap();
         found.push(Cluster::clone(&state.clusters[&id::<ClusterName>("main")]));
         let finish = Op::Finish { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(2)], undone: None };

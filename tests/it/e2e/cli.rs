@@ -56,7 +56,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 fn approve(member: &Member, plan: &Value) {
     let mut args = vec!["plan", "approve", text(plan, "id"), "--digest", text(plan, "digest")];
     for check in plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true) {
-        args.extend(["--ack", text(check, "code")]);
+        args.extend(["--ack", text(check, "name")]);
     }
     assert_prints(member, &args, &["is approved (1 of 1 approvals)", "plan start"]);
 }

@@ -64,7 +64,7 @@ async fn propose(member: &Member, request: Value) -> Value {
 async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     let acks: Vec<&Value> =
-        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect();
+        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect();
     let body = json!({"digest": plan["digest"], "acks": acks});
     approver.post(&format!("{path}/approvals"), body).await.expect(200);
     operator.post(&format!("{path}/rollout"), json!({})).await.expect(201);
@@ -81,7 +81,7 @@ pub fn approve_and_execute(member: &Member, plan: &Value) {
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
     let mut args = vec!["plan", "approve", id, "--digest", digest];
     let needed = plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true);
-    needed.for_each(|check| args.extend(["--ack", check["code"].as_str().unwrap()]));
+    needed.for_each(|check| args.extend(["--ack", check["name"].as_str().unwrap()]));
     let approved = member.cli_ok(&args);
     assert!(approved.contains("is approved"), "{approved}");
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);

@@ -104,7 +104,7 @@ async fn external_mover_executes_a_manual_plan() {
     assert_eq!((dry.status.as_u16(), &dry.body["code"]), (422, &real.body["code"]), "{}", dry.body);
     let path = format!("{cluster}/plans/{}", plan["id"].as_str().unwrap());
     let acks: Vec<&Value> =
-        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect();
+        plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect();
     let approval = json!({"digest": plan["digest"], "acks": acks});
     member.post(&format!("{path}/approvals"), approval).await.expect(200);
     member.post(&format!("{path}/rollout"), json!({})).await.expect(201);

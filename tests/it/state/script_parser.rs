@@ -11,9 +11,10 @@ use slotkeeper::state::{
     SteerVerb,
 };
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope, DriverKind,
-    Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal,
-    PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
+    Ack, Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope,
+    DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics,
+    Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary,
+    Tolerance, Weight,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -50,6 +51,10 @@ impl<'a> Words<'a> {
 
     fn list(&self, key: &str) -> BTreeSet<String> {
         self.get::<String>(key).map(|list| list.split(',').map(str::to_owned).collect()).unwrap_or_default()
+    }
+
+    fn acks(&self) -> BTreeSet<Ack> {
+        self.list("ack").iter().map(|ack| id(ack)).collect()
     }
 
     fn actions(&self, place: usize) -> Vec<ActionId> {
@@ -100,7 +105,7 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
 fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
     let name = || id(words.word(1));
     let plan = || id(words.word(2));
-    let steer = |verb| Op::Steer { cluster: name(), plan: plan(), verb, acks: words.list("ack") };
+    let steer = |verb| Op::Steer { cluster: name(), plan: plan(), verb, acks: words.acks() };
     let rest = |from: usize| words.bare[from..].join(" ");
     match words.word(0) {
         "create" => {
@@ -130,7 +135,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
                 let record = cluster.and_then(|c| c.plans.get::<slotkeeper_core::domain::PlanId>(&plan()));
                 record.map_or_else(|| id(&format!("sha256:{}", "0".repeat(64))), |record| record.digest)
             });
-            Op::Approve { cluster: name(), plan: plan(), digest, acks: words.list("ack") }
+            Op::Approve { cluster: name(), plan: plan(), digest, acks: words.acks() }
         }
         "reject" => Op::Reject { cluster: name(), plan: plan() },
         "withdraw" => Op::Withdraw { cluster: name(), plan: plan() },
@@ -359,10 +364,9 @@ fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant)
         plan.author = principal(&author, Role::Operator);
     }
     for (key, level) in [("ack_needed", CheckLevel::Warn), ("failing", CheckLevel::Fail)] {
-        for (number, name) in (1..).zip(words.list(key)) {
-            let code = format!("{}{number}", if level == CheckLevel::Fail { "F" } else { "W" });
+        for name in words.list(key) {
             let (text, needs_ack) = (format!("{name} was found"), level == CheckLevel::Warn);
-            plan.checks.push(Check { code, name, level, text, needs_ack });
+            plan.checks.push(Check { name: id(&name), level, text, needs_ack });
         }
     }
     plan

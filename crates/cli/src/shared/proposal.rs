@@ -61,9 +61,11 @@ mod tests {
 
     #[test]
     fn summary_lists_only_failing_checks() {
-        let check = |name: &str, level, text: &str| {
-            let (code, name, text) = ("X1".to_owned(), name.to_owned(), text.to_owned());
-            CheckView { code, name, level, message: text, needs_ack: false }
+        let check = |name: &str, level, text: &str| CheckView {
+            name: name.parse().unwrap(),
+            level,
+            message: text.to_owned(),
+            needs_ack: false,
         };
         let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
         assert_eq!(failing(&passing, Format::Table), "");
@@ -72,11 +74,11 @@ mod tests {
         let expected = "1 check FAILS; the plan cannot be approved:\n  memory: h:1 is\\u{1b} full\n";
         assert_eq!(failing(&one, Format::Table), expected);
 
-        let two = [check("a", CheckLevel::Fail, &"word ".repeat(40)), check("b", CheckLevel::Fail, "c")];
+        let two = [check("driver", CheckLevel::Fail, &"word ".repeat(40)), check("nodes", CheckLevel::Fail, "c")];
         let message = failing(&two, Format::Table);
-        assert!(message.starts_with("2 checks FAIL; the plan cannot be approved:\n  a: word "), "{message}");
+        assert!(message.starts_with("2 checks FAIL; the plan cannot be approved:\n  driver: word "), "{message}");
         assert!(
-            message.ends_with("\n  b: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
+            message.ends_with("\n  nodes: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
             "{message}"
         );
         assert_eq!(failing(&two, Format::Wide).lines().count(), 3);

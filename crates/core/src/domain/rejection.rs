@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Ack;
+
 /// The error for a well-formed command that cannot be applied. Codes are stable. Rejections are returned to the caller
 /// and never stored, so their messages may change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -98,12 +100,12 @@ pub enum Rejection {
         reason: String,
     },
     /// A warning must be acknowledged by name first.
-    #[error("plan {plan} needs acknowledgement of {}", missing.join(", "))]
+    #[error("plan {plan} needs acknowledgement of {}", missing.iter().map(Ack::to_string).collect::<Vec<_>>().join(", "))]
     AcknowledgementMissing {
         /// The plan.
         plan: String,
-        /// Codes and names of the warnings.
-        missing: Vec<String>,
+        /// The acknowledgements to add.
+        missing: Vec<Ack>,
     },
     /// A check of the plan fails.
     #[error("plan {plan} cannot start: {}", failed.join("; "))]

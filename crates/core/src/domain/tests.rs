@@ -242,13 +242,7 @@ fn golden_plan() -> Plan {
         ActionKind::RepairSlot { slot: slot(7), owner: b.clone() },
     ];
     let actions = (1..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();
-    let ack = Check {
-        code: "W1".into(),
-        name: "data-loss".into(),
-        level: CheckLevel::Warn,
-        text: "not in the digest".into(),
-        needs_ack: true,
-    };
+    let ack = Check::ack(CheckName::DataLoss, "not in the digest");
     Plan {
         id: PlanId::new("p-golden").unwrap(),
         supersedes: None,

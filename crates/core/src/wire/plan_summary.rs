@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{ApprovalView, CheckView, EndedView, LimitsView, SummaryView};
 use super::{Timestamp, schema};
-use crate::domain::{Digest, PlanId, PlanState};
+use crate::domain::{Ack, Digest, PlanId, PlanState, Rollback};
 
 /// A plan without its shards, moves and actions. `href` leads to the complete document.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,8 +35,12 @@ pub struct PlanSummary {
     pub summary: SummaryView,
     /// Results of the review and preflight checks.
     pub checks: Vec<CheckView>,
-    /// Codes of the warnings that an approval must list in `acks`.
-    pub required_acks: Vec<String>,
+    /// Names of the warnings that an approval must list in `acks`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub required_acks: Vec<Ack>,
+    /// What a rollback would undo.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollback))]
+    pub rollback: Rollback,
     /// Rollout limits.
     pub limits: LimitsView,
     /// Approvals received.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Text, schema};
-use crate::domain::Digest;
+use crate::domain::{Ack, Digest};
 
 /// Approves a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,10 +13,10 @@ pub struct ApprovalRequest {
     /// Digest of the reviewed plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DigestText))]
     pub digest: Digest,
-    /// Codes or names of the warnings to acknowledge.
+    /// Names of the warnings to acknowledge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
-    pub acks: Vec<Text>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Text>, max_items = 256))]
+    pub acks: Vec<Ack>,
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::ActionView;
 use super::{CauseView, DataLossView, PrincipalBody, Text, Timestamp, schema};
-use crate::domain::{Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
+use crate::domain::{Ack, Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
 
 /// The execution state of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -89,7 +89,8 @@ pub struct RolloutView {
     /// After data loss, a request to resume or roll back must include this value in `acks`. The value changes with each
     /// new entry in `data_loss`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub required_ack: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub required_ack: Option<Ack>,
     /// The latest 16 warnings, oldest first. The audit log also has the earlier ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<CauseView>,
@@ -135,8 +136,8 @@ pub struct RolloutResponse {
 pub struct SteerRequest {
     /// Warnings to acknowledge, such as `stale-cache` when rolling back with the `flip` driver.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
-    pub acks: Vec<Text>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Text>, max_items = 256))]
+    pub acks: Vec<Ack>,
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,

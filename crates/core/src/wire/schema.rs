@@ -88,6 +88,12 @@ pub fn check_level() -> Object {
     one_of(["ok", "warn", "fail"])
 }
 
+/// The schema that lists the serialized values of [`crate::domain::Rollback`].
+#[must_use]
+pub fn rollback() -> Object {
+    one_of(["full", "stale_cache", "partial", "ineffective", "refused"])
+}
+
 /// The schema that lists the serialized values of [`crate::domain::LoadMetric`].
 #[must_use]
 pub fn load_metric() -> Object {

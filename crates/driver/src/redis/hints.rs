@@ -2,7 +2,7 @@
 //! rollout afterwards.
 
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{Node, NodeId, Slot, ranges_of};
+use slotkeeper_core::domain::{CheckName, Node, NodeId, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
 
 use super::conn::error::{ConnectionError, ErrorReply};
@@ -37,7 +37,7 @@ pub(crate) fn abort_and_reimport() -> Hint {
 
 pub(crate) fn big_key() -> Hint {
     Hint::fix("delete or shrink the key")
-        .or("run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`")
+        .or(format!("run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack {}`", CheckName::BigKey))
 }
 
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use slotkeeper_cluster_nodes::{Flag, Role};
-use slotkeeper_core::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet};
+use slotkeeper_core::domain::{Ack, ActionKind, Node, NodeId, NodeState, Slot, SlotSet};
 
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::command;
@@ -163,7 +163,7 @@ fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
 }
 
 fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
-    is_declared_lost(job, node) || job.acks.contains(&format!("{LOST_NODE_ACK}{node}"))
+    is_declared_lost(job, node) || job.acks.contains(&Ack::LostNode(node.clone()))
 }
 
 fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
@@ -178,8 +178,10 @@ fn describe(job: &Job, claimant: &NodeProbe, slot: Slot, error: &UnsafeClaim<Nod
         UnsafeClaim::NotMigrated(_) => format!("{prefix} has not migrated its keys").into(),
         UnsafeClaim::Unchecked(_) => Reason::new(
             format!("{prefix} is unreachable and may hold the only copy of its keys"),
-            Hint::fix(format!("start {owner} with its data"))
-                .or(format!("accept the loss with `rollout resume --ack {LOST_NODE_ACK}{id}` if that data is gone")),
+            Hint::fix(format!("start {owner} with its data")).or(format!(
+                "accept the loss with `rollout resume --ack {}` if that data is gone",
+                Ack::LostNode(id.clone())
+            )),
         ),
     })
 }

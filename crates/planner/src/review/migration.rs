@@ -2,27 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{MethodChoice, MigrationMethod, PlanBody, Route, ServerVersion, SlotSet};
+use slotkeeper_core::domain::{
+    Check, CheckName, MethodChoice, MigrationMethod, PlanBody, Route, ServerVersion, SlotSet,
+};
 
 use super::facts::{Facts, NodeFacts};
-use super::{Finding, format_list};
+use super::format_list;
 
-/// The name of the check that marks a plan whose moves cannot be rolled back.
-pub const NO_ROLLBACK_CHECK: &str = "no-rollback";
-
-/// The name of the check that reports the migration method.
-pub const METHOD_CHECK: &str = "migration-method";
 /// A check's message lists at most this many reasons and only counts the rest.
 const REASONS_MAX: usize = 3;
 
-pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Finding> {
+pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Check> {
     let routes = body.routes();
     [method(&routes, facts), rollback(&routes, facts), slot_loss_bug(body, facts), unknown_facts(facts)]
         .into_iter()
         .flatten()
 }
 
-fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Finding> {
+fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {
     let mut errors: BTreeSet<String> = facts.repair_errors.iter().cloned().collect();
     let mut choices: BTreeMap<&MethodChoice, usize> = BTreeMap::new();
     for result in routes.iter().filter_map(|route| facts.methods.get(route)) {
@@ -32,7 +29,7 @@ fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Finding> {
         }
     }
     if let Some(text) = summarize(&errors) {
-        return Some(Finding::fail(METHOD_CHECK, text));
+        return Some(Check::fail(CheckName::MigrationMethod, text));
     }
     let descriptions = choices.iter().map(|(choice, count)| {
         let method = match choice.method {
@@ -45,18 +42,21 @@ fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Finding> {
     });
     let text = summarize(&descriptions.collect())?;
     let verified = choices.keys().all(|choice| choice.verified);
-    Some(if verified { Finding::ok(METHOD_CHECK, text) } else { Finding::warn(METHOD_CHECK, text) })
+    Some(if verified {
+        Check::ok(CheckName::MigrationMethod, text)
+    } else {
+        Check::warn(CheckName::MigrationMethod, text)
+    })
 }
 
-fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Finding> {
+fn rollback(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {
     let usable = routes.iter().filter(|route| facts.methods.get(*route).is_some_and(Result::is_ok));
     let errors = usable.filter_map(|(from, to)| facts.methods.get(&(to.clone(), from.clone()))?.as_ref().err());
     let reasons = summarize(&errors.map(ToString::to_string).collect())?;
-    Some(Finding::warn(NO_ROLLBACK_CHECK, format!("this plan is one-way and cannot be rolled back: {reasons}")))
+    Some(Check::warn(CheckName::NoRollback, format!("this plan is one-way and cannot be rolled back: {reasons}")))
 }
 
-fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    const NAME: &str = "slot-loss-bug";
+fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let is_affected = |node: &&NodeFacts| {
         ServerVersion::parse(&node.server, &node.version).is_some_and(ServerVersion::has_slot_loss_bug)
     };
@@ -67,18 +67,21 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let text = format!("{}: {}", format_list(affected.into_iter()), ServerVersion::SLOT_LOSS_WARNING);
     let at_risk: SlotSet = body.moved_slots().iter().filter(|slot| facts.aborted_slots.contains(*slot)).collect();
     if at_risk.is_empty() {
-        return Some(Finding::warn(NAME, text));
+        return Some(Check::warn(CheckName::SlotLossBug, text));
     }
     let ranges: Vec<String> = at_risk.ranges().iter().map(ToString::to_string).collect();
     let ranges = format_list(ranges.iter().map(String::as_str));
-    Some(Finding::ack(NAME, format!("this plan moves slots {ranges}, which an earlier abort rolled back; {text}")))
+    Some(Check::ack(
+        CheckName::SlotLossBug,
+        format!("this plan moves slots {ranges}, which an earlier abort rolled back; {text}"),
+    ))
 }
 
-fn unknown_facts(facts: &Facts) -> Option<Finding> {
+fn unknown_facts(facts: &Facts) -> Option<Check> {
     let nodes = facts.nodes.values().filter(|node| !node.unknown.is_empty());
     let reasons = nodes.map(|node| format!("cannot read {} on {}", node.unknown.join(", "), node.address));
     let text = summarize(&reasons.collect())?;
-    Some(Finding::warn("unknown-facts", format!("{text}; allow INFO and CONFIG GET for complete checks")))
+    Some(Check::warn(CheckName::UnknownFacts, format!("{text}; allow INFO and CONFIG GET for complete checks")))
 }
 
 /// Joins the first few reasons. Returns `None` if there are none.

@@ -1,7 +1,7 @@
 //! The checks that are attached to a plan for the operator to review before approval.
 
 pub(super) mod facts;
-pub(super) mod migration;
+mod migration;
 pub(super) mod preflight;
 mod redundancy;
 mod statistics;
@@ -9,7 +9,7 @@ mod statistics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Check, CheckLevel, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody, Shard,
+    ActionId, ActionKind, Check, CheckName, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody, Shard,
     ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
 };
 
@@ -50,33 +50,7 @@ pub struct ReviewInput<'a> {
     pub facts: Option<&'a Facts>,
 }
 
-/// The result of a check before `checks` assigns it a code such as `W1`.
-pub(super) struct Finding {
-    pub name: &'static str,
-    pub level: CheckLevel,
-    pub text: String,
-    pub needs_ack: bool,
-}
-
-impl Finding {
-    pub fn ok(name: &'static str, text: impl Into<String>) -> Self {
-        Self { name, level: CheckLevel::Ok, text: text.into(), needs_ack: false }
-    }
-
-    pub fn warn(name: &'static str, text: impl Into<String>) -> Self {
-        Self { level: CheckLevel::Warn, ..Self::ok(name, text) }
-    }
-
-    pub fn ack(name: &'static str, text: impl Into<String>) -> Self {
-        Self { needs_ack: true, ..Self::warn(name, text) }
-    }
-
-    pub fn fail(name: &'static str, text: impl Into<String>) -> Self {
-        Self { level: CheckLevel::Fail, ..Self::ok(name, text) }
-    }
-}
-
-/// Runs all checks. Returns failures, then warnings, then passed checks, numbered within each level.
+/// Runs all checks. Returns failures, then warnings, then passed checks.
 #[must_use]
 pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     let mut findings = vec![
@@ -107,32 +81,17 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     if let Some(facts) = review.facts {
         findings.extend(preflight::findings(review.body, review.input.shards, facts).into_iter().map(Some));
     }
-    findings.extend(review.notes.iter().map(|note| Some(Finding::warn("nodes", note.clone()))));
-    findings.sort_by_key(|finding| finding.as_ref().map(|finding| std::cmp::Reverse(finding.level)));
-    let mut numbers = [0_u32; 3];
-    findings
-        .into_iter()
-        .flatten()
-        .map(|finding| {
-            let letter = ['C', 'W', 'F'][finding.level as usize];
-            let number = &mut numbers[finding.level as usize];
-            *number += 1;
-            Check {
-                code: format!("{letter}{number}"),
-                name: finding.name.to_owned(),
-                level: finding.level,
-                text: finding.text,
-                needs_ack: finding.needs_ack,
-            }
-        })
-        .collect()
+    findings.extend(review.notes.iter().map(|note| Some(Check::warn(CheckName::Nodes, note.clone()))));
+    let mut checks: Vec<Check> = findings.into_iter().flatten().collect();
+    checks.sort_by_key(|check| std::cmp::Reverse(check.level));
+    checks
 }
 
-fn minimal(review: &ReviewInput<'_>) -> Finding {
+fn minimal(review: &ReviewInput<'_>) -> Check {
     let summary = &review.body.summary;
     let reverts = review.reverts;
     if reverts {
-        return Finding::ok("checked", format!("{} slots return to their previous owners", summary.slots));
+        return Check::ok(CheckName::Checked, format!("{} slots return to their previous owners", summary.slots));
     }
     let slots = summary.slots;
     let bound = summary.lower_bound;
@@ -152,17 +111,17 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
                 plural(bound, "move")
             )
         };
-        Finding::ok("checked", format!("the independent verifier agrees: {detail}"))
+        Check::ok(CheckName::Checked, format!("the independent verifier agrees: {detail}"))
     } else if matches!(review.goal, Goal::BalanceLoad { .. }) && slots != bound {
-        Finding::ok(
-            "checked",
+        Check::ok(
+            CheckName::Checked,
             format!("the independent verifier agrees: no plan moves fewer than {bound}; this plan moves {slots}"),
         )
     } else if slots > bound {
-        Finding::warn("not-minimal", format!("{slots} slots move, but the lower bound is {bound}"))
+        Check::warn(CheckName::NotMinimal, format!("{slots} slots move, but the lower bound is {bound}"))
     } else {
-        Finding::ok(
-            "checked",
+        Check::ok(
+            CheckName::Checked,
             format!(
                 "the independent verifier agrees: no plan for this goal moves fewer than {}",
                 plural(bound, "slot")
@@ -171,7 +130,7 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
     }
 }
 
-fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
+fn placement(review: &ReviewInput<'_>) -> Option<Check> {
     let placement = review.body.placement.as_ref()?;
     let changes = placement.changes;
     let failovers = placement.failovers;
@@ -182,11 +141,11 @@ fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
         plural(changes, "node"),
         plural(failovers, "failover")
     );
-    Some(Finding::ok("placement", text))
+    Some(Check::ok(CheckName::Placement, text))
 }
 
 /// Reports replicas that the plan promotes when the driver cannot check whether they are in sync.
-fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Finding> {
+fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Check> {
     let promoted: Vec<&str> = review
         .body
         .actions
@@ -198,25 +157,25 @@ fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Finding> {
     }
     let names = format_list(promoted.iter().copied());
     Some(if review.driver.capabilities().moves_data {
-        Finding::warn(
-            "unobserved-sync",
+        Check::warn(
+            CheckName::UnobservedSync,
             format!("this driver cannot check whether {names} are in sync; verify that first"),
         )
     } else {
-        Finding::ok("promotion", format!("{names} are promoted with their current cache contents"))
+        Check::ok(CheckName::Promotion, format!("{names} are promoted with their current cache contents"))
     })
 }
 
-fn driver_support(review: &ReviewInput<'_>) -> Finding {
+fn driver_support(review: &ReviewInput<'_>) -> Check {
     let name = review.driver.as_str();
     let unsupported = review.body.actions.iter().find(|action| !review.driver.can(&action.kind));
     match unsupported {
-        None => Finding::ok("driver", format!("driver {name} supports every action")),
-        Some(action) => Finding::fail("driver", format!("driver {name} does not support action {}", action.id)),
+        None => Check::ok(CheckName::Driver, format!("driver {name} supports every action")),
+        Some(action) => Check::fail(CheckName::Driver, format!("driver {name} does not support action {}", action.id)),
     }
 }
 
-fn data_loss(review: &ReviewInput<'_>) -> Option<Finding> {
+fn data_loss(review: &ReviewInput<'_>) -> Option<Check> {
     let assigned = review.body.actions.iter().filter_map(|action| match &action.kind {
         ActionKind::AssignSlots { from: Some(from), .. } if review.input.lost.contains(from) => {
             Some((from, action.kind.slots()))
@@ -229,10 +188,10 @@ fn data_loss(review: &ReviewInput<'_>) -> Option<Finding> {
     match (!from.is_empty(), review.driver.capabilities().moves_data) {
         (false, _) => None,
         (true, false) => {
-            Some(Finding::warn("data-loss", format!("{count} slots of {names} start with an empty cache")))
+            Some(Check::warn(CheckName::DataLoss, format!("{count} slots of {names} start with an empty cache")))
         }
-        (true, true) => Some(Finding::ack(
-            "data-loss",
+        (true, true) => Some(Check::ack(
+            CheckName::DataLoss,
             format!(
                 "the keys in {count} slots of {names} are lost: the slots are assigned without reading their source"
             ),
@@ -241,20 +200,20 @@ fn data_loss(review: &ReviewInput<'_>) -> Option<Finding> {
 }
 
 /// Reports shards that a revert empties but does not remove.
-fn emptied(review: &ReviewInput<'_>) -> Option<Finding> {
+fn emptied(review: &ReviewInput<'_>) -> Option<Check> {
     let changes = review.body.shards.iter().filter(|_| review.reverts);
     let emptied = changes.filter(|change| change.before > 0 && change.after == 0);
     let names: Vec<&str> = emptied.map(|change| change.id.as_str()).collect();
     (!names.is_empty()).then(|| {
         let text =
             format!("{} will own no slots but remain active: drain or remove them", format_list(names.iter().copied()));
-        Finding::ok("emptied", text)
+        Check::ok(CheckName::Emptied, text)
     })
 }
 
 /// Warns about draining shards that still own slots after the plan, because the slots are pinned or the number of moves
 /// is limited.
-fn not_emptied(review: &ReviewInput<'_>) -> Option<Finding> {
+fn not_emptied(review: &ReviewInput<'_>) -> Option<Check> {
     let pins = |change: &ShardChange| change.bounds.pinned.iter().map(|range| range.count()).sum::<usize>();
     let drained = review.body.shards.iter().filter(|c| c.state == ShardState::Draining && c.after > 0);
     let (pinned, remaining): (Vec<_>, Vec<_>) = drained.partition(|change| change.after as usize == pins(change));
@@ -265,12 +224,12 @@ fn not_emptied(review: &ReviewInput<'_>) -> Option<Finding> {
     let remaining = (!remaining.is_empty())
         .then(|| format!("{}: not empty yet; {slots} slots remain until a later plan moves them", names(remaining)));
     let parts: Vec<String> = pinned.into_iter().chain(remaining).collect();
-    (!parts.is_empty()).then(|| Finding::warn("not-emptied", parts.join("; ")))
+    (!parts.is_empty()).then(|| Check::warn(CheckName::NotEmptied, parts.join("; ")))
 }
 
 /// Warns if a shard will temporarily have no in-sync replica: all of its replicas are replaced, and no new one joins
 /// before the last old one leaves.
-fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
+fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Check> {
     let placement = review.body.placement.as_ref().filter(|_| review.driver.capabilities().moves_data)?;
     let current: BTreeMap<&ShardId, &Shard> = review.input.shards.iter().map(|shard| (&shard.id, shard)).collect();
     let waves = review.body.waves.iter().zip(0_usize..);
@@ -300,35 +259,38 @@ fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
             "{}: all replicas are replaced, so none is in sync until a full resync completes",
             format_list(names.iter().copied())
         );
-        Finding::warn("temporarily-unreplicated", text)
+        Check::warn(CheckName::TemporarilyUnreplicated, text)
     })
 }
 
-fn stale_cache(review: &ReviewInput<'_>) -> Option<Finding> {
+fn stale_cache(review: &ReviewInput<'_>) -> Option<Check> {
     if review.driver.capabilities().moves_data {
         return None;
     }
     Some(if review.reverts {
-        Finding::ack("stale-cache", "slots return to shards that may still cache stale values")
+        Check::ack(CheckName::StaleCache, "slots return to shards that may still cache stale values")
     } else if !review.returning.is_empty() {
         let names = format_list(review.returning.iter().map(NodeId::as_str));
-        Finding::ack("stale-cache", format!("{names} may still cache values from before the outage; flush them first"))
+        Check::ack(
+            CheckName::StaleCache,
+            format!("{names} may still cache values from before the outage; flush them first"),
+        )
     } else {
-        Finding::ok("stale-cache", "a rollback could expose stale cached values and requires an acknowledgement")
+        Check::ok(CheckName::StaleCache, "a rollback could expose stale cached values and requires an acknowledgement")
     })
 }
 
-fn unfenced(review: &ReviewInput<'_>) -> Option<Finding> {
+fn unfenced(review: &ReviewInput<'_>) -> Option<Check> {
     review.facts.filter(|facts| !facts.fenced).map(|_| {
-        Finding::warn(
-            "unfenced",
+        Check::warn(
+            CheckName::Unfenced,
             "fencing disabled: a stalled former leader may still send commands; set redis.fence_with_acl",
         )
     })
 }
 
 /// Warns about limits that the driver does not enforce.
-fn unenforced(review: &ReviewInput<'_>) -> Option<Finding> {
+fn unenforced(review: &ReviewInput<'_>) -> Option<Check> {
     let driver = review.driver;
     let limits = review.limits;
     // The controller cannot limit the slot rate if external tools move the data, because they decide when to start.
@@ -337,10 +299,10 @@ fn unenforced(review: &ReviewInput<'_>) -> Option<Finding> {
     let slots = slots.map(|rate| format!("slots_per_second {rate}"));
     let ignored: Vec<String> = slots.into_iter().chain(bytes.map(|rate| format!("bytes_per_second {rate}"))).collect();
     let text = format!("driver {} does not enforce {}", driver.as_str(), ignored.join(" or "));
-    (!ignored.is_empty()).then(|| Finding::warn("unenforced-limit", text))
+    (!ignored.is_empty()).then(|| Check::warn(CheckName::UnenforcedLimit, text))
 }
 
-fn repairs(review: &ReviewInput<'_>) -> Option<Finding> {
+fn repairs(review: &ReviewInput<'_>) -> Option<Check> {
     let repaired = review.body.repaired_slots().len();
     let assigned = match review.body.summary.assigned {
         0 => String::new(),
@@ -351,11 +313,11 @@ fn repairs(review: &ReviewInput<'_>) -> Option<Finding> {
         "slot is closed and returned, with its keys, to its recorded owner",
         "slots are closed and returned, with their keys, to their recorded owners",
     ) + &assigned;
-    (repaired > 0).then(|| Finding::ok("repair", text))
+    (repaired > 0).then(|| Check::ok(CheckName::Repair, text))
 }
 
 /// Warns about actions that a rollback cannot undo.
-fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
+fn one_way(review: &ReviewInput<'_>) -> Option<Check> {
     if !review.driver.capabilities().observes_nodes {
         return None;
     }
@@ -378,28 +340,29 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
         .chain((nodes > 0).then(|| format!("{} repaired", inflect(nodes, "node is", "nodes are"))))
         .collect();
     let text = format!("{}: a rollback does not undo that", parts.join(", and "));
-    (!parts.is_empty()).then(|| Finding::warn("one-way", text))
+    (!parts.is_empty()).then(|| Check::warn(CheckName::OneWay, text))
 }
 
-fn windows(review: &ReviewInput<'_>) -> Option<Finding> {
+fn windows(review: &ReviewInput<'_>) -> Option<Check> {
     let texts: Vec<String> = review.limits.windows.iter().map(ToString::to_string).collect();
-    (!texts.is_empty()).then(|| Finding::ok("time-windows", format!("actions start {} UTC only", texts.join(", "))))
+    (!texts.is_empty())
+        .then(|| Check::ok(CheckName::TimeWindows, format!("actions start {} UTC only", texts.join(", "))))
 }
 
-fn coverage(review: &ReviewInput<'_>) -> Finding {
+fn coverage(review: &ReviewInput<'_>) -> Check {
     let mut remaining = review.input.table.unassigned();
     review.body.moved_slots().iter().chain(review.body.repaired_slots().iter()).for_each(|slot| {
         remaining.remove(slot);
     });
     if remaining.is_empty() {
-        return Finding::ok("coverage", "every slot has an owner afterwards");
+        return Check::ok(CheckName::Coverage, "every slot has an owner afterwards");
     }
     let text = format!(
         "{} unassigned after this plan: {}",
         inflect(remaining.len(), "slot remains", "slots remain"),
         ranges(&remaining)
     );
-    Finding::warn("unassigned", text)
+    Check::warn(CheckName::Unassigned, text)
 }
 
 fn ranges(slots: &SlotSet) -> String {
@@ -409,39 +372,39 @@ fn ranges(slots: &SlotSet) -> String {
     format!("{}{more}", first.join(","))
 }
 
-fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
+fn open_slots(review: &ReviewInput<'_>) -> Option<Check> {
     let at_nodes = review.facts.is_some_and(|facts| facts.drift.iter().any(|drift| drift.kind == "open-slot"));
     match review.moving {
         // Avoid a duplicate: the preflight checks already cover slots that the nodes mark as migrating or importing.
         0 if at_nodes => None,
-        0 => Some(Finding::ok("open-slots", "no slot is open")),
-        moving => Some(Finding::warn(
-            "open-slots",
+        0 => Some(Check::ok(CheckName::OpenSlots, "no slot is open")),
+        moving => Some(Check::warn(
+            CheckName::OpenSlots,
             format!("{} still being migrated", inflect(moving, "range is", "ranges are")),
         )),
     }
 }
 
-fn off_balance(review: &ReviewInput<'_>) -> Option<Finding> {
+fn off_balance(review: &ReviewInput<'_>) -> Option<Check> {
     let deviation = review.body.summary.worst_after;
     let by_goal = matches!(review.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. });
     let is_intended = by_goal && !review.reverts;
     (deviation.abs() > 1 && !is_intended).then(|| {
-        Finding::warn(
-            "off-balance",
+        Check::warn(
+            CheckName::OffBalance,
             format!("after this plan, the largest deviation from a shard's share is {deviation:+} slots"),
         )
     })
 }
 
-fn unreached(review: &ReviewInput<'_>) -> Option<Finding> {
+fn unreached(review: &ReviewInput<'_>) -> Option<Check> {
     let load = review.body.figures.load.as_ref()?;
-    load.unreached.as_ref().map(|reason| Finding::warn("not-reached", reason.clone()))
+    load.unreached.as_ref().map(|reason| Check::warn(CheckName::NotReached, reason.clone()))
 }
 
-fn large_move(review: &ReviewInput<'_>) -> Option<Finding> {
+fn large_move(review: &ReviewInput<'_>) -> Option<Check> {
     let slots = review.body.summary.slots;
-    (slots > 8192).then(|| Finding::warn("large-move", format!("{slots} of 16384 slots move: more than half")))
+    (slots > 8192).then(|| Check::warn(CheckName::LargeMove, format!("{slots} of 16384 slots move: more than half")))
 }
 
 pub(super) fn format_list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {

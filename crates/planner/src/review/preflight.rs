@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, ServerVersion, Shard,
-    ShardId, Slot, max_safe_key_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, MIGRATE_BYTES_PER_MS, NodeId, PlanBody,
+    ServerVersion, Shard, ShardId, Slot, max_safe_key_bytes,
 };
 
 use super::facts::{DriftFact, Facts, NodeFacts};
+use super::format_list;
 use super::migration;
-use super::{Finding, format_list};
 
 /// The replication lag above which a warning is raised.
 const LAG_MAX_BYTES: u64 = 16 << 20;
@@ -29,15 +29,15 @@ pub fn obstacles(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<String
 
 /// Returns one message per preflight check that requires an acknowledgement missing from `acks`.
 #[must_use]
-pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &BTreeSet<String>) -> Vec<String> {
+pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &BTreeSet<Ack>) -> Vec<String> {
     let required = findings(body, shards, facts).into_iter().filter(|finding| finding.needs_ack);
     let hint = "run `plan refresh`, then approve it with --ack";
-    let missing = required.filter(|finding| !acks.contains(finding.name));
-    missing.map(|Finding { name, text, .. }| format!("{name}: {text}: {hint} {name}")).collect()
+    let missing = required.filter(|finding| !acks.contains(&finding.name.into()));
+    missing.map(|Check { name, text, .. }| format!("{name}: {text}: {hint} {name}")).collect()
 }
 
 /// Runs all preflight checks.
-pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Finding> {
+pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
     let participants = Participants::of(body, shards, facts);
     let mut findings = vec![
         reachable(shards, facts),
@@ -62,11 +62,11 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
 }
 
 /// Returns an informational check that tells the reviewer what an abort would do, if the plan moves slots.
-fn abort(body: &PlanBody) -> Option<Finding> {
+fn abort(body: &PlanBody) -> Option<Check> {
     let moves = body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }));
     let text = "an abort completes the slots in flight where possible and rolls back the others; keys that already \
         moved are unavailable until they are back on the source";
-    moves.then(|| Finding::ok("abort", text))
+    moves.then(|| Check::ok(CheckName::Abort, text))
 }
 
 /// The reachable primaries that the plan's actions involve.
@@ -109,7 +109,7 @@ impl<'a> Participants<'a> {
 }
 
 /// Fails for unreachable primaries and warns about unreachable replicas.
-fn reachable(shards: &[Shard], facts: &Facts) -> Finding {
+fn reachable(shards: &[Shard], facts: &Facts) -> Check {
     let unreachable = |node: &slotkeeper_core::domain::NodeId| {
         let node = facts.nodes.get(node).filter(|node| !node.lost)?;
         node.unreachable.as_ref().map(|reason| format!("{} ({reason})", node.address))
@@ -118,18 +118,18 @@ fn reachable(shards: &[Shard], facts: &Facts) -> Finding {
     let replicas: Vec<String> = shards.iter().flat_map(|shard| &shard.replicas).filter_map(unreachable).collect();
     let names = |nodes: &[String]| format_list(nodes.iter().map(String::as_str));
     match (primaries.as_slice(), replicas.as_slice()) {
-        ([], []) => Finding::ok("reachable", "every node is reachable"),
-        ([], _) => Finding::warn("reachable", format!("unreachable replicas: {}", names(&replicas))),
+        ([], []) => Check::ok(CheckName::Reachable, "every node is reachable"),
+        ([], _) => Check::warn(CheckName::Reachable, format!("unreachable replicas: {}", names(&replicas))),
         _ => {
             let hint = "run `cluster check`; once they are reachable, run `plan refresh`, or start the plan again if \
                 it is approved";
-            Finding::fail("reachable", format!("unreachable primaries: {}: {hint}", names(&primaries)))
+            Check::fail(CheckName::Reachable, format!("unreachable primaries: {}: {hint}", names(&primaries)))
         }
     }
 }
 
 /// Fails if a node that is marked as lost is running, because the plan would discard recoverable keys.
-fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
+fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
     let lost_shards = body.actions.iter().filter_map(|action| match &action.kind {
         ActionKind::AssignSlots { from: Some(from), .. } => Some(from),
         _ => None,
@@ -146,7 +146,7 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
              address",
             format_list(names.iter().copied())
         );
-        Finding::fail("lost-node-running", text)
+        Check::fail(CheckName::LostNodeRunning, text)
     })
 }
 
@@ -159,7 +159,7 @@ fn promotions(body: &PlanBody) -> impl Iterator<Item = (&NodeId, &NodeId)> {
 }
 
 /// Requires an acknowledgement to promote a replica that missed writes of its lost primary.
-fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let messages = promotions(body).filter_map(|(from, to)| {
         let from = facts.nodes.get(from).filter(|node| node.lost)?;
         let to = facts.nodes.get(to)?;
@@ -177,7 +177,7 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let mut messages: Vec<_> = messages.collect();
     messages.sort_by_key(|(gap, _)| *gap);
     let messages: Vec<String> = messages.into_iter().map(|(_, text)| text).collect();
-    (!messages.is_empty()).then(|| Finding::ack("stale-replica", summarize(&messages)))
+    (!messages.is_empty()).then(|| Check::ack(CheckName::StaleReplica, summarize(&messages)))
 }
 
 /// Joins the first few messages and counts the rest.
@@ -188,7 +188,7 @@ fn summarize(messages: &[String]) -> String {
 }
 
 /// Fails if a replica to promote is unreachable or is not replicating its running primary.
-fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
+fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
     let messages = promotions(body).filter_map(|(from, to)| {
         // Skip replicas that the plan first moves from another shard.
         shards.iter().find(|shard| shard.primary == *from && shard.replicas.contains(to))?;
@@ -208,7 +208,7 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     (!messages.is_empty()).then(|| {
         let hint = "wait for the initial sync or restore replication, then run `plan refresh`; or drain the replica \
             too (with --lost if the primary is lost), which moves the slots to other shards";
-        Finding::fail("replica-not-in-sync", format!("{}: {hint}", summarize(&messages)))
+        Check::fail(CheckName::ReplicaNotInSync, format!("{}: {hint}", summarize(&messages)))
     })
 }
 
@@ -221,7 +221,7 @@ fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId
 
 /// Fails if the nodes differ from the recorded topology in a way that affects the plan, unless the plan itself fixes
 /// the difference.
-fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
+fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
     let repaired: BTreeSet<Slot> = body.repaired_slots().iter().collect();
     let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
     let assigned = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
@@ -248,29 +248,33 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     };
     let findings: Vec<&DriftFact> = facts.drift.iter().filter(is_blocking).collect();
     if findings.is_empty() {
-        return Finding::ok(
-            "nodes-agree",
+        return Check::ok(
+            CheckName::NodesAgree,
             "the nodes agree with the slot table, apart from any slots that this plan fixes",
         );
     }
     let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
     let more = if messages.len() > MESSAGES_MAX { ": run `cluster check`" } else { "" };
-    let name = if findings.iter().all(|fact| fact.kind == "open-slot") { "open-slots" } else { "nodes-disagree" };
-    Finding::fail(name, summarize(&messages) + more)
+    let name = if findings.iter().all(|fact| fact.kind == "open-slot") {
+        CheckName::OpenSlots
+    } else {
+        CheckName::NodesDisagree
+    };
+    Check::fail(name, summarize(&messages) + more)
 }
 
-fn durability(participants: &Participants<'_>) -> Finding {
+fn durability(participants: &Participants<'_>) -> Check {
     let participants = participants.all();
     let lossy = |node: &&NodeFacts| node.lossy.as_ref().map(|setting| format!("{} ({setting})", node.address));
     let names: Vec<String> = participants.values().filter_map(lossy).collect();
     if names.is_empty() {
-        return Finding::ok("durability", "acknowledged writes survive a crash (appendfsync always)");
+        return Check::ok(CheckName::Durability, "acknowledged writes survive a crash (appendfsync always)");
     }
     let text = format!("a crash can lose writes: {}", format_list(names.iter().map(String::as_str)));
-    Finding::warn("durability", text)
+    Check::warn(CheckName::Durability, text)
 }
 
-fn permissions(participants: &Participants<'_>) -> Finding {
+fn permissions(participants: &Participants<'_>) -> Check {
     let participants = participants.all();
     let denied = participants.values().filter(|node| !node.denied.is_empty());
     let names: Vec<String> = denied
@@ -282,10 +286,10 @@ fn permissions(participants: &Participants<'_>) -> Finding {
     match names.first() {
         None if participants.values().any(|node| node.acl_hidden) => {
             let text = "permissions could not be checked: the controller's user needs +acl|whoami +acl|dryrun";
-            Finding::warn("acl-permissions", text)
+            Check::warn(CheckName::AclPermissions, text)
         }
-        None => Finding::ok("acl-permissions", "the controller's user may run all required commands"),
-        Some(_) => Finding::fail("acl-permissions", format_list(names.iter().map(String::as_str))),
+        None => Check::ok(CheckName::AclPermissions, "the controller's user may run all required commands"),
+        Some(_) => Check::fail(CheckName::AclPermissions, format_list(names.iter().map(String::as_str))),
     }
 }
 
@@ -312,17 +316,17 @@ fn incompatible_rdb(participants: &Participants<'_>) -> Option<String> {
 }
 
 /// Checks that the servers are supported and that no target is older than a source.
-fn versions(participants: &Participants<'_>) -> Option<Finding> {
+fn versions(participants: &Participants<'_>) -> Option<Check> {
     let all = participants.all();
     let too_old = |node: &&&NodeFacts| major_minor(&node.version).is_none_or(|version| version < VERSION_MIN);
     let old: Vec<String> = all.values().filter(too_old).map(|n| format!("{} ({})", n.address, n.version)).collect();
     if !old.is_empty() {
         let names = format_list(old.iter().map(String::as_str));
         let text = format!("servers older than {}.{} are not supported: {names}", VERSION_MIN.0, VERSION_MIN.1);
-        return Some(Finding::fail("versions", text));
+        return Some(Check::fail(CheckName::Versions, text));
     }
     if let Some(refused) = incompatible_rdb(participants) {
-        return Some(Finding::fail("versions", refused));
+        return Some(Check::fail(CheckName::Versions, refused));
     }
     let newest = participants.sources.values().max_by_key(|node| major_minor(&node.version))?;
     let oldest = participants.targets.values().min_by_key(|node| major_minor(&node.version))?;
@@ -331,12 +335,12 @@ fn versions(participants: &Participants<'_>) -> Option<Finding> {
             "{} runs {} and {} runs {}: an older server may be unable to restore keys from a newer one",
             newest.address, newest.version, oldest.address, oldest.version
         );
-        return Some(Finding::warn("versions", text));
+        return Some(Check::warn(CheckName::Versions, text));
     }
-    Some(Finding::ok("versions", format!("no target runs an older release series than {}", newest.version)))
+    Some(Check::ok(CheckName::Versions, format!("no target runs an older release series than {}", newest.version)))
 }
 
-fn replica_lag(participants: &Participants<'_>, facts: &Facts) -> Option<Finding> {
+fn replica_lag(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
     let mut behind = Vec::new();
     for (id, primary) in participants.all() {
         let replicas = participants.shards.get(id).into_iter().flat_map(|shard| &shard.replicas);
@@ -351,11 +355,11 @@ fn replica_lag(participants: &Participants<'_>, facts: &Facts) -> Option<Finding
             }
         }
     }
-    (!behind.is_empty()).then(|| Finding::warn("replica-lag", format_list(behind.iter().map(String::as_str))))
+    (!behind.is_empty()).then(|| Check::warn(CheckName::ReplicaLag, format_list(behind.iter().map(String::as_str))))
 }
 
 /// Finds keys that exceed `big_key_bytes` or could block a node for half of its `cluster-node-timeout`.
-fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let timeout_ms =
         participants.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
     let safe_bytes = timeout_ms.map_or(u64::MAX, max_safe_key_bytes);
@@ -365,19 +369,22 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         let measured = facts.sample.measured.0;
         let limit_text = format_size(limit);
         if measured > 0 {
-            return Some(Finding::ok("big-key", format!("none of {measured} keys sampled is above {limit_text}")));
+            return Some(Check::ok(
+                CheckName::BigKey,
+                format!("none of {measured} keys sampled is above {limit_text}"),
+            ));
         }
         if facts.sample.keys.values().any(|keys| *keys > 0) {
             let text =
                 format!("key sizes are unknown, so keys above {limit_text} may block both nodes: allow MEMORY USAGE");
-            return Some(Finding::ack("big-key", text));
+            return Some(Check::ack(CheckName::BigKey, text));
         }
         // Add the `big-key` check even though no keys were sampled, so that the operator can acknowledge it if the
         // driver finds a big key during the rollout.
         let sends = |kind: &ActionKind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. });
         let text =
             format!("no keys were sampled: keys above {limit_text} are migrated only if this check is acknowledged");
-        return body.actions.iter().any(|action| sends(&action.kind)).then(|| Finding::ok("big-key", text));
+        return body.actions.iter().any(|action| sends(&action.kind)).then(|| Check::ok(CheckName::BigKey, text));
     };
     let names: Vec<String> =
         big.iter().map(|(slot, name, bytes)| format!("slot {slot}: \"{name}\" {}", format_size(*bytes))).collect();
@@ -387,11 +394,11 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         format_list(names.iter().map(String::as_str)),
         largest / MIGRATE_BYTES_PER_MS
     );
-    Some(Finding::ack("big-key", text))
+    Some(Check::ack(CheckName::BigKey, text))
 }
 
 /// Checks that each target stays within `maxmemory`, or within the host's memory if that is not set.
-fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let mut incoming: BTreeMap<&ShardId, Vec<Slot>> = BTreeMap::new();
     for action in &body.actions {
         if let ActionKind::MoveSlots { to, ranges, .. } = &action.kind {
@@ -430,15 +437,15 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
     }
     let names = |texts: &[String]| format_list(texts.iter().map(String::as_str));
     match (over.as_slice(), near_limit.as_slice()) {
-        ([], _) if !evicted.is_empty() => Some(Finding::ack("memory", names(&evicted))),
-        ([], []) => bounded.then(|| Finding::ok("memory", "every target has enough memory, based on a sample")),
-        ([], _) => Some(Finding::warn("memory", names(&near_limit))),
-        _ => Some(Finding::fail("memory", names(&over))),
+        ([], _) if !evicted.is_empty() => Some(Check::ack(CheckName::Memory, names(&evicted))),
+        ([], []) => bounded.then(|| Check::ok(CheckName::Memory, "every target has enough memory, based on a sample")),
+        ([], _) => Some(Check::warn(CheckName::Memory, names(&near_limit))),
+        _ => Some(Check::fail(CheckName::Memory, names(&over))),
     }
 }
 
 /// Finds keys that would stay behind on a source that loses all of its slots. Only keys in a node's own slots migrate.
-fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Finding> {
+fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
     let describe = |(shard, keys)| Some(format!("{} (at least {keys})", participants.sources.get(shard)?.address));
     let names: Vec<String> = facts.sample.stray_keys.iter().filter_map(describe).collect();
     (!names.is_empty()).then(|| {
@@ -448,12 +455,12 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Finding>
              to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create \
              --repair`"
         );
-        Finding::ack("stray-keys", text)
+        Check::ack(CheckName::StrayKeys, text)
     })
 }
 
 /// Warns if Redis would automatically turn a drained primary into a replica of the node that takes its last slot.
-fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
+fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the
     // repair takes away.
@@ -469,11 +476,11 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
             "{names} will become a replica of another shard once empty; remove it afterwards, or prevent this with \
              `CONFIG SET cluster-allow-replica-migration no` on that node only"
         );
-        Finding::warn("replica-migration", text)
+        Check::warn(CheckName::ReplicaMigration, text)
     })
 }
 
-fn node_timeout(participants: &Participants<'_>) -> Option<Finding> {
+fn node_timeout(participants: &Participants<'_>) -> Option<Check> {
     let short = |node: &&NodeFacts| node.node_timeout_ms.is_some_and(|timeout| timeout < NODE_TIMEOUT_MIN_MS);
     let all = participants.all();
     let names: Vec<String> = all
@@ -484,15 +491,15 @@ fn node_timeout(participants: &Participants<'_>) -> Option<Finding> {
     (!names.is_empty()).then(|| {
         let names = format_list(names.iter().map(String::as_str));
         let text = format!("cluster-node-timeout is short, so a migration may trigger a failover: {names}");
-        Finding::warn("node-timeout", text)
+        Check::warn(CheckName::NodeTimeout, text)
     })
 }
 
-fn unsampled(facts: &Facts) -> Option<Finding> {
+fn unsampled(facts: &Facts) -> Option<Check> {
     let errors = &facts.sample.errors;
     (!errors.is_empty()).then(|| {
         let names = format_list(errors.iter().map(String::as_str));
-        Finding::warn("unsampled", format!("could not sample keys: {names}"))
+        Check::warn(CheckName::Unsampled, format!("could not sample keys: {names}"))
     })
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, NodeId, NodeState, Shard, ShardId};
+use slotkeeper_core::domain::{ActionKind, Check, CheckName, NodeId, NodeState, Shard, ShardId};
 
-use super::{Finding, ReviewInput, format_list};
+use super::{ReviewInput, format_list};
 
-pub(super) fn single_node(review: &ReviewInput<'_>) -> Option<Finding> {
+pub(super) fn single_node(review: &ReviewInput<'_>) -> Option<Check> {
     if !review.driver.capabilities().moves_data {
         return None;
     }
@@ -14,11 +14,11 @@ pub(super) fn single_node(review: &ReviewInput<'_>) -> Option<Finding> {
     let names: Vec<&str> = single.map(|shard| shard.id.as_str()).collect();
     (!names.is_empty()).then(|| {
         let text = format!("no replica could take over the slots of {}", format_list(names.iter().copied()));
-        Finding::warn("single-node-shard", text)
+        Check::warn(CheckName::SingleNodeShard, text)
     })
 }
 
-pub(super) fn one_zone(review: &ReviewInput<'_>) -> Option<Finding> {
+pub(super) fn one_zone(review: &ReviewInput<'_>) -> Option<Check> {
     let exposed = serving(review).filter(|shard| {
         let nodes = active(review, shard);
         let zones: BTreeSet<_> = nodes.iter().map(|id| review.nodes.get(*id)?.zone.as_ref()).collect();
@@ -26,7 +26,10 @@ pub(super) fn one_zone(review: &ReviewInput<'_>) -> Option<Finding> {
     });
     let names: Vec<&str> = exposed.map(|shard| shard.id.as_str()).collect();
     (!names.is_empty()).then(|| {
-        Finding::warn("zone-single", format!("all nodes of {} are in one zone", format_list(names.iter().copied())))
+        Check::warn(
+            CheckName::ZoneSingle,
+            format!("all nodes of {} are in one zone", format_list(names.iter().copied())),
+        )
     })
 }
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{ShardId, Slot};
+use slotkeeper_core::domain::{Check, CheckName, ShardId, Slot};
 
-use super::{Finding, ReviewInput, format_list};
+use super::{ReviewInput, format_list};
 
 /// Warns about shards that own slots but have no load, which suggests that they were not measured.
-pub(super) fn missing_load(review: &ReviewInput<'_>) -> Option<Finding> {
+pub(super) fn missing_load(review: &ReviewInput<'_>) -> Option<Check> {
     let load = review.body.figures.load.as_ref()?;
     let owners: BTreeSet<&ShardId> =
         review.body.shards.iter().filter(|c| c.before > 0).map(|change| &change.id).collect();
@@ -19,13 +19,13 @@ pub(super) fn missing_load(review: &ReviewInput<'_>) -> Option<Finding> {
             "shards own slots but report no {metric}: {}; check that the statistics include them",
             format_list(names.iter().copied())
         );
-        Finding::warn("no-load", text)
+        Check::warn(CheckName::NoLoad, text)
     })
 }
 
 /// Warns if the statistics do not cover all assigned slots, because the plan then lacks some key, byte or cost
 /// estimates.
-pub(super) fn missing_slots(review: &ReviewInput<'_>) -> Option<Finding> {
+pub(super) fn missing_slots(review: &ReviewInput<'_>) -> Option<Check> {
     let statistics = review.input.statistics?;
     let table = review.input.table;
     let moved = review.body.moved_slots();
@@ -39,6 +39,6 @@ pub(super) fn missing_slots(review: &ReviewInput<'_>) -> Option<Finding> {
             missing.len(),
             review.body.summary.slots
         );
-        Finding::warn("partial-statistics", text)
+        Check::warn(CheckName::PartialStatistics, text)
     })
 }

@@ -111,7 +111,7 @@ impl Cluster {
             returning: &[],
             facts: None,
         };
-        checks(&review).into_iter().find(|check| check.name == name)
+        checks(&review).into_iter().find(|check| check.name.as_str() == name)
     }
 
     /// Returns a verified plan.

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use askama::Template;
-use slotkeeper_core::domain::{CauseCode, Family, Permission};
+use slotkeeper_core::domain::{Ack, CauseCode, Family, Permission};
 use slotkeeper_core::wire::{
     AuditView, CauseView, ComparisonView, FamilyView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount,
     Timestamp, TokenCreated, TokenView, WhoAmI,
@@ -164,8 +164,8 @@ pub struct Confirm<'a> {
     pub subject: String,
     pub effect: &'a str,
     pub destructive: bool,
-    /// The name and label of each required acknowledgement.
-    pub acks: Vec<(String, String)>,
+    /// Each required acknowledgement and its label.
+    pub acks: Vec<(Ack, &'a str)>,
     /// What blocks or delays the rollout.
     pub cause: Option<&'a CauseView>,
     /// The URL path that the Cancel link opens.

@@ -4,7 +4,9 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
-use slotkeeper_core::domain::{CheckLevel, Permission, PlanId, PlanState, ShardId, ShardState, Slot, SlotTable};
+use slotkeeper_core::domain::{
+    CheckLevel, Permission, PlanId, PlanState, Rollback, ShardId, ShardState, Slot, SlotTable,
+};
 use slotkeeper_core::wire::plan::{ActionKindView, CheckView, GoalView, MoveView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, PlanView, WhoAmI};
 
@@ -174,41 +176,23 @@ impl<'a> Review<'a> {
         self.plan.checks.iter().filter(|check| check.level == CheckLevel::Ok).collect()
     }
 
-    fn is_acknowledged(&self, check: &CheckView) -> bool {
-        self.plan.acks.contains(&check.code) || self.plan.acks.contains(&check.name)
-    }
-
     fn required_acks(&self) -> Vec<&CheckView> {
-        self.plan.checks.iter().filter(|check| check.needs_ack && !self.is_acknowledged(check)).collect()
+        self.plan.checks.iter().filter(|check| self.plan.awaits_ack(check)).collect()
     }
 
     fn acknowledged(&self) -> String {
-        let checks = self.plan.checks.iter().filter(|check| self.is_acknowledged(check));
-        checks.map(|check| check.name.as_str()).collect::<Vec<_>>().join(", ")
+        self.plan.acks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns a label that says whether the plan can be rolled back, and a short explanation to show with it.
     fn rollback(&self) -> (&'static str, &'static str) {
-        let has = |name: &str| self.plan.checks.iter().any(|check| check.name == name);
-        let is_final = |kind: &_| {
-            matches!(
-                kind,
-                ActionKindView::AssignSlots { .. }
-                    | ActionKindView::RepairSlot { .. }
-                    | ActionKindView::RepairNode { .. }
-            )
-        };
-        if self.plan.state.is_final() {
-            ("Closed", "The plan has ended")
-        } else if self.findings().iter().any(|check| check.name == "no-rollback") {
-            ("Not possible", "The slots cannot move back")
-        } else if has("one-way") {
-            let all = self.plan.actions.iter().all(|action| is_final(&action.kind));
-            (if all { "Not possible" } else { "Partial" }, "Assignments and repairs are final")
-        } else if has("stale-cache") {
-            ("Possible", "May expose stale cache values")
-        } else {
-            ("Possible", "Until the rollout ends")
+        match self.plan.rollback {
+            _ if self.plan.state.is_final() => ("Closed", "The plan has ended"),
+            Rollback::Full => ("Possible", "Until the rollout ends"),
+            Rollback::StaleCache => ("Possible", "May expose stale cache values"),
+            Rollback::Partial => ("Partial", "Assignments and repairs are final"),
+            Rollback::Ineffective => ("Not possible", "Assignments and repairs are final"),
+            Rollback::Refused => ("Not possible", "The slots cannot move back"),
         }
     }
 
@@ -275,10 +259,6 @@ impl<'a> Review<'a> {
         if let Mode::Interactive(reviewer) = self.mode { Some(reviewer) } else { None }
     }
 
-    fn has_failures(&self) -> bool {
-        self.plan.checks.iter().any(|check| check.level == CheckLevel::Fail)
-    }
-
     const fn guidance(&self) -> &'static str {
         match self.plan.state {
             PlanState::Proposed => "An approval applies to this exact plan. No slot moves until an operator starts it.",
@@ -294,7 +274,7 @@ impl<'a> Review<'a> {
     fn require_startable(&self, button: Button) -> Button {
         button
             .disable_if(!self.plan.freshness.fresh, "The plan is stale and must be refreshed.")
-            .disable_if(self.has_failures(), "A check failed. Fix the cause, then refresh the plan.")
+            .disable_if(self.plan.has_failures(), "A check failed. Fix the cause, then refresh the plan.")
     }
 
     fn approve_button(&self, user: &WhoAmI) -> Button {
@@ -328,7 +308,7 @@ impl<'a> Review<'a> {
             _ => {}
         }
         if self.is_open() {
-            if !self.plan.freshness.fresh || self.has_failures() {
+            if !self.plan.freshness.fresh || self.plan.has_failures() {
                 buttons.push(refresh("refresh", "Refresh plan"));
             }
             let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();

@@ -53,19 +53,16 @@ impl Screen<'_> {
     }
 
     fn check_table(&self, names: &ShortIds) -> String {
-        let mut text = "\n## Checks\n\n| Result | Code | Check | Details |\n|---|---|---|---|\n".to_owned();
+        let mut text = "\n## Checks\n\n| Result | Check | Details |\n|---|---|---|\n".to_owned();
         for check in &self.plan.checks {
             let result = match check.level {
                 CheckLevel::Ok => "ok",
-                CheckLevel::Warn if check.needs_ack && !sections::is_acknowledged(self.plan, check) => {
-                    "**WARN** (needs ack)"
-                }
+                CheckLevel::Warn if self.plan.awaits_ack(check) => "**WARN** (needs ack)",
                 CheckLevel::Warn => "**WARN**",
                 CheckLevel::Fail => "**FAIL**",
             };
-            let code = inline(&check.code);
-            let name = inline(&check.name);
-            let _ = writeln!(text, "| {result} | {code} | {name} | {} |", inline(&names.shorten(&check.message)));
+            let name = check.name;
+            let _ = writeln!(text, "| {result} | {name} | {} |", inline(&names.shorten(&check.message)));
         }
         text
     }

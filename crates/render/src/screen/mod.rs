@@ -10,9 +10,8 @@ mod tests;
 use std::fmt::Write as _;
 
 pub use sections::next;
-use slotkeeper_core::domain::{CheckLevel, Instant, PlanState};
+use slotkeeper_core::domain::{CheckLevel, CheckName, Instant, PlanState};
 use slotkeeper_core::wire::plan::PlanView;
-use slotkeeper_planner::METHOD_CHECK;
 
 use crate::short_ids::ShortIds;
 use crate::text::{Style, WIDTH, escape, wrap};
@@ -167,9 +166,11 @@ impl Screen<'_> {
             .plan
             .checks
             .iter()
-            .filter(|check| self.full || self.wide || check.level != CheckLevel::Ok || check.name == METHOD_CHECK)
+            .filter(|check| {
+                self.full || self.wide || check.level != CheckLevel::Ok || check.name == CheckName::MigrationMethod
+            })
             .collect();
-        let width = shown.iter().map(|check| check.name.chars().count()).max().unwrap_or(0);
+        let width = shown.iter().map(|check| check.name.as_str().len()).max().unwrap_or(0);
         let messages = self.plan.checks.iter().map(|check| check.message.as_str());
         let ids = self.plan.shards.iter().map(|shard| shard.id.as_str());
         let names = if self.full || self.wide { ShortIds::full() } else { ShortIds::within(messages.chain(ids)) };
@@ -179,9 +180,8 @@ impl Screen<'_> {
                 CheckLevel::Warn => ("WARN", Style::Warn),
                 CheckLevel::Fail => ("FAIL", Style::Bad),
             };
-            let needs =
-                if check.needs_ack && !sections::is_acknowledged(self.plan, check) { "  [needs ack]" } else { "" };
-            let start = format!(" {} {:width$}  ", escape(&check.code), escape(&check.name));
+            let needs = if self.plan.awaits_ack(check) { "  [needs ack]" } else { "" };
+            let start = format!(" {:width$}  ", check.name);
             let indent = 6 + start.chars().count();
             let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
             let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };

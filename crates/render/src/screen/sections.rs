@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, ShardId, ShardState, Slot, SlotRange, ranges_of};
+use slotkeeper_core::domain::{
+    CheckLevel, CheckName, Instant, PlanState, Rollback, ShardId, ShardState, Slot, SlotRange, ranges_of,
+};
 use slotkeeper_core::wire::plan::{
-    ActionKindView, CheckView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
+    ActionKindView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
 };
 use slotkeeper_core::wire::timestamp::Timestamp;
 
@@ -277,9 +279,9 @@ fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String
     runs.into_iter().map(line).collect()
 }
 
-/// Returns whether the plan has at least one action that can be undone. Repairs and `AssignSlots`, which sets a slot's
-/// owner without moving keys, cannot be undone.
-fn can_be_undone(plan: &PlanView) -> bool {
+/// Returns whether `plan create --revert` has at least one action to undo. Unlike a rollback, a revert skips
+/// `AssignSlots` with every driver. It also skips repairs.
+fn can_be_reverted(plan: &PlanView) -> bool {
     let is_final = |kind: &ActionKindView| {
         matches!(
             kind,
@@ -328,10 +330,6 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     if words.is_empty() { "rebalance".to_owned() } else { words.join("; ") }
 }
 
-pub(super) fn is_acknowledged(plan: &PlanView, check: &CheckView) -> bool {
-    plan.acks.iter().any(|ack| *ack == check.code || *ack == check.name)
-}
-
 pub(super) fn totals(plan: &PlanView) -> String {
     let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
     let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
@@ -344,13 +342,14 @@ pub(super) fn totals(plan: &PlanView) -> String {
         plural(warnings as u64, "warning"),
     );
     if !plan.actions.is_empty() && !plan.state.is_final() {
-        let is_one_way = plan.checks.iter().any(|check| check.name == "one-way");
-        text += match (is_one_way, can_be_undone(plan)) {
-            (false, _) => " Abort keeps moved slots; rollback returns them.",
-            (true, true) => {
+        text += match plan.rollback {
+            Rollback::Full => " Abort keeps moved slots; rollback returns them.",
+            Rollback::StaleCache => " Abort keeps moved slots; rollback returns them and may expose stale values.",
+            Rollback::Partial => {
                 " Abort keeps moved slots; rollback returns them, but not those assigned or repaired (one-way)."
             }
-            (true, false) => " Abort keeps completed actions, and a rollback does not undo them (one-way).",
+            Rollback::Ineffective => " Abort keeps completed actions, and a rollback does not undo them (one-way).",
+            Rollback::Refused => " Abort keeps moved slots; rollback is refused, because they cannot move back.",
         };
     }
     super::wrap(&text, WIDTH).join("\n") + "\n"
@@ -371,23 +370,19 @@ pub(super) fn check(plan: &PlanView, file: &str) -> String {
 #[must_use]
 pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
     let id = &plan.id;
-    let failed = plan.checks.iter().any(|check| check.level == CheckLevel::Fail);
     match plan.state {
         PlanState::Proposed if plan.author.as_str() == "offline" => {
             vec![format!("Next: add -o json > plan.json, then {}", check(plan, "plan.json"))]
         }
-        PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-running") => {
+        PlanState::Proposed | PlanState::Approved if fails(plan, CheckName::LostNodeRunning) => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
-        PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || failed => {
+        PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || plan.has_failures() => {
             let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
             // If a check failed because of the nodes' state, a refreshed plan would fail it too. Suggest
             // `cluster check` first.
-            let is_node_failure = |check: &&CheckView| {
-                check.level == CheckLevel::Fail
-                    && ["open-slots", "nodes-disagree", "reachable"].contains(&check.name.as_str())
-            };
-            if plan.freshness.fresh && plan.checks.iter().any(|check| is_node_failure(&check)) {
+            let node_checks = [CheckName::OpenSlots, CheckName::NodesDisagree, CheckName::Reachable];
+            if plan.freshness.fresh && node_checks.into_iter().any(|name| fails(plan, name)) {
                 vec![
                     format!("Next: slotkeeper{global_flags} cluster check    # shows how to fix the nodes"),
                     format!("      {refresh}"),
@@ -398,8 +393,8 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         }
         PlanState::Proposed => {
             let mut acks = String::new();
-            for check in plan.checks.iter().filter(|check| check.needs_ack && !is_acknowledged(plan, check)) {
-                acks.extend([" --ack ", &escape(&check.code)]);
+            for check in plan.checks.iter().filter(|check| plan.awaits_ack(check)) {
+                acks.extend([" --ack ", check.name.as_str()]);
             }
             vec![
                 format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),
@@ -415,17 +410,17 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         }
         PlanState::Aborted => {
             let undo =
-                can_be_undone(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
+                can_be_reverted(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
             std::iter::once(format!("To continue: slotkeeper{global_flags} plan refresh {id}")).chain(undo).collect()
         }
-        PlanState::Succeeded | PlanState::CompletedWithDataLoss if can_be_undone(plan) => {
+        PlanState::Succeeded | PlanState::CompletedWithDataLoss if can_be_reverted(plan) => {
             vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
         }
         _ => Vec::new(),
     }
 }
 
-fn fails(plan: &PlanView, name: &str) -> bool {
+fn fails(plan: &PlanView, name: CheckName) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.name == name)
 }
 

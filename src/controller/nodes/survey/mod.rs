@@ -111,7 +111,7 @@ impl Controller {
                 migration::probe_plan(inspector.nodes(), &current, body, &mut observations.facts).await;
                 let shards: Vec<_> = current.shards.values().map(|shard| shard.value.clone()).collect();
                 let mut failed = planner::obstacles(body, &shards, &observations.facts);
-                failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acknowledged()));
+                failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acks));
                 if !failed.is_empty() {
                     return Err(Rejection::ChecksFailed { plan: id.to_string(), failed }.into());
                 }

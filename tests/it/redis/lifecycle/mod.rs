@@ -96,7 +96,7 @@ impl Fixture {
 
     pub async fn approve(&self, plan: &Value) {
         let checks = plan["checks"].as_array().unwrap();
-        let acks: Vec<&Value> = checks.iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect();
+        let acks: Vec<&Value> = checks.iter().filter(|c| c["needs_ack"] == true).map(|c| &c["name"]).collect();
         let body = json!({"digest": plan["digest"], "acks": acks});
         self.member
             .post(&format!("{CLUSTER}/plans/{}/approvals", plan["id"].as_str().unwrap()), body)

@@ -1,7 +1,7 @@
 //! Arguments of `slotkeeper plan`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use slotkeeper_core::domain::{LoadMetric, Objective, PlacementGoal, Spread};
+use slotkeeper_core::domain::{Ack, LoadMetric, Objective, PlacementGoal, Spread};
 
 use crate::shared::args::{Driver, LimitArgs};
 use crate::shared::zones::ZoneArgs;
@@ -301,9 +301,9 @@ pub struct ApproveArgs {
     /// Digest of the plan that you reviewed
     #[arg(long, value_name = "sha256:HEX")]
     pub digest: String,
-    /// Acknowledge a warning by its code or name
-    #[arg(long, value_name = "CODE")]
-    pub ack: Vec<String>,
+    /// Acknowledge a warning by its name
+    #[arg(long, value_name = "NAME")]
+    pub ack: Vec<Ack>,
     /// Reason to record in the audit log
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,

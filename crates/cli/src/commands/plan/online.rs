@@ -7,7 +7,7 @@ use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Digest, PlanId, PlanState, Slot};
 use slotkeeper_core::wire::plan::{GoalView, PlanView};
 use slotkeeper_core::wire::{
-    ApprovalRequest, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Text, Timestamp,
+    ApprovalRequest, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
 };
 use slotkeeper_render::screen::fit;
 
@@ -209,8 +209,7 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
 
 pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> {
     let digest: Digest = args.digest.parse().map_err(|error| CliError::from(error).context("--digest"))?;
-    let acks = args.ack.iter().map(|ack| Text::new(ack)).collect::<Result<_, _>>()?;
-    let body = ApprovalRequest { digest, acks, reason: parse_reason(args.reason.as_deref())? };
+    let body = ApprovalRequest { digest, acks: args.ack.clone(), reason: parse_reason(args.reason.as_deref())? };
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;

@@ -8,10 +8,8 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{PlanId, RolloutState};
-use slotkeeper_core::wire::{
-    ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, Text, ThrottleRequest,
-};
+use slotkeeper_core::domain::{Ack, PlanId, RolloutState};
+use slotkeeper_core::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest};
 use slotkeeper_render::format::duration;
 
 pub use self::watch::watch;
@@ -69,7 +67,7 @@ pub struct SteerArgs {
     pub plan: Option<PlanId>,
     /// Acknowledge a risk by its name, such as stale-cache or lost-node:ID
     #[arg(long, value_name = "NAME")]
-    pub ack: Vec<String>,
+    pub ack: Vec<Ack>,
     #[command(flatten)]
     pub reason: ReasonArgs,
 }
@@ -121,8 +119,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
 
 impl SteerArgs {
     fn body(&self) -> Result<SteerRequest, CliError> {
-        let acks = self.ack.iter().map(|ack| Text::new(ack)).collect::<Result<_, _>>()?;
-        Ok(SteerRequest { acks, reason: self.reason.text()? })
+        Ok(SteerRequest { acks: self.ack.clone(), reason: self.reason.text()? })
     }
 }
 

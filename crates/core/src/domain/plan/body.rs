@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, PlanMetrics,
-    Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
+    Ack, ActionId, Check, CheckName, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, Placement,
+    PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
 };
 
 /// The cluster state from which a plan was computed.
@@ -329,33 +329,6 @@ pub struct PlanBody {
     pub placement: Option<Placement>,
 }
 
-/// The severity of a check result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CheckLevel {
-    /// The check passed.
-    Ok,
-    /// The plan can start but needs the reviewer's attention.
-    Warn,
-    /// The plan cannot start.
-    Fail,
-}
-
-/// The result of a review or preflight check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Check {
-    /// A code such as `C1`, `W1` or `F1`, unique within the plan. Warnings are acknowledged by code or by name.
-    pub code: String,
-    /// Stable name, such as `data-loss`.
-    pub name: String,
-    /// The severity.
-    pub level: CheckLevel,
-    /// A one-sentence message.
-    pub text: String,
-    /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
-    pub needs_ack: bool,
-}
-
 /// An immutable plan. Its state, approvals and rollout are stored separately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
@@ -385,6 +358,19 @@ pub struct Plan {
     pub created_at: Instant,
     /// Deadline for approving and starting the plan.
     pub expires_at: Instant,
+}
+
+impl Plan {
+    /// Whether the plan has a result of the check `name`, at any level.
+    #[must_use]
+    pub fn has_check(&self, name: CheckName) -> bool {
+        self.checks.iter().any(|check| check.name == name)
+    }
+
+    /// Returns the acknowledgements that an approval needs.
+    pub fn required_acks(&self) -> impl Iterator<Item = Ack> {
+        self.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.into())
+    }
 }
 
 /// All slots that a plan moves from one shard to another, combined across its actions for display to reviewers.

@@ -1,7 +1,7 @@
 //! The encoding of a plan from which its digest is computed.
 
 use crate::domain::digest::Encoder;
-use crate::domain::{ActionKind, Digest, Goal, LoadMetric, Plan};
+use crate::domain::{ActionKind, CheckLevel, Digest, Goal, LoadMetric, Plan};
 
 impl Digest {
     /// Hashes the plan's intent, base, actions, waves, required acknowledgements, limits and approval policy.
@@ -39,11 +39,13 @@ impl Digest {
                 bytes.number(id.0);
             }
         }
-        let acks: Vec<_> = plan.checks.iter().filter(|check| check.needs_ack).collect();
+        // Each required acknowledgement is encoded as its position among the warnings, then its name.
+        let warnings = plan.checks.iter().filter(|check| check.needs_ack || check.level == CheckLevel::Warn);
+        let acks: Vec<_> = warnings.zip(1_usize..).filter(|(check, _)| check.needs_ack).collect();
         bytes.number(acks.len());
-        for check in acks {
-            bytes.text(&check.code);
-            bytes.text(&check.name);
+        for (check, position) in acks {
+            bytes.text(&format!("W{position}"));
+            bytes.text(check.name.as_str());
         }
         let limits = &plan.limits;
         bytes.number(limits.moves_per_source);

@@ -1,21 +1,25 @@
 //! Plans, their goals, their figures and their states.
 
 mod body;
+mod check;
 mod digest;
 mod goal;
 mod limits;
 mod metrics;
 mod placement;
+mod rollback;
 mod state;
 
 pub use body::{
-    Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, NodeRepair, PairMove, Plan, PlanBody, Quota,
-    ShardBounds, ShardChange, Summary,
+    Action, ActionKind, Band, Base, Certificate, NodeRepair, PairMove, Plan, PlanBody, Quota, ShardBounds, ShardChange,
+    Summary,
 };
+pub use check::{Ack, Check, CheckLevel, CheckName};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};
 pub use limits::Limits;
 pub use metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
 };
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
+pub use rollback::Rollback;
 pub use state::{PlanState, PlanVerb};

@@ -110,7 +110,3 @@ impl fmt::Display for Cause {
         f.write_str(&self.message)
     }
 }
-
-/// An operator passes the acknowledgement `lost-node:NODE_ID` to let a rollout take slots from that node while it is
-/// unreachable, which loses the node's keys in those slots. This constant is the part before the node id.
-pub const LOST_NODE_ACK: &str = "lost-node:";

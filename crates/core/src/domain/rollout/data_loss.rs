@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Cause, CauseCode, SlotSet};
+use crate::domain::{Ack, Cause, CauseCode, SlotSet};
 
 /// A driver's report that one action may have lost keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,14 +37,11 @@ impl DataLoss {
         self.reports.get(self.acknowledged..).unwrap_or_default()
     }
 
-    /// Returns the acknowledgement name that an operator must submit before more slots move, or `None` if all reports
-    /// are acknowledged.
-    ///
-    /// The name is `keys-lost-N`, where N is the number of reports. An acknowledgement therefore cannot cover a report
-    /// that arrived after the operator read the name.
+    /// Returns the acknowledgement that an operator must submit before more slots move, or `None` if all reports are
+    /// acknowledged.
     #[must_use]
-    pub fn required_ack(&self) -> Option<String> {
-        (!self.unacknowledged().is_empty()).then(|| format!("keys-lost-{}", self.reports.len()))
+    pub fn required_ack(&self) -> Option<Ack> {
+        (!self.unacknowledged().is_empty()).then_some(Ack::KeysLost(self.reports.len()))
     }
 
     /// Summarizes all reports as one cause.

@@ -28,7 +28,9 @@ use serde::{Deserialize, Serialize};
 use super::Revision;
 use super::schema;
 use super::timestamp::Timestamp;
-use crate::domain::{Digest, NodeId, Plan, PlanId, PlanState, PrincipalName, Role, RolloutState, ShardId};
+use crate::domain::{
+    Ack, CheckLevel, Digest, NodeId, Plan, PlanId, PlanState, PrincipalName, Role, Rollback, RolloutState, ShardId,
+};
 
 /// The only supported version of the plan format.
 pub const FORMAT_VERSION: &str = "1.0";
@@ -99,6 +101,9 @@ pub struct PlanView {
     pub placement: Option<PlacementView>,
     /// Results of the review and preflight checks.
     pub checks: Vec<CheckView>,
+    /// What a rollback would undo.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollback))]
+    pub rollback: Rollback,
     /// Rollout limits.
     pub limits: LimitsView,
     /// Approvals received.
@@ -110,7 +115,8 @@ pub struct PlanView {
     pub author_may_approve: bool,
     /// Warnings acknowledged with the approvals.
     #[serde(default)]
-    pub acks: Vec<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub acks: Vec<Ack>,
     /// Principal that proposed the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub author: PrincipalName,
@@ -164,7 +170,7 @@ pub struct PlanStatus {
     /// Approvals received.
     pub approvals: Vec<ApprovalView>,
     /// Warnings acknowledged.
-    pub acks: Vec<String>,
+    pub acks: Vec<Ack>,
     /// Details of the rejection or withdrawal, if any.
     pub ended: Option<EndedView>,
     /// Principals that proposed the plan or made one of its changes.
@@ -207,6 +213,18 @@ impl PlanStatus {
 }
 
 impl PlanView {
+    /// Whether `check` needs an acknowledgement that no approver has given yet.
+    #[must_use]
+    pub fn awaits_ack(&self, check: &CheckView) -> bool {
+        check.needs_ack && !self.acks.contains(&check.name.into())
+    }
+
+    /// Whether a failed check prevents the approval and the start.
+    #[must_use]
+    pub fn has_failures(&self) -> bool {
+        self.checks.iter().any(|check| check.level == CheckLevel::Fail)
+    }
+
     /// Builds the plan document.
     #[must_use]
     pub fn new(plan: &Plan, status: PlanStatus) -> Self {
@@ -244,6 +262,7 @@ impl PlanView {
             no_plan_reason: plan.body.no_plan_reason.clone(),
             placement: plan.body.placement.as_ref().map(PlacementView::from),
             checks: plan.checks.iter().map(CheckView::from).collect(),
+            rollback: plan.rollback(),
             limits: LimitsView::from(&plan.limits),
             approvals: status.approvals,
             approvals_required: plan.approvals_required,

@@ -120,7 +120,6 @@ impl TryFrom<PlanView> for Plan {
         }
         let body = parse_body(&view)?;
         let checks = view.checks.into_iter().map(|check| Check {
-            code: check.code,
             name: check.name,
             level: check.level,
             text: check.message,

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, Address, CheckLevel, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair, PrincipalName,
-    ShardId, ShardState, Slot, SlotRange, Weight, Window,
+    ActionId, Address, CheckLevel, CheckName, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair,
+    PrincipalName, ShardId, ShardState, Slot, SlotRange, Weight, Window,
 };
 use crate::wire::schema;
 use crate::wire::timestamp::Timestamp;
@@ -336,10 +336,9 @@ pub struct ActionName(pub ActionId);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CheckView {
-    /// Short code of the check, such as `W1`, unique within the plan. Approvers acknowledge a warning by code or name.
-    pub code: String,
-    /// Name of the check, such as `single-node-shard`. Unlike `code`, it is the same in every plan.
-    pub name: String,
+    /// Name of the check, such as `single-node-shard`. Approvers acknowledge a warning by this name.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub name: CheckName,
     /// Severity.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::check_level))]
     pub level: CheckLevel,

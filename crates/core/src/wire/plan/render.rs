@@ -110,13 +110,7 @@ impl From<&Action> for ActionView {
 
 impl From<&Check> for CheckView {
     fn from(check: &Check) -> Self {
-        Self {
-            code: check.code.clone(),
-            name: check.name.clone(),
-            level: check.level,
-            message: check.text.clone(),
-            needs_ack: check.needs_ack,
-        }
+        Self { name: check.name, level: check.level, message: check.text.clone(), needs_ack: check.needs_ack }
     }
 }
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::domain::{
-    Action, ActionId, ActionKind, Band, Base, Certificate, Check, CheckLevel, ClusterId, Fingerprint, Goal, Instant,
+    Action, ActionId, ActionKind, Band, Base, Certificate, Check, CheckName, ClusterId, Fingerprint, Goal, Instant,
     Intent, Limits, PlanBody, PlanMetrics, Principal, Quota, Shard, ShardChange, ShardId, ShardState, SlotRange,
     SlotSet, SlotTable, Summary, Tolerance, Version, Weight,
 };
@@ -73,13 +73,7 @@ fn example() -> Plan {
             no_plan_reason: None,
             placement: None,
         },
-        checks: vec![Check {
-            code: "W1".to_owned(),
-            name: "stale-cache".to_owned(),
-            level: CheckLevel::Warn,
-            text: "a".to_owned(),
-            needs_ack: true,
-        }],
+        checks: vec![Check::ack(CheckName::StaleCache, "a")],
         limits: Limits {
             moves_per_source: 1,
             moves_per_target: 1,
@@ -137,7 +131,8 @@ fn plan_serializes_to_the_documented_format() {
             {"id": "a-1", "kind": "move_slots", "from": "a", "to": "b", "ranges": [[8192, 12000]]},
             {"id": "a-2", "kind": "move_slots", "from": "a", "to": "b", "ranges": [[12001, 16383]]}],
         "waves": [["a-1"], ["a-2"]],
-        "checks": [{"code": "W1", "name": "stale-cache", "level": "warn", "message": "a", "needs_ack": true}],
+        "checks": [{"name": "stale-cache", "level": "warn", "message": "a", "needs_ack": true}],
+        "rollback": "stale_cache",
         "limits": {"moves_per_source": 1, "moves_per_target": 1, "slots_per_move": 1024, "slots_per_second": null,
             "bytes_per_second": null, "overlap": "0s"},
         "approvals": [], "approvals_required": 1, "author_may_approve": false, "acks": [], "author": "ops-1",

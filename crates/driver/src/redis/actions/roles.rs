@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{Health, NodeEntry, Role};
-use slotkeeper_core::domain::{Node, NodeId, NodeState, TopologyShard};
+use slotkeeper_core::domain::{CheckName, Node, NodeId, NodeState, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use crate::nodes::missed_s;
@@ -119,7 +119,7 @@ async fn advance_promotion(
                 return Ok(Promotion::Wait(format!("the node is not a replica of {}", shard.primary).into()));
             }
             if let Some(missed_s) = missed_s(&replica.view, &shard.primary.id, state.link_lost_ms)
-                && !job.acks.contains("stale-replica")
+                && !job.acks.contains(&CheckName::StaleReplica.into())
             {
                 return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
             }

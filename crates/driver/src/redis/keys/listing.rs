@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{self, Slot};
+use slotkeeper_core::domain::{self, CheckName, Slot};
 
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
@@ -142,7 +142,7 @@ async fn measure(
 /// Returns the size limit for migrated keys. There is none if the operator acknowledged `big-key`, or during a
 /// rollback, which must not leave a slot split between two nodes.
 pub(crate) fn key_size_limit(pool: &ConnectionPool, job: &Job, is_rollback: bool) -> Option<u64> {
-    let is_unlimited = is_rollback || job.direction == Direction::Back || job.acks.contains("big-key");
+    let is_unlimited = is_rollback || job.direction == Direction::Back || job.acks.contains(&CheckName::BigKey.into());
     (!is_unlimited).then(|| pool.settings().big_key_bytes)
 }
 
@@ -153,9 +153,10 @@ pub(crate) fn find_big_key(listing: &Listing, limit: u64) -> Option<Reason> {
     let key = listing.keys.iter().find(|key| key.bytes > limit)?;
     let reason = format!(
         "key {} uses {} bytes, more than {limit}: migrating it blocks both servers and requires the \
-             big-key acknowledgement",
+             {} acknowledgement",
         format_key(&key.name),
-        key.bytes
+        key.bytes,
+        CheckName::BigKey
     );
     Some(Reason::new(reason, hints::big_key()))
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redis::cmd;
-use slotkeeper_core::domain::{ActionKind, LOST_NODE_ACK, NodeId, Slot};
+use slotkeeper_core::domain::{ActionKind, NodeId, Slot};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, Server, key_in};
@@ -97,7 +97,7 @@ test_on!(rollback_recovers_slots: redis7, redis8, valkey);
 
 async fn assert_blocked(cluster: &Cluster, job: &Job) {
     let result = cluster.execute(job).await;
-    assert!(matches!(&result, Err(DriverError::Incomplete(cause)) if cause.contains(LOST_NODE_ACK)), "{result:?}");
+    assert!(matches!(&result, Err(DriverError::Incomplete(cause)) if cause.contains("lost-node:")), "{result:?}");
 }
 
 async fn move_waits_for_unreachable_owner(flavor: Flavor) {
@@ -118,7 +118,10 @@ async fn unreachable_owner_loses_slots_only_when_acknowledged() {
     let repair = ActionKind::RepairSlot { slot: Slot::at(0), owner: cluster.shard(SOURCE) };
     cluster.servers[FORMER].kill();
     assert_blocked(&cluster, &cluster.job_for(&job.topology, repair)).await;
-    cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job.clone() }).await.unwrap();
+    cluster
+        .execute(&Job { acks: Arc::new([format!("lost-node:{former}").parse().unwrap()].into()), ..job.clone() })
+        .await
+        .unwrap();
     assert_eq!(job.progress.pending_data_loss().unwrap().1.to_string(), "0-2");
     cluster.assert_owned(0, PROMOTED);
 }

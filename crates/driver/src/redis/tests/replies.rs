@@ -344,7 +344,7 @@ async fn big_key_requires_acknowledgement() {
     }
     cluster.assert_healthy();
     job.ending = false;
-    job.acks = Arc::new(["big-key".to_owned()].into());
+    job.acks = Arc::new(["big-key".parse().unwrap()].into());
     driver().execute(&job).await.unwrap();
     cluster.assert_owned(SLOT, 1);
     assert_eq!(cluster.servers[1].keys_in(SLOT), 11);

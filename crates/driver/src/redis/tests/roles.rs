@@ -68,7 +68,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
         [0, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
     // The `data-loss` acknowledgement applies to lost shards and does not cover a stale replica.
-    job.acks = Arc::new(["data-loss".to_owned()].into());
+    job.acks = Arc::new(["data-loss".parse().unwrap()].into());
     let result = driver(Settings::default()).execute(&job).await;
     let is_expected = |reason: &Reason| {
         reason.contains("cannot force a failover")
@@ -77,7 +77,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
     };
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if is_expected(reason)), "{result:?}");
     assert!(!cluster.servers[4].is_primary());
-    job.acks = Arc::new(["stale-replica".to_owned()].into());
+    job.acks = Arc::new(["stale-replica".parse().unwrap()].into());
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_primary());
 }

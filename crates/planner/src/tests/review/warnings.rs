@@ -18,7 +18,7 @@ fn expected_eviction_requires_acknowledgement() {
     let (cluster, mut facts) = healthy_cluster();
     let body = cluster.plan(BALANCE);
     let missing_acks =
-        |facts: &Facts, ack: &str| unacknowledged(&body, &cluster.shards, facts, &[ack.to_owned()].into());
+        |facts: &Facts, ack: &str| unacknowledged(&body, &cluster.shards, facts, &[ack.parse().unwrap()].into());
     assert_eq!(missing_acks(&facts, "big-key"), [""; 0]);
     set_target_memory(&mut facts, 9 << 20, 0, true);
     let reason = missing_acks(&facts, "big-key");
@@ -85,7 +85,7 @@ fn unenforced_limits_are_listed() {
             returning: &[],
             facts: None,
         };
-        checks(&review).into_iter().find(|check| check.name == "unenforced-limit").map(|check| check.text)
+        checks(&review).into_iter().find(|check| check.name.as_str() == "unenforced-limit").map(|check| check.text)
     };
     assert_eq!(warning(DriverKind::Redis), None);
     assert_eq!(warning(DriverKind::Flip).unwrap(), "driver flip does not enforce bytes_per_second 5000");

@@ -64,8 +64,7 @@ fn hot() -> PlanView {
     (summary.keys_est, summary.bytes_est, summary.eta_seconds) = (None, None, None);
     view.curve = points(&[(0, 12), (5_000, 12), (50_000, 10), (500_000, 4), (750_000, 1), (1_000_000, 11)]);
     view.checks = vec![CheckView {
-        code: "W1".to_owned(),
-        name: "not-reached".to_owned(),
+        name: CheckName::NotReached,
         level: CheckLevel::Warn,
         message: REASON.to_owned(),
         needs_ack: false,

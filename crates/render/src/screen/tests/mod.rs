@@ -18,11 +18,6 @@ mod review;
 
 const PROPOSED_AT: Instant = Instant(1_772_460_300_000);
 
-fn check(code: &str, name: &str, level: CheckLevel, text: &str, needs_ack: bool) -> Check {
-    let (code, name, text) = (code.to_owned(), name.to_owned(), text.to_owned());
-    Check { code, name, level, text, needs_ack }
-}
-
 fn plan() -> Plan {
     let mut table = SlotTable::new();
     let mut shards = Vec::new();
@@ -71,15 +66,9 @@ fn plan() -> Plan {
         },
         body,
         checks: vec![
-            check("C1", "checked", CheckLevel::Ok, "no plan for this goal moves fewer than 3276", false),
-            check("W1", "replica-lag", CheckLevel::Warn, "shard-d 10.0.4.12:6379 is 38 MiB behind (limit 16)", false),
-            check(
-                "W2",
-                "big-key",
-                CheckLevel::Warn,
-                "slot 12543: \"{cart:eu}\" 212 MiB; its move blocks the shard",
-                true,
-            ),
+            Check::ok(CheckName::Checked, "no plan for this goal moves fewer than 3276"),
+            Check::warn(CheckName::ReplicaLag, "shard-d 10.0.4.12:6379 is 38 MiB behind (limit 16)"),
+            Check::ack(CheckName::BigKey, "slot 12543: \"{cart:eu}\" 212 MiB; its move blocks the shard"),
         ],
         limits,
         approvals_required: 1,
@@ -130,7 +119,7 @@ fn proposed_plan() {
 fn approved_plan_suggests_start() {
     let mut view = view();
     view.state = PlanState::Approved;
-    view.acks = vec!["big-key".to_owned()];
+    view.acks = vec![CheckName::BigKey.into()];
     let at = Timestamp(PROPOSED_AT.plus_ms(60_000));
     view.approvals = vec![ApprovalView { by: "rev-1".parse().unwrap(), at, digest: view.digest }];
     let text = render(&view, Format::Table, false);
@@ -184,7 +173,7 @@ fn failing_check_hides_the_approve_command() {
     let mut view = view();
     view.checks[1].level = CheckLevel::Fail;
     let text = render(&view, Format::Table, false);
-    assert!(text.contains("CHECKS   ok 1   WARN 1   FAIL 1\n  FAIL W1 replica-lag"), "{text}");
+    assert!(text.contains("CHECKS   ok 1   WARN 1   FAIL 1\n  FAIL replica-lag"), "{text}");
     assert!(!text.contains("plan approve"), "{text}");
 }
 
@@ -208,7 +197,6 @@ fn untrusted_text_is_escaped() {
     let mut view = view();
     view.intent.reason = "\u{1b}]0;owned\u{7}\u{202e}".to_owned();
     view.checks[1].message = "a\u{1b}[2J\u{85}b".to_owned();
-    view.checks[1].name = "x\r".to_owned();
     let text = render(&view, Format::Wide, true);
     assert!(text.chars().all(|c| c == '\n' || !c.is_control()), "{text:?}");
     assert!(text.contains("\\u{1b}]0;owned\\u{7}\\u{202e}"), "{text}");
@@ -241,7 +229,7 @@ fn displayed_digest_matches_the_plan() {
 fn running_lost_node_suggests_undrain() {
     let mut view = view();
     let text = "10.0.0.2:7000 and [fd00::2]:7000 are running".to_owned();
-    let (name, level) = ("lost-node-running".to_owned(), CheckLevel::Fail);
+    let (name, level) = (CheckName::LostNodeRunning, CheckLevel::Fail);
     view.checks[1] = CheckView { name, level, message: text, ..view.checks[1].clone() };
     let text = render(&view, Format::Table, false);
     assert!(text.contains("10.0.0.2:7000") && text.contains("[fd00::2]:7000"), "{text}");

@@ -1,24 +1,50 @@
 //! Details that reviewers depend on: the reason, irreversible actions and node addresses.
 
+use slotkeeper_core::domain::ActionKind;
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
 
 use super::*;
+use crate::html::{Mode, Review};
 
 /// Returns a plan that reassigns slots from shard-d without their keys. Slots from the other shards move with their
 /// keys if `moves` is true, and without them otherwise.
 fn lossy_plan(moves: bool) -> PlanView {
-    let mut view = view();
-    for action in &mut view.actions {
-        let ActionKindView::MoveSlots { from, to, ranges } = action.kind.clone() else {
+    let mut plan = plan();
+    for action in &mut plan.body.actions {
+        let ActionKind::MoveSlots { from, to, ranges } = action.kind.clone() else {
             unreachable!("the fixture has only moves")
         };
         if !moves || from.as_str() == "shard-d" {
-            action.kind = ActionKindView::AssignSlots { from: Some(from), to, ranges };
+            action.kind = ActionKind::AssignSlots { from: Some(from), to, ranges };
         }
     }
-    let text = "877 slots are assigned without a move: a rollback does not undo that".to_owned();
-    view.checks[1] = CheckView { name: "one-way".to_owned(), message: text, ..view.checks[1].clone() };
-    view
+    let text = "877 slots are assigned without a move: a rollback does not undo that";
+    plan.checks[1] = Check::warn(CheckName::OneWay, text);
+    PlanView::new(&plan, PlanStatus::proposed(&plan))
+}
+
+#[test]
+fn every_view_says_that_a_plan_cannot_be_rolled_back() {
+    let mut plan = plan();
+    plan.checks[1] = Check::warn(CheckName::NoRollback, "this plan is one-way and cannot be rolled back");
+    let plan = &PlanView::new(&plan, PlanStatus::proposed(&plan));
+    let screen = Screen {
+        plan,
+        cluster: "prod-eu",
+        global_flags: "",
+        now: PROPOSED_AT,
+        full: false,
+        wide: false,
+        stored: true,
+        file: None,
+        color: false,
+    };
+    for text in [screen.render(), screen.markdown()] {
+        let text = text.replace('\n', " ");
+        assert!(text.contains("rollback is refused") && !text.contains("rollback returns"), "{text}");
+    }
+    let html = Review::new(plan, None, Mode::Export).to_string();
+    assert!(html.contains("<dt>Rollback</dt><dd>Not possible"), "{html}");
 }
 
 #[test]

@@ -1,0 +1,258 @@
+//! The checks of a plan, and the acknowledgements with which operators accept a risk.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Invalid, NodeId};
+
+/// An error quotes at most this many characters of an unknown name.
+const QUOTED_MAX_CHARS: usize = 64;
+
+macro_rules! check_names {
+    ($($variant:ident = $name:literal,)*) => {
+        /// Identifies a check. `docs/reference/checks.md` describes the conditions.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[serde(try_from = "String", into = "&str")]
+        pub enum CheckName {
+            $(#[doc = concat!("The `", $name, "` check.")] $variant,)*
+        }
+
+        impl CheckName {
+            const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the name used in the API, the CLI and the plan digest.
+            #[must_use]
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+        }
+    };
+}
+
+check_names! {
+    Abort = "abort",
+    AclPermissions = "acl-permissions",
+    BigKey = "big-key",
+    Checked = "checked",
+    Coverage = "coverage",
+    DataLoss = "data-loss",
+    Driver = "driver",
+    Durability = "durability",
+    Emptied = "emptied",
+    LargeMove = "large-move",
+    LostNodeRunning = "lost-node-running",
+    Memory = "memory",
+    MigrationMethod = "migration-method",
+    NoLoad = "no-load",
+    NoRollback = "no-rollback",
+    NodeTimeout = "node-timeout",
+    Nodes = "nodes",
+    NodesAgree = "nodes-agree",
+    NodesDisagree = "nodes-disagree",
+    NotEmptied = "not-emptied",
+    NotMinimal = "not-minimal",
+    NotReached = "not-reached",
+    OffBalance = "off-balance",
+    OneWay = "one-way",
+    OpenSlots = "open-slots",
+    PartialStatistics = "partial-statistics",
+    Placement = "placement",
+    Promotion = "promotion",
+    Reachable = "reachable",
+    Repair = "repair",
+    ReplicaLag = "replica-lag",
+    ReplicaMigration = "replica-migration",
+    ReplicaNotInSync = "replica-not-in-sync",
+    SingleNodeShard = "single-node-shard",
+    SlotLossBug = "slot-loss-bug",
+    StaleCache = "stale-cache",
+    StaleReplica = "stale-replica",
+    StrayKeys = "stray-keys",
+    TemporarilyUnreplicated = "temporarily-unreplicated",
+    TimeWindows = "time-windows",
+    Unassigned = "unassigned",
+    UnenforcedLimit = "unenforced-limit",
+    Unfenced = "unfenced",
+    UnknownFacts = "unknown-facts",
+    UnobservedSync = "unobserved-sync",
+    Unsampled = "unsampled",
+    Versions = "versions",
+    ZoneSingle = "zone-single",
+}
+
+impl fmt::Display for CheckName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl FromStr for CheckName {
+    type Err = Invalid;
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let known = Self::ALL.iter().copied().find(|name| name.as_str() == text);
+        known.ok_or_else(|| Invalid::new("check", format!("{} is unknown", quote(text))))
+    }
+}
+
+impl TryFrom<String> for CheckName {
+    type Error = Invalid;
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse()
+    }
+}
+
+impl From<CheckName> for &str {
+    fn from(name: CheckName) -> Self {
+        name.as_str()
+    }
+}
+
+/// The severity of a check result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckLevel {
+    /// The check passed.
+    Ok,
+    /// The plan can start but needs the reviewer's attention.
+    Warn,
+    /// The plan cannot start.
+    Fail,
+}
+
+/// The result of a review or preflight check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// The check that produced this result.
+    pub name: CheckName,
+    /// The severity.
+    pub level: CheckLevel,
+    /// A one-sentence message.
+    pub text: String,
+    /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
+    pub needs_ack: bool,
+}
+
+impl Check {
+    /// Creates a passed check.
+    #[must_use]
+    pub fn ok(name: CheckName, text: impl Into<String>) -> Self {
+        Self { name, level: CheckLevel::Ok, text: text.into(), needs_ack: false }
+    }
+
+    /// Creates a warning.
+    #[must_use]
+    pub fn warn(name: CheckName, text: impl Into<String>) -> Self {
+        Self { level: CheckLevel::Warn, ..Self::ok(name, text) }
+    }
+
+    /// Creates a warning that a reviewer must acknowledge.
+    #[must_use]
+    pub fn ack(name: CheckName, text: impl Into<String>) -> Self {
+        Self { needs_ack: true, ..Self::warn(name, text) }
+    }
+
+    /// Creates a failed check.
+    #[must_use]
+    pub fn fail(name: CheckName, text: impl Into<String>) -> Self {
+        Self { level: CheckLevel::Fail, ..Self::ok(name, text) }
+    }
+}
+
+/// An operator's acceptance of a risk.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Ack {
+    /// Accepts the result of a check. Written as the name of the check.
+    Check(CheckName),
+    /// `keys-lost-N` accepts a rollout's data loss reports if there are exactly N. It therefore cannot cover a report
+    /// that arrived after the operator read the others.
+    KeysLost(usize),
+    /// `lost-node:ID` lets a rollout take slots from that node while it is unreachable, which loses the node's keys in
+    /// those slots. In a request, the id may be an unambiguous prefix.
+    LostNode(NodeId),
+}
+
+const KEYS_LOST_PREFIX: &str = "keys-lost-";
+const LOST_NODE_PREFIX: &str = "lost-node:";
+
+impl fmt::Display for Ack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Check(name) => write!(f, "{name}"),
+            Self::KeysLost(reports) => write!(f, "{KEYS_LOST_PREFIX}{reports}"),
+            Self::LostNode(node) => write!(f, "{LOST_NODE_PREFIX}{node}"),
+        }
+    }
+}
+
+impl FromStr for Ack {
+    type Err = Invalid;
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        if let Some(node) = text.strip_prefix(LOST_NODE_PREFIX) {
+            return node.parse().map(Self::LostNode);
+        }
+        let known = match text.strip_prefix(KEYS_LOST_PREFIX) {
+            Some(reports) => reports.parse().ok().map(Self::KeysLost),
+            None => text.parse().ok().map(Self::Check),
+        };
+        known.ok_or_else(|| {
+            let expected = format!("the name of a check, {KEYS_LOST_PREFIX}N or {LOST_NODE_PREFIX}ID");
+            Invalid::new("acknowledgement", format!("{} is unknown; expected {expected}", quote(text)))
+        })
+    }
+}
+
+impl TryFrom<String> for Ack {
+    type Error = Invalid;
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse()
+    }
+}
+
+impl From<Ack> for String {
+    fn from(ack: Ack) -> Self {
+        ack.to_string()
+    }
+}
+
+impl From<CheckName> for Ack {
+    fn from(name: CheckName) -> Self {
+        Self::Check(name)
+    }
+}
+
+fn quote(text: &str) -> String {
+    format!("{:?}", text.chars().take(QUOTED_MAX_CHARS).collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acknowledgements_are_written_as_names() {
+        for (text, ack) in [
+            ("lost-node-running", Ack::Check(CheckName::LostNodeRunning)),
+            ("keys-lost-2", Ack::KeysLost(2)),
+            ("lost-node:n1", Ack::LostNode(NodeId::new("n1").unwrap())),
+        ] {
+            assert_eq!(serde_json::to_value(&ack).unwrap(), text);
+            assert_eq!(serde_json::from_value::<Ack>(text.into()).unwrap(), ack);
+        }
+    }
+
+    #[test]
+    fn unknown_names_are_refused() {
+        let expected =
+            "acknowledgement: \"bigkey\" is unknown; expected the name of a check, keys-lost-N or lost-node:ID";
+        assert_eq!("bigkey".parse::<Ack>().unwrap_err().to_string(), expected);
+        for text in ["", "keys-lost-", "keys-lost-x", "lost-node:", "lost-node:a b"] {
+            assert!(text.parse::<Ack>().is_err(), "{text}");
+        }
+        assert_eq!("x\r".parse::<CheckName>().unwrap_err().to_string(), r#"check: "x\r" is unknown"#);
+    }
+}

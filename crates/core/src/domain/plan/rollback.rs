@@ -1,0 +1,44 @@
+//! What a rollback of a plan can undo.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Action, ActionKind, CheckName, Plan};
+
+/// What a rollback of the plan's rollout does to the completed actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rollback {
+    /// A rollback undoes every action.
+    Full,
+    /// A rollback undoes every action, but the former owners may then serve stale cached values.
+    StaleCache,
+    /// A rollback undoes some actions. The others are final.
+    Partial,
+    /// Every action is final.
+    Ineffective,
+    /// The controller refuses a rollback, because the servers cannot migrate the slots back.
+    Refused,
+}
+
+impl Plan {
+    /// Returns what a rollback would do, according to the actions and to the checks made at planning time.
+    #[must_use]
+    pub fn rollback(&self) -> Rollback {
+        let is_final = |action: &Action| match action.kind {
+            ActionKind::MoveSlots { .. } | ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. } => false,
+            // The planner adds `one-way` only if the driver assigns slots on the servers, not just in the slot table.
+            ActionKind::AssignSlots { .. } => self.has_check(CheckName::OneWay),
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => true,
+        };
+        let actions = &self.body.actions;
+        if self.has_check(CheckName::NoRollback) {
+            Rollback::Refused
+        } else if actions.iter().any(is_final) {
+            if actions.iter().all(is_final) { Rollback::Ineffective } else { Rollback::Partial }
+        } else if self.has_check(CheckName::StaleCache) {
+            Rollback::StaleCache
+        } else {
+            Rollback::Full
+        }
+    }
+}
