@@ -15,9 +15,10 @@ PYTHON_CLIENT := $(TOOLS)/python-client/bin
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
 
+# With `--examples`, Cargo selects the same features as for the tests, so the tests reuse this build.
 .PHONY: build
-build: ## Build the binary (debug)
-	cargo build $(CARGO_FLAGS)
+build: ## Build the binary (debug, with test hooks) and the SDK's examples
+	cargo build $(CARGO_FLAGS) --bins --examples
 
 .PHONY: demo
 demo: build ## Show a plan, a rollout and a leader failure on three controllers
@@ -36,35 +37,34 @@ deps: ## Install missing Debian packages
 servers: deps
 	@scripts/install-tools $(TOOLS) servers
 
-# Reuses the binary that the Rust tests build. `cargo build` would compile the crate again with other features.
-.PHONY: test-binary
-test-binary:
-	cargo test $(CARGO_FLAGS) --test it --no-run
-
 .PHONY: test-fast
-test-fast: ## Unit and integration tests that need no servers, with 20 simulation seeds
-	SLOTKEEPER_SEEDS=20 scripts/run-tests fast
+test-fast: ## Unit and integration tests that need no servers
+	scripts/run-tests fast
 
 .PHONY: test
-test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a crash per migration method
+test: servers ## Also end-to-end tests, and a move, an abort and a crash per migration method
 	cargo test $(CARGO_FLAGS) --doc
 	scripts/run-tests standard
 
-.PHONY: test-remaining
-test-remaining: servers ## The rest of the suite: other Redis and Valkey tests, clients, console, monitoring, fuzzing
+.PHONY: test-redis
+test-redis: servers ## The Redis and Valkey tests that `make test` leaves out
 	scripts/run-tests remaining
-	$(MAKE) test-monitoring
-	cargo check $(CARGO_FLAGS) --no-default-features --lib
+
+.PHONY: test-fuzz
+test-fuzz: build ## Fuzz the HTTP API from its OpenAPI document
 	@scripts/install-tools $(TOOLS) schemathesis
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
 
 .PHONY: test-monitoring
-test-monitoring: servers test-binary ## Check the metrics, alert rules and dashboard with promtool and Prometheus
+test-monitoring: servers build ## Check the metrics, alert rules and dashboard with promtool and Prometheus
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
+# .ci/run runs the same targets one by one.
 .PHONY: test-full
-test-full: test test-remaining ## The entire suite
+test-full: export SLOTKEEPER_TEST_FULL := 1
+test-full: test test-redis test-python test-generated-clients test-console test-monitoring test-fuzz
+test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist
 dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packages an existing binary)
@@ -75,7 +75,7 @@ dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packag
 test-deploy: dist ## Test the packages, the installation guide, the chart and the Compose file (as root; BINARY=FILE)
 	@scripts/install-deps deploy
 	@scripts/install-tools $(TOOLS) servers kubernetes debian
-	cargo package $(CARGO_FLAGS) --allow-dirty $(if $(BINARY),--no-verify)
+	cargo package $(CARGO_FLAGS) --workspace --exclude slotkeeper-test-support --allow-dirty $(if $(BINARY),--no-verify)
 	tests/deploy/run $(TOOLS)
 
 .PHONY: python-client
@@ -83,9 +83,8 @@ python-client: deps
 	@scripts/install-tools $(TOOLS) python-client
 
 .PHONY: test-python
-test-remaining: test-python
 test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo benches/python_routing.py
-test-python: python-client test-binary ## Lint the Python client and test it on real controllers, memcached and Redis
+test-python: python-client build ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/mypy --config-file clients/python/pyproject.toml --cache-dir target/mypy clients/python/src
@@ -96,8 +95,7 @@ bench-python: python-client ## Compare key routing in the Python client with pym
 	$(PYTHON_CLIENT)/python benches/python_routing.py
 
 .PHONY: test-generated-clients
-test-remaining: test-generated-clients
-test-generated-clients: test-binary ## Lint the OpenAPI document and complete a rollout with three generated clients
+test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with three generated clients
 	@scripts/install-deps generators
 	@scripts/install-tools $(TOOLS) generators
 	PATH="$(CURDIR)/$(TOOLS)/generators/bin:$$PATH" tests/generated_clients/run
@@ -110,8 +108,7 @@ browser:
 	@scripts/install-tools $(TOOLS) browser
 
 .PHONY: test-console
-test-remaining: test-console
-test-console: browser test-binary ## Test the web console in headless Chromium
+test-console: browser build ## Test the web console in headless Chromium
 	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
 
 .PHONY: screenshots
@@ -129,7 +126,7 @@ soak: SEEDS ?= 10000
 soak: FIRST ?= 0
 soak: ## Run SEEDS simulation seeds, starting at FIRST, in an optimized build
 	SLOTKEEPER_SEEDS=$(SEEDS) SLOTKEEPER_FIRST_SEED=$(FIRST) \
-	  cargo test $(CARGO_FLAGS) --profile soak --test it simulation:: -- --nocapture
+	  cargo test $(CARGO_FLAGS) --profile soak -p slotkeeper --test it simulation:: -- --nocapture
 
 .PHONY: proof
 proof: KEYS ?= 200000
@@ -157,16 +154,24 @@ bench-redis: ## Compare with redis-cli --cluster rebalance
 verify: test-full lint ## Run everything that CI runs
 
 .PHONY: lint
-lint: fmt-check clippy doc openapi deny ## Check formatting, clippy, docs, OpenAPI drift, licences and sources
+lint: fmt-check clippy sdk doc openapi deny ## Check formatting, clippy, the SDK, docs, OpenAPI drift and dependencies
 
 .PHONY: fmt-check
 fmt-check:
-	cargo fmt --check
+	cargo fmt --all --check
 
 .PHONY: clippy
 clippy:
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 	cargo clippy $(CARGO_FLAGS) -- -D warnings # without test-util
+
+# In a build of the whole workspace, the features of other crates could hide a missing or an extra dependency.
+.PHONY: sdk
+sdk:
+	cargo check $(CARGO_FLAGS) -p slotkeeper-client
+	@crates=$$(cargo tree $(CARGO_FLAGS) -p slotkeeper-client --edges normal --prefix none | cut -d' ' -f1); \
+	if grep -E '^(axum|clap|openraft|redis|rusqlite|utoipa|slotkeeper.*)$$' <<<"$$crates" | \
+	  grep -vxE 'slotkeeper-(client|core)'; then echo "error: the SDK depends on the server crates above"; exit 1; fi
 
 .PHONY: doc
 doc:
@@ -196,10 +201,6 @@ bench: ## Run the Rust benchmarks of docs/benchmarks.md
 bench-large: ## Measure proposals and elections with 4096 shards on three members
 	cargo build $(CARGO_FLAGS) --release
 	benches/large_cluster.py target/release/slotkeeper
-
-.PHONY: bench-etcd
-bench-etcd: ## Compare with etcd 3.4, or measure only slotkeeper if etcd is not installed
-	cargo bench $(CARGO_FLAGS) --bench etcd
 
 .PHONY: cargo-deny
 cargo-deny:
