@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use slotkeeper_client::{Client as Sdk, PlanHandle, Steer};
 use slotkeeper_core::domain::{ClusterName, Weight};
 use slotkeeper_core::wire::{
-    ApprovalRequest, ClusterPatch, LimitsPatch, PlanRequest, PolicyPatch, ReasonRequest, SteerRequest, Text,
+    ApprovalRequest, ClusterPatch, LimitsPatch, PlanRequest, PolicyPatch, ReasonRequest, SteerRequest,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
