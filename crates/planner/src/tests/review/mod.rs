@@ -48,7 +48,7 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
         returning: &[],
         facts: Some(facts),
     };
-    checks(&review).into_iter().map(|check| (check.level, check.name, check.text, check.needs_ack)).collect()
+    checks(&review).into_iter().map(|check| (check.level, check.name.to_string(), check.text, check.needs_ack)).collect()
 }
 
 /// Sets the target's memory limit, host memory and eviction policy.
