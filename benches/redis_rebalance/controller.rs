@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
+use slotkeeper_test_support::redis::cluster::Cluster;
+use slotkeeper_test_support::until;
 
 use super::Throttle;
-use super::cluster::Cluster;
-use super::server::until;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use super::client::{Client, Outcome};
-use super::cluster::Cluster;
+use slotkeeper_test_support::redis::client::{Client, Outcome};
+use slotkeeper_test_support::redis::cluster::Cluster;
 
 /// Sorted latencies in microseconds.
 #[derive(Clone)]

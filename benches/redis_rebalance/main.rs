@@ -9,33 +9,20 @@
 //! - `--throttle 500/2`: add a run with this `max_block_time` in µs and number of concurrent moves.
 //! - `--profile`: print server CPU time and command statistics to stderr.
 
-#[path = "../../tests/it/redis/client.rs"]
-#[expect(dead_code, reason = "the tests use the rest")]
-mod client;
-#[path = "../../tests/it/redis/cluster.rs"]
-#[expect(dead_code, reason = "the tests use the rest")]
-mod cluster;
 mod controller;
 mod latency;
-#[path = "../../tests/it/redis/resp.rs"]
-#[expect(dead_code, reason = "the tests use the rest")]
-mod resp;
-#[path = "../../tests/it/redis/server.rs"]
-#[expect(dead_code, reason = "the tests use the rest")]
-mod server;
 mod profile;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use slotkeeper_test_support::free_port;
+use slotkeeper_test_support::redis::client::slot_of;
+use slotkeeper_test_support::redis::cluster::Cluster;
+use slotkeeper_test_support::redis::resp::Reply;
+use slotkeeper_test_support::redis::server::{Options, require_redis};
 
-use self::client::slot_of;
-use self::cluster::Cluster;
 use self::latency::{Latencies, LatencyProbe};
 use self::profile::Profile;
-use self::resp::Reply;
-use self::server::Options;
 
 /// Settings that limit the impact of a migration on clients.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -211,7 +198,7 @@ fn main() {
     if !has("--bench") {
         return;
     }
-    server::require_redis();
+    require_redis();
     let keys =
         after("--keys").map_or(if has("--large") { 1_000_000 } else { 200_000 }, |n| n.parse().expect("a number"));
     let rounds = after("--rounds").map_or(1, |n| n.parse().expect("a number"));

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::cluster::Cluster;
+use slotkeeper_test_support::redis::cluster::Cluster;
 
 /// Number of commands reported per server, by descending total time.
 const TOP_COMMANDS: usize = 6;

@@ -15,11 +15,12 @@ use slotkeeper_core::domain::{
     RolloutState, Shard, SlotTable, Tolerance, Version, Weight,
 };
 use slotkeeper_driver::{Driver, Flip};
+use slotkeeper_test_support::eventually_every;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::state::script_parser::id;
 
@@ -108,26 +109,18 @@ async fn start_three_members() -> (Vec<TempDir>, Vec<Member>) {
     (dirs, members)
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let poll = async {
-        while !condition() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(DEADLINE, poll).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
-}
-
 /// Retries a request while the group has no leader, as a client would.
 async fn retry_until_leader<T, F: Future<Output = Result<T, ControlError>>>(mut request: impl FnMut() -> F) -> T {
-    let retry = async {
-        loop {
-            match request().await {
-                Err(ControlError::Unavailable(_)) => sleep(Duration::from_millis(20)).await,
-                other => return other.unwrap(),
+    eventually_every(20, "the group has a leader", || {
+        let response = request();
+        async {
+            match response.await {
+                Err(error @ ControlError::Unavailable(_)) => Err(format!("{error:?}")),
+                other => Ok(other.unwrap()),
             }
         }
-    };
-    timeout(DEADLINE, retry).await.expect("no leader in time")
+    })
+    .await
 }
 
 /// Imports the shards a, b and c with the slot ranges that redis-cli assigns.
@@ -165,7 +158,10 @@ async fn rollout_continues_after_the_leader_stops() {
     }
     let tokens = tokens.lock().unwrap().clone();
     let works = |bearer: &String| members.iter().all(|member| member.controller.authenticate(bearer).is_some());
-    until("the first token works everywhere", || tokens.iter().filter(|bearer| works(bearer)).count() == 1).await;
+    eventually_every(5, "the first token works everywhere", || async {
+        tokens.iter().filter(|bearer| works(bearer)).count() == 1
+    })
+    .await;
 
     let is_leader = |member: &Member| member.raft.leading().borrow().is_some();
     let leader = members.iter().position(is_leader).expect("a leader");
@@ -194,13 +190,14 @@ async fn rollout_continues_after_the_leader_stops() {
     retry_until_leader(|| follower.submit(&root, start.clone())).await;
 
     let moved = |member: &Member| member.cluster().table.count_of(&id("d"));
-    until("a quarter moved", || moved(&members[leader]) >= 1024).await;
+    eventually_every(5, "a quarter moved", || async { moved(&members[leader]) >= 1024 }).await;
     let old_leader = members.remove(leader);
     let before = moved(&old_leader);
     old_leader.stop().await;
     assert!(before < 4096, "the leader must stop during the rollout");
     let state = |member: &Member| member.record().rollout.as_ref().unwrap().state;
-    until("done", || members.iter().all(|member| state(member) == RolloutState::Succeeded)).await;
+    eventually_every(5, "done", || async { members.iter().all(|member| state(member) == RolloutState::Succeeded) })
+        .await;
 
     for member in &members {
         assert_eq!(moved(member), 4096);

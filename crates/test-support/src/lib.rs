@@ -1,11 +1,17 @@
 //! Helpers shared by the tests and benchmarks of all crates.
 
 mod http;
+#[cfg(feature = "poll")]
+mod poll;
 mod ports;
+#[cfg(feature = "redis")]
+pub mod redis;
 
 use std::path::PathBuf;
 
 pub use self::http::http_client;
+#[cfg(feature = "poll")]
+pub use self::poll::{PollResult, TIMEOUT, eventually, eventually_every, until};
 pub use self::ports::free_port;
 
 /// A server implementation to test against.

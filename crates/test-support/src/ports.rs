@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 const FIRST_PORT: u16 = 12_288;
 const BLOCKS: u16 = 144;
 const BLOCK_SIZE: u16 = 32;
-const BUS_OFFSET: u16 = 10_000;
+pub(crate) const BUS_OFFSET: u16 = 10_000;
 
 struct Block {
     unused: Range<u16>,

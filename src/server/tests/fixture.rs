@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use slotkeeper_core::domain::{DriverKind, Policy, PrincipalName, Role};
+use slotkeeper_test_support::eventually_every;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
@@ -195,11 +196,6 @@ impl Server {
 
     /// Waits until a long poll is pending.
     pub async fn wait_for_long_poll(&self) {
-        let waiting = async {
-            while self.controller.publisher().waiting() == 0 {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, waiting).await.expect("a long poll should be pending");
+        eventually_every(2, "a long poll is pending", || async { self.controller.publisher().waiting() > 0 }).await;
     }
 }

@@ -10,10 +10,11 @@ use slotkeeper_core::domain::{DriverKind, Role, SlotSet, Topology};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::{Sample, Survey};
 use slotkeeper_driver::observe_only::ObserveOnlyDriver;
+use slotkeeper_test_support::eventually_every;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::fixture::Server;
 use crate::server::ServerConfig;
@@ -33,12 +34,7 @@ impl GatedDriver {
     }
 
     async fn wait_for_queries(&self, times: usize) {
-        let queries = async {
-            while self.queries.load(Ordering::Relaxed) < times {
-                sleep(Duration::from_millis(2)).await;
-            }
-        };
-        timeout(Duration::from_secs(20), queries).await.expect("the nodes should be queried");
+        eventually_every(2, "the nodes are queried", || async { self.queries.load(Ordering::Relaxed) >= times }).await;
     }
 }
 

@@ -19,10 +19,11 @@ use std::time::Duration;
 use slotkeeper::raft::{Committed, Config, FatalHook, OpenError, Raft, RaftError, Tuning};
 use slotkeeper::state::{COMMAND_VERSION, Command, Op};
 use slotkeeper_core::domain::{ClusterId, ClusterName, DriverKind, Instant, MemberId, Policy, Principal};
+use slotkeeper_test_support::{PollResult, eventually_every};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Enough writes that a member which misses them needs a snapshot.
 const WRITES: usize = 700;
@@ -73,13 +74,9 @@ pub async fn must_submit(raft: &Raft, command: &Command) -> Committed {
     timeout(DEADLINE, submit).await.expect("timed out submitting the command")
 }
 
-pub async fn eventually<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
-    let poll = async {
-        while !holds().await {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(DEADLINE, poll).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
+/// Polls often, because Raft timeouts in these tests are short.
+pub async fn eventually<R: PollResult, F: Future<Output = R>>(condition: &str, poll: impl FnMut() -> F) -> R::Value {
+    eventually_every(5, condition, poll).await
 }
 
 /// A member and its peer listener.
@@ -168,15 +165,8 @@ impl GroupConfig {
 
 /// Waits for a leader and returns its index in `members`.
 pub async fn leader_of(members: &[Member]) -> usize {
-    let poll = async {
-        loop {
-            if let Some(found) = members.iter().position(|member| member.raft.leading().borrow().is_some()) {
-                return found;
-            }
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(DEADLINE, poll).await.expect("a leader in time")
+    eventually("a leader", || async { members.iter().position(|member| member.raft.leading().borrow().is_some()) })
+        .await
 }
 
 /// Index of the first entry in the log of a member's store.

@@ -4,8 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::Duration;
 
+use slotkeeper_test_support::until;
+
 use super::resp::{Access, Connection, Reply};
-use super::server::until;
 use crate::e2e::{approve_and_execute, cli_json};
 use crate::support::harness::Member;
 

@@ -1,11 +1,8 @@
-//! End-to-end tests against real Redis and Valkey servers, and their fixtures.
+//! End-to-end tests against real Redis and Valkey servers.
 
-mod client;
-mod cluster;
 mod dev;
 mod durability;
 mod lifecycle;
-mod resp;
-mod server;
 
 use slotkeeper_test_support::free_port;
+use slotkeeper_test_support::redis::{client, cluster, resp, server};

@@ -5,17 +5,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
-pub use slotkeeper_test_support::free_port;
-use slotkeeper_test_support::http_client;
+pub use slotkeeper_test_support::{TIMEOUT, eventually, free_port};
+use slotkeeper_test_support::{http_client, until};
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
-
-/// Upper bound on any wait. It is generous because tests run in parallel on small machines.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counter for unique idempotency keys.
 static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
@@ -155,14 +151,7 @@ impl Member {
     pub fn terminate(&mut self) -> std::process::ExitStatus {
         let mut child = self.child.take().expect("the member is not running");
         Command::new("kill").arg(child.id().to_string()).status().unwrap();
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "the member did not exit; log:\n{}", self.log_text());
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        until("the member exits", || child.try_wait().unwrap().ok_or_else(|| self.log_text()))
     }
 
     /// Returns the exit code once, after the process has exited. Does not block.
@@ -405,18 +394,5 @@ impl Group {
             None
         })
         .await
-    }
-}
-
-/// Calls `poll` until it returns a value. Panics after [`TIMEOUT`].
-pub async fn eventually<T, F: Future<Output = Option<T>>>(condition: &str, mut poll: impl FnMut() -> F) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    let mut interval = tokio::time::interval(Duration::from_millis(25));
-    loop {
-        interval.tick().await;
-        if let Some(value) = poll().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for: {condition}");
     }
 }

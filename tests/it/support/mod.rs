@@ -1,4 +1,4 @@
-//! Helpers shared by the integration tests. Helpers that the library tests also use are in `tests/support`.
+//! Helpers shared by the integration tests. Helpers that the library tests also use are in `crates/test-support`.
 
 pub mod event_stream;
 pub mod harness;

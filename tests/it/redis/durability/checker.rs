@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use slotkeeper_test_support::until;
+
 use super::keys::{Key, Kind, millis};
 use super::load::{Journal, pipeline};
 use crate::redis::client::{Client, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
-use crate::redis::server::until;
 
 /// Allowed change in a key's expiry time. `MIGRATE` transfers the remaining TTL rather than the absolute time.
 const EXPIRY_TOLERANCE_MS: u64 = 10_000;

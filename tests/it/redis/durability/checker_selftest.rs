@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use slotkeeper_test_support::{TIMEOUT, until};
+
 use super::checker::{find_violations, verify_cluster, wait_for_expiry};
 use super::keys::{Key, Kind};
 use super::load::{DataSize, Load, fill};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::{Access, Reply};
-use crate::redis::server::{Options, Server, until};
+use crate::redis::server::{Options, Server};
 
 const SMALL: DataSize = DataSize { keys: 2000, big_mb: 1 };
 
@@ -130,8 +132,7 @@ fn fixture_supports_replicas_passwords_and_tls() {
     let journal = fill(&cluster, DataSize { keys: 600, big_mb: 0 });
     let no_password = Access { tls: true, ..Access::default() };
     let mut anonymous =
-        crate::redis::resp::Connection::open(cluster.servers[0].address(), &no_password, crate::redis::server::TIMEOUT)
-            .unwrap();
+        crate::redis::resp::Connection::open(cluster.servers[0].address(), &no_password, TIMEOUT).unwrap();
     assert!(matches!(anonymous.call(&["GET", "x"]).unwrap(), Reply::Error(reason) if reason.starts_with("NOAUTH")));
     let replica = cluster.view(0).into_iter().find(|line| line.primary.is_some()).unwrap();
     let replica: &Server = &cluster.servers[cluster.index_of(&replica.id)];

@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, test_on, until};
 use tokio::time::sleep;
 
 use super::load::pipeline;
@@ -24,7 +24,7 @@ use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
 use crate::redis::resp::Reply;
-use crate::redis::server::{Options, Server, until};
+use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
 const KEYS: u32 = 30_000;

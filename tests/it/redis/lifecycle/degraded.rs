@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
-use slotkeeper_test_support::{Flavor, free_port, test_on};
+use slotkeeper_test_support::{Flavor, free_port, test_on, until};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
-use crate::redis::server::{Options, Server, until};
+use crate::redis::server::{Options, Server};
 use crate::support::harness::{Member, eventually};
 
 fn options(flavor: Flavor) -> Options {

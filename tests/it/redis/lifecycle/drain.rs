@@ -1,11 +1,12 @@
 //! Draining a primary that has a replica promotes the replica instead of moving slots.
 
 use serde_json::json;
+use slotkeeper_test_support::until;
 
 use super::{CLUSTER, Fixture, check, controller};
 use crate::e2e::{approve_and_execute, cli_json};
 use crate::redis::cluster::Cluster;
-use crate::redis::server::{Options, until};
+use crate::redis::server::Options;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_promotes_replica_without_moving_slots() {

@@ -7,12 +7,13 @@ use std::net::TcpListener;
 use serde_json::json;
 use slotkeeper_client::{CacheOptions, Client, TopologyCache};
 use slotkeeper_core::domain::{ClusterName, Slot};
+use slotkeeper_test_support::until;
 use tokio::time::{Duration, timeout};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::Access;
-use crate::redis::server::{Options, Server, until};
+use crate::redis::server::{Options, Server};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn import_discovers_cluster_from_a_replica() {

@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, test_on, until};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::cluster::Cluster;
-use crate::redis::server::{Options, Server, until};
+use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
 /// Removes a node by its id.

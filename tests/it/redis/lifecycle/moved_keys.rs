@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, test_on, until};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
-use crate::redis::server::{Options, until};
+use crate::redis::server::Options;
 use crate::support::harness::eventually;
 
 const SOURCE: usize = 0;

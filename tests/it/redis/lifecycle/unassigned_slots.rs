@@ -1,10 +1,11 @@
 //! Recovery from unassigned slots and from a server that restarts with a new node id.
 
 use serde_json::{Value, json};
+use slotkeeper_test_support::until;
 
 use super::{CLUSTER, Fixture, check, controller};
 use crate::redis::cluster::Cluster;
-use crate::redis::server::{Options, Server, until};
+use crate::redis::server::{Options, Server};
 
 /// Starts three servers, unassigns slots 0 to 9, and imports the cluster from `CLUSTER NODES` output.
 async fn start_with_unassigned_slots(dir: &std::path::Path) -> Fixture {

@@ -89,11 +89,11 @@ async fn pool_replaces_broken_connections_and_closes_all_on_step_down() {
     server.signal("CONT");
     let replacement = pool.shared(&cluster, &server_node).await.unwrap();
     replacement.call(&cmd("PING")).await.unwrap();
-    server.kill();
+    server.kill_9();
     assert!(replacement.call(&cmd("PING")).await.is_err_and(|error| error.is_transient()));
     let unreachable = pool.shared(&cluster, &server_node).await;
     assert!(matches!(&unreachable, Err(ConnectionError::Unreachable { .. })), "{unreachable:?}");
-    server.run();
+    server.restart();
 
     // The pool notices that the restart broke a connection only when it is used, so this call may fail.
     drop(pool.exclusive(&cluster, &server_node).await.unwrap().call(&cmd("PING")).await);

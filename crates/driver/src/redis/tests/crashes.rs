@@ -124,11 +124,11 @@ async fn restart_with_aof_after_each_step_keeps_keys(flavor: Flavor) {
     for (step, slot) in AT_STEP.into_iter().enumerate() {
         advance_to_step(&cluster, (0, 2), slot, step);
     }
-    cluster.servers[2].kill();
-    cluster.servers[0].kill();
+    cluster.servers[2].kill_9();
+    cluster.servers[0].kill_9();
     let restart = std::thread::spawn(move || {
-        cluster.servers[2].run();
-        cluster.servers[0].run();
+        cluster.servers[2].restart();
+        cluster.servers[0].restart();
         cluster
     });
     let (new_driver, settings) = (super::fixture::driver, crate::redis::Settings::default());

@@ -253,8 +253,8 @@ async fn assert_duplicates_after_failover(aof_args: &[&str]) {
         }
         if restarted {
             // After a restart the node shows no sign of its promotion, so the driver relies on `failed_over`.
-            cluster.servers[promoted].kill();
-            cluster.servers[promoted].run();
+            cluster.servers[promoted].kill_9();
+            cluster.servers[promoted].restart();
             cluster.settle();
             job.failed_over.insert(source_shard.clone());
         }

@@ -178,12 +178,12 @@ async fn repair_takes_no_slot_from_unreachable_unknown_node() {
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner };
     let job = cluster.job_for(&Arc::new(topology), repair);
     cluster.servers[3].call(&["SAVE"]);
-    cluster.servers[3].kill();
+    cluster.servers[3].kill_9();
     cluster.wait("the node is marked as failed", || {
         cluster.servers[..3].iter().all(|server| server.text(&["CLUSTER", "NODES"]).contains("master,fail -"))
     });
     let result = cluster.execute(&job).await;
-    cluster.servers[3].run();
+    cluster.servers[3].restart();
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
     let Err(DriverError::Pause(reason)) = result else { panic!("{result:?}") };
@@ -242,7 +242,7 @@ async fn abort_ends_migration_from_removed_stopped_node() {
     let topology = Arc::new(cluster.topology());
     let job = Job { ending: true, ..cluster.job(&topology, 3, 0, &[(SLOT, SLOT)]) };
     let removed_id = cluster.servers[3].id();
-    cluster.servers[3].kill();
+    cluster.servers[3].kill_9();
     for server in &cluster.servers[..3] {
         server.call(&["CLUSTER", "FORGET", removed_id.as_str()]);
     }
@@ -275,7 +275,7 @@ async fn abort_ends_migration_from_removed_running_node() {
     }
     // The reset nodes report every slot as unassigned, which would fail the assertions below.
     for server in &mut cluster.servers[3..] {
-        server.kill();
+        server.kill_9();
     }
     cluster.assert_owned(SLOT, 0);
     cluster.assert_owned(OTHER, 0);

@@ -64,7 +64,7 @@ fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
 }
 
 fn restart_former_primary(cluster: &mut Cluster) {
-    cluster.servers[FORMER].run();
+    cluster.servers[FORMER].restart();
     let owned =
         || cluster.servers[FORMER].view().myself().unwrap().ranges.iter().map(|range| range.count()).sum::<usize>();
     cluster.wait("the former primary owns only the new slots", || owned() == SLOTS.len());
@@ -102,7 +102,7 @@ async fn assert_blocked(cluster: &Cluster, job: &Job) {
 
 async fn move_waits_for_unreachable_owner(flavor: Flavor) {
     let (mut cluster, job) = split_target_shard(flavor);
-    cluster.servers[FORMER].kill();
+    cluster.servers[FORMER].kill_9();
     assert_blocked(&cluster, &job).await;
     restart_former_primary(&mut cluster);
     cluster.execute(&job).await.unwrap();
@@ -116,7 +116,7 @@ async fn unreachable_owner_loses_slots_only_when_acknowledged() {
     let (mut cluster, job) = split_target_shard(Flavor::Redis7);
     let former = cluster.servers[FORMER].id();
     let repair = ActionKind::RepairSlot { slot: Slot::at(0), owner: cluster.shard(SOURCE) };
-    cluster.servers[FORMER].kill();
+    cluster.servers[FORMER].kill_9();
     assert_blocked(&cluster, &cluster.job_for(&job.topology, repair)).await;
     cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job.clone() }).await.unwrap();
     assert_eq!(job.progress.pending_data_loss().unwrap().1.to_string(), "0-2");

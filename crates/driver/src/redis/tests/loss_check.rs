@@ -172,8 +172,8 @@ async fn restart_after_the_last_action_is_reported_once() {
     let (driver, job) =
         (driver(Settings::default()), cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 101)]));
     driver.execute(&job).await.unwrap();
-    cluster.servers[TARGET].kill();
-    cluster.servers[TARGET].run();
+    cluster.servers[TARGET].kill_9();
+    cluster.servers[TARGET].restart();
     cluster.settle();
     for expected in [Some("100".to_owned()), None] {
         let (topology, progress) = (cluster.topology(), ProgressReporter::default());

@@ -46,8 +46,8 @@ async fn assert_recovers_from_outage(victim: usize, trigger: &'static str) {
     let result = driver(Settings { failpoints, ..Settings::default() }).execute(&job).await;
     let Err(DriverError::Incomplete(reason)) = result else { panic!("expected Incomplete, got {result:?}") };
     assert!(reason.contains("700-702"), "{reason}");
-    cluster.servers[victim].kill();
-    cluster.servers[victim].run();
+    cluster.servers[victim].kill_9();
+    cluster.servers[victim].restart();
     cluster.settle();
     if victim == 0 {
         cluster.execute(&job).await.unwrap();
@@ -77,7 +77,7 @@ async fn later_jobs_fail_fast_for_unreachable_node() {
     let mut cluster = Cluster::start(2, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let jobs = SLOTS.map(|slot| cluster.job(&topology, 0, 2, &[(slot, slot)]));
-    cluster.servers[2].kill();
+    cluster.servers[2].kill_9();
     let driver = driver(Settings::default());
     let mut durations = Vec::new();
     for job in jobs {
@@ -88,7 +88,7 @@ async fn later_jobs_fail_fast_for_unreachable_node() {
     }
     assert!(durations[1..].iter().all(|later| *later < durations[0] / 4), "{durations:?}");
     // The same driver uses the node again after it restarts.
-    cluster.servers[2].run();
+    cluster.servers[2].restart();
     cluster.settle();
     driver.execute(&cluster.job(&topology, 0, 2, &[(700, 702)])).await.unwrap();
     cluster.assert_owned(701, 2);

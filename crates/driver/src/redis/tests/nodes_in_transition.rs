@@ -122,7 +122,7 @@ async fn replica_of_dead_primary_is_not_added_to_another_shard() {
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
     nodes.admit(&lease_guard, &topology, &candidate, Some(&dead)).await.unwrap();
-    cluster.servers[0].kill();
+    cluster.servers[0].kill_9();
     topology.shards.iter_mut().find(|shard| shard.primary.id == dead).unwrap().primary.state = NodeState::Lost;
     let result = nodes.admit(&lease_guard, &topology, &candidate, Some(&other)).await;
     assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("the last copy")), "{result:?}");

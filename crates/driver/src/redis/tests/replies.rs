@@ -213,8 +213,8 @@ async fn restarted_source_wins_only_with_appendfsync_always() {
         cluster.wait("the AOF is synced", || {
             cluster.servers[0].text(&["INFO", "persistence"]).contains("aof_pending_bio_fsync:0")
         });
-        cluster.servers[0].kill();
-        cluster.servers[0].run();
+        cluster.servers[0].kill_9();
+        cluster.servers[0].restart();
         cluster.settle();
         let result = cluster.execute(&cluster.job(&topology, 0, 1, &[(SLOT, SLOT)])).await;
         if source_wins {

@@ -63,7 +63,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
         let info = cluster.servers[4].text(&["INFO", "replication"]);
         ["6", "7", "8"].iter().any(|since| info.contains(&format!("master_link_down_since_seconds:{since}")))
     });
-    cluster.servers[1].kill();
+    cluster.servers[1].kill_9();
     cluster.wait("the node is marked as failed", || {
         [0, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
@@ -99,13 +99,13 @@ async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
     let result = driver(Settings::default()).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Abort(reason)) if reason.contains("is running again")), "{result:?}");
     cluster.assert_owned(12288, 3);
-    cluster.servers[3].kill();
+    cluster.servers[3].kill_9();
     cluster.wait("the node is marked as failed", || {
         cluster.primaries().all(|server| server.text(&["CLUSTER", "NODES"]).contains("fail -"))
     });
     driver(Settings::default()).execute(&job).await.unwrap();
     // The node returns after the reassignment. A retry must succeed so that the table records the new owner.
-    cluster.servers[3].run();
+    cluster.servers[3].restart();
     driver(Settings::default()).execute(&job).await.unwrap();
     cluster.assert_owned(12288, 2);
     cluster.assert_owned(16383, 2);
@@ -123,12 +123,12 @@ async fn lost_slots_are_not_reassigned_after_replica_returns(flavor: Flavor) {
     let (from, to) = (Some(cluster.shard(0)), cluster.shard(1));
     let job = cluster.job_for(&topology, ActionKind::AssignSlots { from, to, ranges: ranges(0, 5460) });
     for index in [3, 0] {
-        cluster.servers[index].kill();
+        cluster.servers[index].kill_9();
     }
     cluster.wait("the primary is marked as failed", || {
         [1, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
-    cluster.servers[3].run();
+    cluster.servers[3].restart();
     let result = cluster.execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Abort(reason)) if reason.contains("is running again")), "{result:?}");
     assert_eq!(cluster.servers[3].keys_in(700), 1);
@@ -164,7 +164,7 @@ async fn replica_of_dead_primary_is_not_reassigned(flavor: Flavor) {
         cmd("SET").arg(key_in(6000, number)).arg(1).exec(&mut cluster.servers[1].connect().unwrap()).unwrap();
     }
     cluster.settle_replicas(1);
-    cluster.servers[1].kill();
+    cluster.servers[1].kill_9();
     let reassign = ActionKind::SetReplicaOf { node: cluster.servers[4].id(), shard: cluster.shard(0) };
     let mut job = cluster.job_for(&topology, reassign);
     job.ending = true;
@@ -190,11 +190,11 @@ async fn unsynced_replica_of_dead_primary_returns_to_its_shard(flavor: Flavor) {
     let revert = ActionKind::SetReplicaOf { node: cluster.servers[4].id(), shard: cluster.shard(1) };
     cluster.servers[0].call(&["ACL", "SETUSER", "default", "-psync", "-sync"]);
     cluster.servers[4].call(&["CLUSTER", "REPLICATE", cluster.servers[0].id().as_str()]);
-    cluster.servers[0].kill();
+    cluster.servers[0].kill_9();
     cluster.execute(&cluster.job_for(&topology, revert)).await.unwrap();
     let original_primary = format!("master_port:{}", cluster.servers[1].port);
     assert!(cluster.servers[4].text(&["INFO", "replication"]).contains(&original_primary));
-    cluster.servers[0].run();
+    cluster.servers[0].restart();
     cluster.settle();
 }
 test_on!(unsynced_replica_of_dead_primary_returns_to_its_shard: redis7, redis8, valkey);
@@ -208,7 +208,7 @@ async fn replica_of_another_shard_is_not_force_promoted(flavor: Flavor) {
     let job = cluster.job_for(&topology, promote);
     cluster.servers[4].call(&["CLUSTER", "REPLICATE", cluster.servers[0].id().as_str()]);
     cluster.settle();
-    cluster.servers[1].kill();
+    cluster.servers[1].kill_9();
     cluster.wait("the node is marked as failed", || {
         [0, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
@@ -218,7 +218,7 @@ async fn replica_of_another_shard_is_not_force_promoted(flavor: Flavor) {
     };
     assert!(message.contains("the node is not a replica of "), "{message}");
     assert!(cluster.servers[0].is_primary() && !cluster.servers[4].is_primary());
-    cluster.servers[1].run();
+    cluster.servers[1].restart();
     cluster.settle();
 }
 test_on!(replica_of_another_shard_is_not_force_promoted: redis7, redis8, valkey);
@@ -317,8 +317,8 @@ async fn acl_fence_rejects_deposed_leader(flavor: Flavor) {
     let users = format!("{:?}", cluster.servers[0].call(&["ACL", "USERS"]));
     assert!(!users.contains("t4"), "{users}");
     // The current leader recreates its ACL user on a server that lost the user in a restart.
-    cluster.servers[1].kill();
-    cluster.servers[1].run();
+    cluster.servers[1].kill_9();
+    cluster.servers[1].restart();
     cluster.servers[1].call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
     cluster.settle();
     let job = cluster.job(&topology, 0, 1, &[(903, 903)]);
@@ -364,8 +364,8 @@ async fn term_user_is_recreated_after_restart_during_migration() {
         let moving = tokio::spawn(async move { driver.execute(&job).await });
         let cluster = tokio::task::spawn_blocking(move || {
             reached_rx.recv().unwrap();
-            cluster.servers[victim].kill();
-            cluster.servers[victim].run();
+            cluster.servers[victim].kill_9();
+            cluster.servers[victim].restart();
             resume_tx.send(()).unwrap();
             cluster
         })

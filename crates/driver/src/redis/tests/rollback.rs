@@ -179,7 +179,7 @@ async fn keys_on_unreachable_target_are_reported_and_repaired() {
     let result = driver.execute(&job).await;
     assert!(is_key_conflict(&result), "{result:?}");
     delete(&cluster.servers[0], 1);
-    cluster.servers[2].kill();
+    cluster.servers[2].kill_9();
     let result = driver.execute(&job).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     let expected =
@@ -189,7 +189,7 @@ async fn keys_on_unreachable_target_are_reported_and_repaired() {
     let warning = job.progress.warning().expect("a warning is reported");
     assert!(warning.starts_with(&expected) && warning.contains("plan create --repair"), "{warning}");
 
-    cluster.servers[2].run();
+    cluster.servers[2].restart();
     cluster.settle();
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
     driver.execute(&cluster.job_for(&topology, repair)).await.unwrap();

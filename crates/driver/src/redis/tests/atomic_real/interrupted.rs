@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, eventually_every, test_on};
 use tokio::time::timeout;
 
 use super::super::binaries::dialect_of;
@@ -79,11 +79,15 @@ async fn start_until_stalled<F: Future<Output = Result<(), DriverError>> + Send 
     moving: F,
 ) -> tokio::task::JoinHandle<Result<(), DriverError>> {
     let moving = tokio::spawn(moving);
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while states(cluster, dialect, (0, 3)).first().map(String::as_str) != Some(stall.state(dialect)) {
-        assert!(tokio::time::Instant::now() < deadline, "{:?}", requested_tasks(cluster, dialect, (0, 3)));
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually_every(10, "the migration stalls", || async {
+        let states = states(cluster, dialect, (0, 3));
+        if states.first().map(String::as_str) == Some(stall.state(dialect)) {
+            Ok(())
+        } else {
+            Err(format!("{states:?}"))
+        }
+    })
+    .await;
     moving
 }
 
@@ -116,9 +120,9 @@ async fn assert_survives_crash((dialect, binary): (Dialect, &std::path::Path), v
     stall.set(&cluster, dialect, true);
     let job = cluster.job(&topology, 0, 3, &[(200, 203)]);
     let moving = start_until_stalled(&cluster, dialect, stall, execute(job)).await;
-    cluster.servers[victim].kill();
+    cluster.servers[victim].kill_9();
     stall.set(&cluster, dialect, false);
-    cluster.servers[victim].run();
+    cluster.servers[victim].restart();
     moving.await.unwrap().unwrap();
     cluster.settle();
     assert_keys_on(&cluster, 200..=203, 3);
@@ -251,13 +255,13 @@ async fn abandoned_task_does_not_resume_after_source_restart(flavor: Flavor) {
     let job = cluster.job(&topology, 0, 3, &[(800, 803)]);
     StallPoint::Replicating.set(&cluster, dialect, true);
     let moving = start_until_stalled(&cluster, dialect, StallPoint::Replicating, execute(job.clone())).await;
-    cluster.servers[0].kill();
+    cluster.servers[0].kill_9();
     StallPoint::Replicating.set(&cluster, dialect, false);
     let result = moving.await.unwrap();
     assert!(matches!(result, Err(DriverError::Incomplete(_))), "{result:?}");
     let result = execute(Job { ending: true, ..job }).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
-    cluster.servers[0].run();
+    cluster.servers[0].restart();
     cluster.settle();
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_keys_on(&cluster, 800..=803, 0);

@@ -89,11 +89,11 @@ async fn migration_waits_for_restarting_source(flavor: Flavor) {
     let driver = Arc::new(driver(Settings::default()));
     driver.execute(&cluster.job(&topology, 0, 3, &[(300, 301)])).await.unwrap();
     let (shared_driver, job) = (Arc::clone(&driver), cluster.job(&topology, 0, 3, &[(302, 303)]));
-    cluster.servers[0].kill();
+    cluster.servers[0].kill_9();
     let moving = tokio::spawn(async move { shared_driver.execute(&job).await });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!moving.is_finished());
-    cluster.servers[0].run();
+    cluster.servers[0].restart();
     moving.await.unwrap().unwrap();
     assert_eq!(completed_ranges(&cluster, dialect, (0, 3)).first().unwrap(), "302-303", "expected atomic migration");
     cluster.settle();
@@ -108,11 +108,11 @@ async fn new_leader_waits_for_restarting_source(flavor: Flavor) {
     let (mut cluster, topology) = cluster(&binary, 0);
     fill(&cluster.servers[0], 300..=301);
     let job = cluster.job(&topology, 0, 3, &[(300, 301)]);
-    cluster.servers[0].kill();
+    cluster.servers[0].kill_9();
     let moving = tokio::spawn(async move { driver(Settings::default()).execute(&job).await });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!moving.is_finished());
-    cluster.servers[0].run();
+    cluster.servers[0].restart();
     moving.await.unwrap().unwrap();
     assert_eq!(completed_ranges(&cluster, dialect, (0, 3)), ["300-301"], "expected atomic migration");
     cluster.settle();

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
+use slotkeeper_test_support::eventually_every;
 
 use super::fixture::{TIMEOUT, key_in, topology_from};
 use crate::redis::actions::atomic::protocol::Dialect;
@@ -432,16 +433,14 @@ async fn commands_until_slot_opens(fake: &Shared) -> Vec<String> {
         let fake = Arc::clone(fake);
         async move { migrate(&fake).await }
     });
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    loop {
+    let import = format!("target: CLUSTER SETSLOT 0 IMPORTING {SOURCE}");
+    let commands = eventually_every(10, "the first slot opens", || async {
         let commands = fake.lock().unwrap().commands.clone();
-        if commands.contains(&format!("target: CLUSTER SETSLOT 0 IMPORTING {SOURCE}")) {
-            moving.abort();
-            return commands;
-        }
-        assert!(std::time::Instant::now() < deadline, "{commands:?}");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+        if commands.contains(&import) { Ok(commands) } else { Err(format!("{commands:?}")) }
+    })
+    .await;
+    moving.abort();
+    commands
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,12 +7,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::OnceLock;
 
-use super::resp::{Access, certificate};
-use super::server::{Options, Server, until};
+use super::resp::{Access, Reply, certificate};
+use super::server::{Options, Server};
+use crate::until;
 
+/// A running cluster. It must be healthy when it is dropped.
 pub struct Cluster {
+    /// The servers, including those that are stopped or have not joined.
     pub servers: Vec<Server>,
     dir: PathBuf,
+    /// The configuration of new servers.
     pub options: Options,
     skip_check_reason: OnceLock<&'static str>,
 }
@@ -20,9 +24,13 @@ pub struct Cluster {
 /// One line of `CLUSTER NODES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeLine {
+    /// The node id.
     pub id: String,
+    /// Flags such as `myself` and `master`.
     pub flags: Vec<String>,
+    /// The id of a replica's primary.
     pub primary: Option<String>,
+    /// The slots that the node owns.
     pub slots: BTreeSet<u16>,
     /// Open slots, as printed: `[5->-id]`, `[5-<-id]`.
     pub open: Vec<String>,
@@ -57,35 +65,9 @@ impl Cluster {
         let mut servers: Vec<Server> = (0..primaries * (1 + replicas)).map(|_| Server::start(dir, options)).collect();
         // The planner orders shards by id. Sorting makes it choose the same slots in every run.
         servers.sort_by_cached_key(Server::id);
-        let cluster =
-            Self { servers, dir: dir.to_owned(), options: options.clone(), skip_check_reason: OnceLock::new() };
-        for (index, server) in cluster.servers.iter().enumerate() {
-            server.query(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
-            if index < primaries {
-                let first = (16384 * index).div_ceil(primaries);
-                let last = (16384 * (index + 1)).div_ceil(primaries) - 1;
-                server.query(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()]);
-            }
-        }
-        for server in &cluster.servers[1..] {
-            cluster.meet(server);
-        }
-        cluster.wait_for_handshakes();
-        for (index, server) in cluster.servers.iter().enumerate().skip(primaries) {
-            let primary = cluster.servers[index % primaries].id();
-            until("CLUSTER REPLICATE succeeds", || match server.call(&["CLUSTER", "REPLICATE", &primary]) {
-                Ok(super::resp::Reply::Simple(_)) => Ok(()),
-                other => Err(format!("{other:?}")),
-            });
-        }
-        cluster.wait_for_agreement();
-        for server in cluster.servers.iter().skip(primaries) {
-            until("the replica is in sync", || {
-                let info = server.query(&["INFO", "replication"]).text();
-                if info.contains("master_link_status:up") { Ok(()) } else { Err(info) }
-            });
-        }
-        cluster
+        let bounds: Vec<usize> = (0..=primaries).map(|index| (16384 * index).div_ceil(primaries)).collect();
+        form_cluster(&servers.iter().collect::<Vec<_>>(), primaries, &bounds);
+        Self { servers, dir: dir.to_owned(), options: options.clone(), skip_check_reason: OnceLock::new() }
     }
 
     /// Starts an empty server without joining it to the cluster. Returns its index.
@@ -98,21 +80,13 @@ impl Cluster {
     pub fn meet_last(&self) {
         let server = self.servers.last().unwrap();
         server.query(&["CLUSTER", "SET-CONFIG-EPOCH", &self.servers.len().to_string()]);
-        self.meet(server);
+        meet(server, &self.running_servers());
         self.wait_for_handshakes();
         // A new primary rejects writes for a few seconds after joining.
         self.wait_for_agreement();
     }
 
-    /// Introduces `server` to every earlier server, which is faster than waiting for gossip.
-    fn meet(&self, server: &Server) {
-        for other in
-            self.servers.iter().take_while(|other| other.port != server.port).filter(|other| other.is_running())
-        {
-            server.query(&["CLUSTER", "MEET", "127.0.0.1", &other.port.to_string(), &other.bus_port.to_string()]);
-        }
-    }
-
+    /// Returns the client address of each server.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.servers.iter().map(Server::address).collect()
     }
@@ -127,52 +101,25 @@ impl Cluster {
 
     /// Returns the server's `CLUSTER NODES` output.
     pub fn view(&self, index: usize) -> Vec<NodeLine> {
-        self.servers[index].query(&["CLUSTER", "NODES"]).text().lines().map(NodeLine::parse).collect()
+        view(&self.servers[index])
     }
 
     fn running(&self) -> impl Iterator<Item = usize> {
         (0..self.servers.len()).filter(|index| self.servers[*index].is_running())
     }
 
+    fn running_servers(&self) -> Vec<&Server> {
+        self.servers.iter().filter(|server| server.is_running()).collect()
+    }
+
     /// Waits until all running servers have completed their handshakes with each other.
     pub fn wait_for_handshakes(&self) {
-        let count = self.running().count();
-        until("every server knows every other", || {
-            for index in self.running() {
-                let view = self.view(index);
-                let is_connected =
-                    |line: &NodeLine| !line.has("handshake") && !line.has("noaddr") && line.flags.len() < 4;
-                if view.len() != count || !view.iter().all(is_connected) {
-                    return Err(format!("{}: {view:?}", self.servers[index].address()));
-                }
-            }
-            Ok(())
-        });
+        wait_for_handshakes(&self.running_servers());
     }
 
     /// Waits until all running servers agree on slots and roles, mark no node as failing, and serve requests.
     pub fn wait_for_agreement(&self) {
-        until("all servers agree", || {
-            let mut first = None;
-            for index in self.running() {
-                let info = self.servers[index].query(&["CLUSTER", "INFO"]).text();
-                if !info.contains("cluster_state:ok") {
-                    return Err(format!("{}: {info}", self.servers[index].address()));
-                }
-                let view = self.view(index);
-                if let Some(bad) = view.iter().find(|line| line.flags.iter().any(|flag| flag.starts_with("fail"))) {
-                    return Err(format!("{bad:?}"));
-                }
-                let report: BTreeMap<_, _> =
-                    view.into_iter().map(|line| (line.id.clone(), (line.primary.clone(), line.slots))).collect();
-                match &first {
-                    None => first = Some(report),
-                    Some(first) if *first == report => {}
-                    Some(_) => return Err(format!("{} disagrees", self.servers[index].address())),
-                }
-            }
-            Ok(())
-        });
+        wait_for_agreement(&self.running_servers());
     }
 
     /// Waits until a replica has reached the primary's current replication offset.
@@ -204,18 +151,7 @@ impl Cluster {
 
     /// Runs `redis-cli` with the cluster's credentials and TLS settings.
     pub fn redis_cli(&self, args: &[&str]) -> Output {
-        let Access { user, password, tls } = &self.options.access;
-        let mut command = Command::new("redis-cli");
-        if let Some(user) = user {
-            command.args(["--user", user]);
-        }
-        if let Some(password) = password {
-            command.args(["--pass", password, "--no-auth-warning"]);
-        }
-        if *tls {
-            command.arg("--tls").arg("--cacert").arg(certificate("ca.pem"));
-        }
-        command.args(args).output().unwrap()
+        redis_cli(&self.options.access, args)
     }
 
     /// Runs `redis-cli --cluster check`. Any warning or error fails the check and returns the output.
@@ -223,14 +159,7 @@ impl Cluster {
         // Start from a slot owner: a removed server still runs but knows no other node.
         let (index, _) =
             self.primaries().into_iter().find(|(_, line)| !line.slots.is_empty()).expect("an owner of slots");
-        let output = self.redis_cli(&["--cluster", "check", &self.servers[index].address().to_string()]);
-        let report = String::from_utf8_lossy(&output.stdout).into_owned();
-        let is_clean = output.status.success()
-            && report.contains("[OK] All nodes agree about slots configuration.")
-            && report.contains("[OK] All 16384 slots covered.")
-            && !report.contains("[WARNING]")
-            && !report.contains("[ERR]");
-        if is_clean { Ok(()) } else { Err(format!("{}\n{report}", output.status)) }
+        check_cluster(&self.servers[index]).map(drop)
     }
 
     /// Waits for `redis-cli --cluster check` to pass and asserts that no slot is open.
@@ -254,4 +183,110 @@ impl Drop for Cluster {
             self.assert_clean();
         }
     }
+}
+
+/// Joins empty servers into a cluster and waits until it is healthy.
+///
+/// The first `primaries` servers become primaries, and the server at a later index `i` replicates the one at
+/// `i % primaries`. Primary `i` owns the slots `bounds[i]..bounds[i + 1]`, or none if `bounds` ends before that.
+pub fn form_cluster(servers: &[&Server], primaries: usize, bounds: &[usize]) {
+    for (index, server) in servers.iter().enumerate() {
+        server.query(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
+        if let Some([first, end]) = bounds.get(index..index + 2) {
+            server.query(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &(end - 1).to_string()]);
+        }
+    }
+    for server in servers {
+        meet(server, servers);
+    }
+    wait_for_handshakes(servers);
+    for (index, server) in servers.iter().enumerate().skip(primaries) {
+        let primary = servers[index % primaries].id();
+        until("CLUSTER REPLICATE succeeds", || match server.call(&["CLUSTER", "REPLICATE", &primary]) {
+            Ok(Reply::Simple(_)) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+    wait_for_agreement(servers);
+    for server in &servers[primaries..] {
+        until("the replica is in sync", || {
+            let info = server.query(&["INFO", "replication"]).text();
+            if info.contains("master_link_status:up") { Ok(()) } else { Err(info) }
+        });
+    }
+}
+
+/// Introduces `server` to every server before it in `servers`, which is faster than waiting for gossip.
+fn meet(server: &Server, servers: &[&Server]) {
+    for other in servers.iter().take_while(|other| other.port != server.port) {
+        server.query(&["CLUSTER", "MEET", "127.0.0.1", &other.port.to_string(), &other.bus_port.to_string()]);
+    }
+}
+
+fn view(server: &Server) -> Vec<NodeLine> {
+    server.query(&["CLUSTER", "NODES"]).text().lines().map(NodeLine::parse).collect()
+}
+
+fn wait_for_handshakes(servers: &[&Server]) {
+    until("every server knows every other", || {
+        for server in servers {
+            let view = view(server);
+            let is_connected = |line: &NodeLine| !line.has("handshake") && !line.has("noaddr") && line.flags.len() < 4;
+            if view.len() != servers.len() || !view.iter().all(is_connected) {
+                return Err(format!("{}: {view:?}", server.address()));
+            }
+        }
+        Ok(())
+    });
+}
+
+fn wait_for_agreement(servers: &[&Server]) {
+    until("all servers agree", || {
+        let mut first = None;
+        for server in servers {
+            let info = server.query(&["CLUSTER", "INFO"]).text();
+            if !info.contains("cluster_state:ok") {
+                return Err(format!("{}: {info}", server.address()));
+            }
+            let view = view(server);
+            if let Some(bad) = view.iter().find(|line| line.flags.iter().any(|flag| flag.starts_with("fail"))) {
+                return Err(format!("{bad:?}"));
+            }
+            let report: BTreeMap<_, _> =
+                view.into_iter().map(|line| (line.id.clone(), (line.primary.clone(), line.slots))).collect();
+            match &first {
+                None => first = Some(report),
+                Some(first) if *first == report => {}
+                Some(_) => return Err(format!("{} disagrees", server.address())),
+            }
+        }
+        Ok(())
+    });
+}
+
+fn redis_cli(access: &Access, args: &[&str]) -> Output {
+    let Access { user, password, tls } = access;
+    let mut command = Command::new("redis-cli");
+    if let Some(user) = user {
+        command.args(["--user", user]);
+    }
+    if let Some(password) = password {
+        command.args(["--pass", password, "--no-auth-warning"]);
+    }
+    if *tls {
+        command.arg("--tls").arg("--cacert").arg(certificate("ca.pem"));
+    }
+    command.args(args).output().unwrap()
+}
+
+/// Runs `redis-cli --cluster check` from `server` and returns its report, as an error if it has a warning or an error.
+pub fn check_cluster(server: &Server) -> Result<String, String> {
+    let output = redis_cli(&server.options.access, &["--cluster", "check", &server.address().to_string()]);
+    let report = String::from_utf8_lossy(&output.stdout).into_owned();
+    let is_clean = output.status.success()
+        && report.contains("[OK] All nodes agree about slots configuration.")
+        && report.contains("[OK] All 16384 slots covered.")
+        && !report.contains("[WARNING]")
+        && !report.contains("[ERR]");
+    if is_clean { Ok(report) } else { Err(format!("{}\n{report}", output.status)) }
 }

@@ -5,14 +5,13 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::free_port;
 use super::resp::{Access, Connection, Reply, certificate};
+use crate::ports::BUS_OFFSET;
+use crate::{free_port, until};
 
-/// How long [`until`] waits before it fails the test.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-
+/// The configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// A path, or a program name to find on `PATH`.
@@ -21,6 +20,9 @@ pub struct Options {
     pub durable: bool,
     /// The `cluster-node-timeout` setting.
     pub node_timeout_ms: u32,
+    /// Leaves `cluster-port` unset, so that the bus port is the port plus 10,000.
+    pub default_bus_port: bool,
+    /// The credentials and transport that clients need.
     pub access: Access,
     /// Additional server arguments.
     pub extra_args: Vec<String>,
@@ -32,6 +34,7 @@ impl Default for Options {
             binary: "redis-server".into(),
             durable: true,
             node_timeout_ms: 3000,
+            default_bus_port: false,
             access: Access::default(),
             extra_args: Vec::new(),
         }
@@ -46,35 +49,25 @@ pub fn require_redis() {
     }
 }
 
-/// Polls until `poll` succeeds. Panics with the last error after [`TIMEOUT`].
-pub fn until<T>(condition: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match poll() {
-            Ok(value) => return value,
-            Err(reason) => assert!(
-                Instant::now() < deadline,
-                "timed out after {TIMEOUT:?} waiting until {condition}; last error: {reason}"
-            ),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
+/// A server process.
 pub struct Server {
     child: Option<Child>,
     /// The address to bind at the next start.
     pub ip: Ipv4Addr,
+    /// The client port at the next start.
     pub port: u16,
+    /// The cluster bus port at the next start.
     pub bus_port: u16,
+    /// The directory of the data files and the log.
     pub dir: PathBuf,
-    options: Options,
+    pub(super) options: Options,
 }
 
 impl Server {
     /// Starts an empty server in cluster mode, in a new subdirectory of `dir`, and waits until it is ready.
     pub fn start(dir: &Path, options: &Options) -> Self {
-        let (port, bus_port) = (free_port(), free_port());
+        let port = free_port();
+        let bus_port = if options.default_bus_port { port + BUS_OFFSET } else { free_port() };
         let dir = dir.join(format!("redis-{port}"));
         std::fs::create_dir_all(&dir).unwrap();
         let mut server = Self { child: None, ip: Ipv4Addr::LOCALHOST, port, bus_port, dir, options: options.clone() };
@@ -82,10 +75,12 @@ impl Server {
         server
     }
 
+    /// Returns the client address.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::from((self.ip, self.port))
     }
 
+    /// Returns whether the process was started and has not been killed.
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
@@ -111,19 +106,22 @@ impl Server {
     }
 
     fn arguments(&self) -> Vec<String> {
-        let Options { durable, node_timeout_ms, access, extra_args, .. } = &self.options;
+        let Options { durable, node_timeout_ms, default_bus_port, access, extra_args, .. } = &self.options;
         let (plain, tls) = if access.tls { (0, self.port) } else { (self.port, 0) };
         let mut arguments = format!(
-            "--port {plain} --tls-port {tls} --cluster-port {} --bind {} --cluster-enabled yes \
+            "--port {plain} --tls-port {tls} --bind {} --cluster-enabled yes \
              --cluster-node-timeout {node_timeout_ms} --cluster-allow-replica-migration no \
              --repl-diskless-sync-delay 0 --daemonize no",
-            self.bus_port, self.ip
+            self.ip
         );
         if *durable {
             arguments.push_str(" --appendonly yes --appendfsync always");
         }
         let mut arguments: Vec<String> = arguments.split_whitespace().map(str::to_owned).collect();
         arguments.extend(["--save", ""].map(str::to_owned));
+        if !default_bus_port {
+            arguments.extend(["--cluster-port".to_owned(), self.bus_port.to_string()]);
+        }
         if let (None, Some(password)) = (&access.user, &access.password) {
             arguments.extend(["--requirepass", password, "--masterauth", password].map(str::to_owned));
         }
@@ -158,6 +156,8 @@ impl Server {
             }
             match self.call(&["PING"]) {
                 Ok(Reply::Simple(_)) => Ok(true),
+                // `extra_args` can set a password that `access` does not have.
+                Ok(Reply::Error(reason)) if reason.starts_with("NOAUTH") => Ok(true),
                 other => Err(format!("{other:?}; log:\n{}", self.log_text())),
             }
         })
@@ -176,6 +176,7 @@ impl Server {
         assert!(Command::new("kill").args(["-s", name, &id]).status().unwrap().success(), "kill -s {name} {id}");
     }
 
+    /// Opens an authenticated connection.
     pub fn connect(&self) -> io::Result<Connection> {
         Connection::open(self.address(), &self.options.access, Duration::from_secs(10))
     }
@@ -195,10 +196,12 @@ impl Server {
         }
     }
 
+    /// Returns the node id.
     pub fn id(&self) -> String {
         self.query(&["CLUSTER", "MYID"]).text()
     }
 
+    /// Returns the log of all runs.
     pub fn log_text(&self) -> String {
         std::fs::read_to_string(self.dir.join("redis.log")).unwrap_or_default()
     }

@@ -7,25 +7,35 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 /// Credentials and transport for connecting to the servers.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
+    /// The ACL user, or `None` for the default user.
     pub user: Option<String>,
+    /// The user's password.
     pub password: Option<String>,
+    /// Whether the servers accept only TLS.
     pub tls: bool,
 }
 
+/// A RESP2 reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
+    /// A simple string.
     Simple(String),
+    /// An error reply.
     Error(String),
+    /// An integer.
     Number(i64),
+    /// A bulk string.
     Bulk(Vec<u8>),
+    /// A null bulk string or null array.
     Nil,
+    /// An array.
     Array(Vec<Reply>),
 }
 
@@ -39,6 +49,7 @@ impl Reply {
         }
     }
 
+    /// Returns an integer reply. Panics on any other reply.
     pub fn number(self) -> i64 {
         match self {
             Self::Number(number) => number,
@@ -46,6 +57,7 @@ impl Reply {
         }
     }
 
+    /// Returns the items of an array. Panics on any other reply.
     pub fn array(self) -> Vec<Reply> {
         match self {
             Self::Array(items) => items,
@@ -53,6 +65,7 @@ impl Reply {
         }
     }
 
+    /// Returns a bulk string. Panics on any other reply.
     pub fn bytes(self) -> Vec<u8> {
         match self {
             Self::Bulk(bytes) => bytes,
@@ -64,13 +77,15 @@ impl Reply {
 trait Stream: Read + Write + Send {}
 impl<T: Read + Write + Send> Stream for T {}
 
+/// A blocking connection to one server.
 pub struct Connection {
     stream: BufReader<Box<dyn Stream>>,
 }
 
 /// Returns the path of a file in `tests/fixtures/tls`.
 pub fn certificate(name: &str) -> std::path::PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+    workspace.join("tests/fixtures/tls").join(name)
 }
 
 fn client_config() -> ClientConfig {

@@ -13,6 +13,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The client backs off after this many redirects.
 const REDIRECTS_PER_BACKOFF: u32 = 5;
 
+/// What a client knows about a command that it sent.
 #[derive(Debug)]
 pub enum Outcome {
     /// The server replied.
@@ -30,6 +31,7 @@ pub fn slot_of(key: &[u8]) -> u16 {
     crc16::State::<crc16::XMODEM>::calculate(tag.unwrap_or(key)) % 16384
 }
 
+/// A blocking cluster client.
 pub struct Client {
     seeds: Vec<SocketAddr>,
     access: Access,
@@ -44,6 +46,7 @@ pub struct Client {
 }
 
 impl Client {
+    /// Creates a client that connects to `seeds` on first use.
     pub fn new(seeds: Vec<SocketAddr>, access: &Access) -> Self {
         Self {
             seeds,
