@@ -7,7 +7,7 @@ slotkeeper's time covers `plan start`, including its preflight checks, and `roll
 
 import argparse
 import binascii
-import contextlib
+import functools
 import json
 import os
 import socket
@@ -18,37 +18,23 @@ import tempfile
 import time
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+
+import processes
+
 FIRST_SLOTS = [0, 5462, 10923, 16384]
 SERVERS = ["target/tools/valkey/bin/valkey-server", "target/tools/redis/bin/redis-server"]
-
-
-def until(condition):
-    deadline = time.monotonic() + 120
-    while True:
-        with contextlib.suppress(ConnectionRefusedError):
-            if result := condition():
-                return result
-        if time.monotonic() > deadline:
-            raise TimeoutError("the condition was not met within 120 s")
-        time.sleep(0.005)
-
-
-def spawn(stack, *command):
-    directory = stack.enter_context(tempfile.TemporaryDirectory())
-    process = subprocess.Popen(map(str, command), cwd=directory, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT)
-    stack.callback(process.wait)
-    stack.callback(process.kill)
-    return process
+eventually = functools.partial(processes.eventually, interval=0.005, ignore=ConnectionRefusedError)
 
 
 class Server:
     def __init__(self, stack, binary, port):
         options = ["--port", port, "--bind", "127.0.0.1", "--cluster-enabled", "yes", "--save", ""]
-        process = spawn(stack, binary, *options)
+        process = stack.spawn(port, binary, *options, "--cluster-config-file", f"{port}.conf")
         self.port, self.address, self.binary = port, f"127.0.0.1:{port}", binary
-        self.socket = stack.enter_context(until(lambda: socket.create_connection(("127.0.0.1", port), 120)))
+        self.socket = stack.enter_context(eventually(lambda: socket.create_connection(("127.0.0.1", port), 120)))
         self.replies = stack.enter_context(self.socket.makefile("rb"))
-        if self.info()["process_id"] != str(process.pid):
+        if self.info()["process_id"] != str(process.child.pid):
             sys.exit(f"error: another server listens on port {port}; pass a different --port")
         self.id = self.call("CLUSTER MYID")
 
@@ -79,8 +65,8 @@ def form_cluster(servers):
     for index, server in enumerate(servers):
         for other in servers[:index]:
             server.call(f"CLUSTER MEET 127.0.0.1 {other.port}")
-    until(lambda: all(other.id in server.call("CLUSTER NODES") for server in servers for other in servers))
-    until(lambda: all("cluster_state:ok" in server.call("CLUSTER INFO") for server in servers))
+    eventually(lambda: all(other.id in server.call("CLUSTER NODES") for server in servers for other in servers))
+    eventually(lambda: all("cluster_state:ok" in server.call("CLUSTER INFO") for server in servers))
 
 
 # Each of the next three functions returns the function to time.
@@ -90,10 +76,10 @@ def prepare_slotkeeper(stack, args, servers):
         return subprocess.check_output(command, stdin=subprocess.DEVNULL, timeout=600)
 
     listen = f"127.0.0.1:{args.port}"
-    process = spawn(stack, args.slotkeeper, "serve", "--insecure-dev", "--data-dir", "data", "--listen", listen)
-    until(lambda: socket.create_connection(("127.0.0.1", args.port))).close()
-    until(lambda: b"default" in cli("cluster", "list"))
-    assert process.poll() is None, "the controller exited"
+    process = stack.spawn("serve", args.slotkeeper, "serve", "--insecure-dev", "--data-dir", "data", "--listen", listen)
+    eventually(lambda: socket.create_connection(("127.0.0.1", args.port))).close()
+    eventually(lambda: b"default" in cli("cluster", "list"))
+    assert process.child.poll() is None, "the controller exited"
     cli("cluster", "import", "--seed", servers[0].address)
     plan = json.loads(cli("node", "add", servers[3].address))["plan"]["id"]
     details = json.loads(cli("plan", "show", plan))
@@ -115,8 +101,8 @@ def prepare_bare(_stack, _args, servers):
             else:
                 # A Redis server runs one import at a time.
                 target.call(f"CLUSTER MIGRATION IMPORT {slots}")
-                until(lambda source=source: target.slots_of(source) == 4096)
-        until(lambda: all(server.slots_of(target) == 4096 for server in reversed(servers)))
+                eventually(lambda source=source: target.slots_of(source) == 4096)
+        eventually(lambda: all(server.slots_of(target) == 4096 for server in reversed(servers)))
 
     return migrate
 
@@ -130,7 +116,7 @@ def prepare_rebalance(_stack, _args, servers):
 
 def measure(args, binary, prepare, names):
     """Returns the seconds and forks of one run on a new cluster."""
-    with contextlib.ExitStack() as stack:
+    with tempfile.TemporaryDirectory() as directory, processes.Processes(directory) as stack:
         servers = [Server(stack, binary, args.port + number) for number in range(1, 5)]
         for index, server in enumerate(servers[:3]):
             server.call(f"CLUSTER SET-CONFIG-EPOCH {index + 1}")
@@ -143,7 +129,7 @@ def measure(args, binary, prepare, names):
         migrate()
         seconds = time.monotonic() - started
         assert servers[3].slots_of(servers[3]) == 4096
-        until(lambda: sum(int(server.call("DBSIZE")) for server in servers) == args.keys)
+        eventually(lambda: sum(int(server.call("DBSIZE")) for server in servers) == args.keys)
         forks = sum(int(server.info()["total_forks"]) for server in servers)
     print(f"{binary.name}, {prepare.__name__.split('_')[1]}: {seconds:.2f} s, {forks} forks", file=sys.stderr)
     return seconds, forks

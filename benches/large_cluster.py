@@ -6,12 +6,11 @@ Requests go to a follower. Exits with status 1 if a proposal takes 1 s or more, 
 
 import argparse
 import contextlib
+import functools
 import hashlib
 import json
-import secrets
-import socket
+import os
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -20,11 +19,16 @@ import urllib.request
 from collections import defaultdict
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+
+import processes
+
 SHARDS = 4096
 CLUSTER = "/v1/clusters/large"
 TIMEOUT = 300
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 timings = defaultdict(list)
+eventually = functools.partial(processes.eventually, seconds=TIMEOUT, interval=0.05, ignore=OSError)
 
 
 def node_id(shard, replica=0):
@@ -50,24 +54,6 @@ def new_nodes(shards):
     return primaries + replicas
 
 
-def free_addresses(count):
-    with contextlib.ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-
-
-def wait_for(condition):
-    deadline, error = time.monotonic() + TIMEOUT, None
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except OSError as caught:
-            error = caught
-        time.sleep(0.05)
-    sys.exit(f"timed out; last error: {error}")
-
-
 @contextlib.contextmanager
 def timed(name):
     start = time.monotonic()
@@ -77,26 +63,12 @@ def timed(name):
 
 
 class Member:
-    def __init__(self, binary, root, number, address, peers):
-        self.address, self.token_file = address, root / "admin.token"
-        self.command = [
-            binary, "serve", "--data-dir", root / str(number), "--listen", address, "--member-id", str(number),
-            "--peer-listen", peers[number], "--peer-secret-file", root / "peer.secret",
-            "--initial-members", ",".join(f"{n}={peer}" for n, peer in peers.items()),
-            "--admin-token-file", self.token_file,
-        ]
-        self.start()
-
-    def start(self):
-        self.process = subprocess.Popen(self.command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
+    def __init__(self, process, address, token_file):
+        self.process, self.address, self.token_file = process, address, token_file
 
     def call(self, path, body=None):
-        if self.process.poll() is not None:
-            sys.exit(f"a member exited with status {self.process.returncode}: {self.command}")
+        if (status := self.process.child.poll()) is not None:
+            sys.exit(f"a member exited with status {status}: {self.process.log.read_text()[-2000:]}")
         headers = {"Authorization": f"Bearer {self.token_file.read_text().strip()}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"http://{self.address}{path}", data, headers)
@@ -120,13 +92,13 @@ def execute(member, name, request):
         member.call(f"{path}/approvals", {"digest": plan["digest"], "acks": acks})
     with timed(f"roll out: {name}"):
         member.call(f"{path}/rollout", {})
-        wait_for(lambda: member.call(f"{path}/rollout")["state"] == "succeeded")
+        eventually(lambda: member.call(f"{path}/rollout")["state"] == "succeeded")
 
 
 def run(members, args):
     """Returns the number of elections."""
     for member in members:
-        wait_for(lambda: member.call("/v1/clusters/default"))
+        eventually(lambda: member.call("/v1/clusters/default"))
     follower, lagging, leader = sorted(members, key=lambda member: member.call("/v1/status")["role"] == "leader")
     term = leader.call("/v1/status")["term"]
     policy = {"author_may_approve": True, "limits": {"slots_per_second": 1_000_000}}
@@ -147,33 +119,27 @@ def run(members, args):
     batch = [node_id(shard) for shard in range(SHARDS - args.batch, SHARDS)]
     execute(follower, f"drain {args.batch} shards", {"drain_shards": batch})
 
-    lagging.kill()
+    lagging.process.kill()
     for number in range(args.missed):
         plan = propose(follower, "reweight with a member down", {"reweight": {node_id(1): 10 + number}})
         follower.call(f"{CLUSTER}/plans/{plan['id']}/withdrawal", {})
     with timed("restart and catch up"):
-        lagging.start()
-        wait_for(lambda: lagging.call(CLUSTER))
-    wait_for(lambda: len({member.call("/v1/status")["state_hash"] for member in members}) == 1)
+        lagging.process.start()
+        eventually(lambda: lagging.call(CLUSTER))
+    eventually(lambda: len({member.call("/v1/status")["state_hash"] for member in members}) == 1)
     return max(member.call("/v1/status")["term"] for member in members) - term
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", help="path of a release build of slotkeeper")
+    parser.add_argument("binary", type=os.path.abspath, help="path of a release build of slotkeeper")
     parser.add_argument("--rounds", type=int, default=10, help="number of single-shard drains and reweights")
     parser.add_argument("--batch", type=int, default=1024, help="shards to add and drain in one plan")
     parser.add_argument("--missed", type=int, default=150, help="plans that a member misses; 150 force a snapshot")
     args = parser.parse_args()
-    with contextlib.ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        (root / "peer.secret").touch(mode=0o600)
-        (root / "peer.secret").write_text(secrets.token_hex(32))
-        addresses, members = free_addresses(6), []
-        peers = dict(enumerate(addresses[3:], start=1))
-        for number, address in zip(peers, addresses):
-            members.append(Member(args.binary, root, number, address, peers))
-            stack.callback(members[-1].kill)
+    with tempfile.TemporaryDirectory() as directory, processes.Processes(directory) as group:
+        addresses = group.spawn_group(args.binary, 3)
+        members = [Member(group.processes[name], address, group.token_file) for name, address in addresses.items()]
         elections = run(members, args)
 
     print("| Operation | Runs | Median (ms) | Maximum (ms) |\n|---|--:|--:|--:|")

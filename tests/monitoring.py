@@ -1,64 +1,39 @@
 #!/usr/bin/env python3
 """Checks the metrics, alert rules and dashboard against a controller, data nodes and a real Prometheus."""
 
-import contextlib
+import functools
 import json
 import os
 import re
 import shutil
-import socket
 import ssl
 import subprocess
 import tempfile
 import textwrap
-import time
 from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
-ROOT = Path(__file__).resolve().parent.parent
+from support import processes
+from support.processes import ROOT, Processes, free_port
+
 MONITORING = ROOT / "deploy/monitoring"
-BINARY = os.path.abspath(os.environ.get("SLOTKEEPER", ROOT / "target/debug/slotkeeper"))
+BINARY = os.path.abspath(processes.BINARY)
 # One cluster per migration method.
 SERVERS = {
     "classic": "redis-server",
     "atomic": os.environ.get("SLOTKEEPER_TEST_VALKEY", ROOT / "target/tools/valkey/bin/valkey-server"),
 }
 KEYS, VALUE_BYTES = 2000, 1000
-cleanup = contextlib.ExitStack()
-
-
-def reserve_port():
-    """Keeps the port bound so that the kernel does not reuse it. A server with SO_REUSEADDR can still listen on it."""
-    reservation = cleanup.enter_context(socket.socket())
-    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind(("127.0.0.1", 0))
-    return reservation.getsockname()[1]
-
-
-def spawn(name, *command):
-    with open(f"{name}.log", "w") as log:
-        process = cleanup.enter_context(subprocess.Popen(list(map(str, command)), stdout=log, stderr=log))
-    cleanup.callback(process.kill)
-    return process
+# `main` changes into a temporary directory.
+servers = Processes(".")
+eventually = functools.partial(processes.eventually, interval=0.2, ignore=(AssertionError, OSError))
 
 
 def run(*command, stdin=""):
     result = subprocess.run(list(map(str, command)), input=stdin, text=True, capture_output=True, timeout=300)
     assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
     return result.stdout
-
-
-def eventually(condition, poll):
-    deadline, error = time.monotonic() + 120, None
-    while time.monotonic() < deadline:
-        try:
-            if result := poll():
-                return result
-        except (AssertionError, OSError) as caught:
-            error = caught
-        time.sleep(0.2)
-    raise AssertionError(f"timed out waiting for {condition}: {error}\n{Path('controller.log').read_text()}")
 
 
 def cli(*args):
@@ -70,14 +45,15 @@ def redis(port, *args, stdin=""):
 
 
 def start_controller():
-    address = f"127.0.0.1:{reserve_port()}"
+    address = f"127.0.0.1:{free_port()}"
     run(BINARY, "cert", "generate", "--dir", ".", "--host", "localhost", "--valid-for", "7d")
-    spawn("controller", BINARY, "serve", "--data-dir=data", f"--listen={address}", "--admin-token-file=admin.token",
-          "--tls-cert-file=server.pem", "--tls-key-file=server.key", "--log-format=json")
+    servers.spawn("controller", BINARY, "serve", "--data-dir=data", f"--listen={address}",
+                  "--admin-token-file=admin.token", "--tls-cert-file=server.pem", "--tls-key-file=server.key",
+                  "--log-format=json")
     os.environ.update(
         SLOTKEEPER_ENDPOINT=f"https://{address}", SLOTKEEPER_CACERT="ca.pem", SLOTKEEPER_TOKEN_FILE="admin.token"
     )
-    eventually("the controller", lambda: cli("cluster", "show"))
+    eventually(lambda: cli("cluster", "show"), "the controller")
     return address
 
 
@@ -95,9 +71,9 @@ class Prometheus:
         Path("prometheus.yml").write_text(config + "global: {scrape_interval: 2s, evaluation_interval: 2s}\n")
         Path("slotkeeper.token").write_text(token)
         shutil.copy(MONITORING / "alerts.yml", ".")
-        self.address = f"127.0.0.1:{reserve_port()}"
-        spawn("prometheus", "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb",
-              f"--web.listen-address={self.address}")
+        self.address = f"127.0.0.1:{free_port()}"
+        servers.spawn("prometheus", "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb",
+                      f"--web.listen-address={self.address}")
         self.expect("up == 1")
 
     def get(self, path, **query):
@@ -107,14 +83,15 @@ class Prometheus:
     def expect(self, query):
         """Waits until the query returns a number, and returns the labels of that series."""
         results = lambda: [row for row in self.get("query", query=query)["result"] if row["value"][1] != "NaN"]
-        return eventually(query, results)[0]["metric"]
+        return eventually(results, query)[0]["metric"]
 
 
 def start_node(cluster):
-    port = reserve_port()
-    process = spawn(port, SERVERS[cluster], "--bind", "127.0.0.1", "--port", port, "--save", "",
-                    "--cluster-enabled", "yes", "--cluster-port", reserve_port(), "--cluster-config-file", f"{port}.conf")
-    eventually("a data node", lambda: redis(port, "PING"))
+    port = free_port()
+    process = servers.spawn(port, SERVERS[cluster], "--bind", "127.0.0.1", "--port", port, "--save", "",
+                            "--cluster-enabled", "yes", "--cluster-port", free_port(),
+                            "--cluster-config-file", f"{port}.conf")
+    eventually(lambda: redis(port, "PING"), "a data node")
     return port, process
 
 
@@ -122,7 +99,7 @@ def check_rollout(prometheus, cluster):
     """Grows a cluster to two shards, compares the counters with the new node, and then kills that node."""
     (source, _), (target, process) = start_node(cluster), start_node(cluster)
     redis(source, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
-    eventually("a healthy cluster", lambda: "cluster_state:ok" in redis(source, "CLUSTER", "INFO"))
+    eventually(lambda: "cluster_state:ok" in redis(source, "CLUSTER", "INFO"), "a healthy cluster")
     redis(source, "--pipe", stdin="".join(f"SET key:{n} {'x' * VALUE_BYTES}\r\n" for n in range(KEYS)))
     os.environ["SLOTKEEPER_CLUSTER"] = cluster
     label = f'cluster="{cluster}"'
@@ -146,7 +123,7 @@ def check_rollout(prometheus, cluster):
     process.kill()
     prometheus.expect(f'ALERTS{{alertname="SlotkeeperPrimaryDown",address="127.0.0.1:{target}"}}')
     drift = f'"message":"topology drift detected","cluster":"{cluster}","kind":"unreachable"'
-    eventually("the drift log line", lambda: drift in Path("controller.log").read_text())
+    eventually(lambda: drift in Path("controller.log").read_text(), "the drift log line")
 
 
 def check_rules(prometheus):
@@ -183,9 +160,15 @@ def check_exposition(address, token, clusters):
         assert f"`{name}`" in reference, f"metric {name} is not documented"
 
 
+def print_log_on_failure(error_type, *_):
+    if error_type and "controller" in servers.processes:
+        print(servers.processes["controller"].log.read_text())
+
+
 def main():
-    with cleanup:
-        os.chdir(cleanup.enter_context(tempfile.TemporaryDirectory()))
+    with servers:
+        os.chdir(servers.enter_context(tempfile.TemporaryDirectory()))
+        servers.push(print_log_on_failure)
         address = start_controller()
         token = create_token("prometheus")
         prometheus = Prometheus(address, token)

@@ -11,7 +11,7 @@ from selenium.common.exceptions import NoSuchElementException, StaleElementRefer
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from servers import ROOT, wait_for
+from servers import ROOT, eventually
 
 AXE = Path(os.environ.get("AXE", ROOT / "target/tools/browser/node_modules/axe-core/axe.min.js"))
 
@@ -69,7 +69,7 @@ class Browser(webdriver.Chrome):
 
     def expect(self, selector, text, seconds=120):
         try:
-            wait_for(f"{text!r} in {selector}", lambda: text in self.text(selector), seconds)
+            eventually(lambda: text in self.text(selector), f"{text!r} in {selector}", seconds)
         except AssertionError as error:
             raise AssertionError(f"{error}; the page shows:\n{self.text('body')}") from None
 
@@ -86,8 +86,8 @@ class Browser(webdriver.Chrome):
                 self.find(selector).send_keys(Keys.ENTER)
                 return True
 
-        wait_for(selector, press)
-        wait_for("the next page", lambda: self.poll("return !window.previous && document.readyState == 'complete'"))
+        eventually(press, selector)
+        eventually(lambda: self.poll("return !window.previous && document.readyState == 'complete'"), "the next page")
 
     def sign_in(self, url, token):
         self.get("about:blank")

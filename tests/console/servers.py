@@ -4,36 +4,17 @@ import hashlib
 import http.client
 import json
 import os
-import random
-import socket
 import ssl
 import subprocess
+import sys
 import tempfile
-import time
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-ROOT = Path(__file__).resolve().parents[2]
-BINARY = os.environ.get("SLOTKEEPER") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/slotkeeper"
-# Below the ephemeral range, so that outgoing connections cannot take a port before its server binds it.
-PORTS = iter(random.sample(range(10000, 20000), 10000))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/support"))
 
-
-def wait_for(description, condition, seconds=120):
-    """Polls until `condition` returns a true value, and returns that value."""
-    deadline = time.monotonic() + seconds
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(0.1)
-    return value
-
-
-def free_port():
-    for port in PORTS:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)):
-                return port
+from processes import BINARY, ROOT, Processes, eventually, free_port
 
 
 def send(url, method="GET", body=None, headers=None, ca=None):
@@ -59,37 +40,25 @@ def redis_cli(port, *command, stdin=""):
     return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=120).stdout.strip()
 
 
-class Servers:
+class Servers(Processes):
     """A context manager that owns processes and their temporary directory."""
 
     def __init__(self, binary=BINARY):
-        self.binary, self.temporary = binary, tempfile.TemporaryDirectory()
-        self.dir = Path(self.temporary.name)
-        self.processes, self.urls, self.admin, self.ca = {}, {}, None, None
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        for name in self.processes:
-            self.kill(name)
-        self.temporary.cleanup()
-
-    def spawn(self, name, *command):
-        with open(self.dir / f"{name}.log", "w") as log:
-            self.processes[name] = subprocess.Popen(list(map(str, command)), stdout=log, stderr=log, cwd=self.dir)
+        temporary = tempfile.TemporaryDirectory()
+        super().__init__(temporary.name)
+        self.enter_context(temporary)
+        self.binary, self.urls, self.admin, self.ca = binary, {}, None, None
 
     def kill(self, name):
         self.processes[name].kill()
-        self.processes[name].wait()
 
     def wait_for_output(self, name, text):
         def output():
-            log = (self.dir / f"{name}.log").read_text()
-            assert self.processes[name].poll() is None, log
+            log = self.processes[name].log.read_text()
+            assert self.processes[name].child.poll() is None, log
             return text in log and log
 
-        return wait_for(f"{text!r} from {name}", output)
+        return eventually(output, f"{text!r} from {name}")
 
     def start_sample(self):
         """Starts `dev --sample` and returns its banner."""
@@ -98,49 +67,24 @@ class Servers:
         return self.wait_for_output("dev", "Ctrl-C")
 
     def start_group(self, size, config=""):
-        (self.dir / "config.toml").write_text(config)
-        (self.dir / "secret").touch(0o600)
-        (self.dir / "secret").write_text(os.urandom(16).hex())
-        peers = {member: f"127.0.0.1:{free_port()}" for member in range(1, size + 1)}
-        for member, peer in peers.items():
-            listen = f"127.0.0.1:{free_port()}"
-            self.url = self.urls[member] = f"{'https' if self.ca else 'http'}://{listen}"
-            self.spawn(
-                member,
-                self.binary,
-                "serve",
-                "--config",
-                "config.toml",
-                "--data-dir",
-                f"member-{member}",
-                "--listen",
-                listen,
-                "--peer-listen",
-                peer,
-                "--member-id",
-                member,
-                "--peer-secret-file",
-                "secret",
-                "--initial-members",
-                ",".join(f"{n}={address}" for n, address in peers.items()),
-                "--admin-token-file",
-                self.dir / "admin.token",
-            )
-        for member in peers:
+        (self.directory / "config.toml").write_text(config)
+        for member, address in self.spawn_group(self.binary, size, "--config", "config.toml").items():
+            self.url = self.urls[member] = f"{'https' if self.ca else 'http'}://{address}"
+        for member in range(1, size + 1):
             self.wait_for_output(member, "serving")
-        self.admin = wait_for("the admin token", self.read_admin_token)
-        wait_for("the default cluster", lambda: self.api("/clusters")["items"])
+        self.admin = eventually(self.read_admin_token, "the admin token")
+        eventually(lambda: self.api("/clusters")["items"], "the default cluster")
 
     def read_admin_token(self):
         """Returns the token once it is valid. If the first leader fails to commit it, the next replaces the file."""
         with suppress(FileNotFoundError):
-            token = (self.dir / "admin.token").read_text().strip()
+            token = self.token_file.read_text().strip()
             response = send(f"{self.url}/v1/whoami", headers={"Authorization": f"Bearer {token}"}, ca=self.ca)
             return response.status == 200 and token
 
     def start_redis(self):
         port, bus = free_port(), free_port()
-        (self.dir / str(port)).mkdir()
+        (self.directory / str(port)).mkdir()
         self.spawn(
             port,
             os.environ.get("REDIS_SERVER", "redis-server"),
@@ -168,7 +112,7 @@ class Servers:
             redis_cli(port, "cluster", "addslotsrange", 8192 * index, 8192 * index + 8191)
         redis_cli(second, "cluster", "meet", "127.0.0.1", first, bus)
         for port in first, second:
-            wait_for("the Redis cluster", lambda: "cluster_state:ok" in redis_cli(port, "cluster", "info"))
+            eventually(lambda: "cluster_state:ok" in redis_cli(port, "cluster", "info"), "the Redis cluster")
         self.api("/clusters", {"name": name, "driver": "redis"})
         self.api(f"/clusters/{name}/import", {"seed": f"127.0.0.1:{first}"})
         return first, second
@@ -186,7 +130,7 @@ class Servers:
             )
             return response.status not in (503, 504) and response
 
-        response = wait_for(f"{method} {path}", attempt)
+        response = eventually(attempt, f"{method} {path}")
         assert response.status < 300, f"{method} {path}: {response.data}"
         return json.loads(response.data)
 

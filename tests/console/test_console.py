@@ -12,7 +12,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from browser import Browser
 from screenshots import tour
-from servers import BINARY, ROOT, Servers, free_port, redis_cli, send, wait_for
+from servers import BINARY, ROOT, Servers, eventually, free_port, redis_cli, send
 
 MARKUP = '</textarea>"><img id=injected src=x onerror=alert(1)><script>alert(2)</script>'
 
@@ -47,7 +47,7 @@ class Case(unittest.TestCase):
         return f"{self.servers.url}/ui{path}"
 
     def flags(self):
-        return "--endpoint", self.servers.url, "--token-file", self.servers.dir / "admin.token"
+        return "--endpoint", self.servers.url, "--token-file", self.servers.directory / "admin.token"
 
     def post(self, path, session, headers=None, **fields):
         headers = {"Origin": self.servers.url} if headers is None else headers
@@ -64,7 +64,7 @@ class ThreeMembers(Case):
             status = browser.execute_script("return performance.getEntriesByType('navigation')[0].responseStatus")
             return status not in (503, 504) or not browser.count(selector)
 
-        wait_for("a leader", attempt)
+        eventually(attempt, "a leader")
 
     def test_scale_out_is_reviewed_and_survives_the_leader(self):
         servers = self.servers
@@ -116,13 +116,13 @@ class ThreeMembers(Case):
         self.write("#confirm")
         browser.get(self.url(f"{plan}/rollout"))
         self.write("#throttle", slots_per_second="1")
-        wait_for("live progress", lambda: int(browser.text("#slots-done")) > 0)
+        eventually(lambda: int(browser.text("#slots-done")) > 0, "live progress")
         self.write("#pause")
         browser.expect("#state", "Paused")
         self.write("#resume")
         if browser.count("#confirm"):
             self.write("#confirm")
-        leader = wait_for("a leader", lambda: self.api("/status")["leader"])
+        leader = eventually(lambda: self.api("/status")["leader"], "a leader")
         servers.kill(leader)
         survivor, other = sorted(servers.urls.keys() - {leader})
         # The session works on every member.
@@ -168,8 +168,8 @@ class ThreeMembers(Case):
             return [member["id"] for member in self.api("/members")["items"]] == [2, 3]
 
         self.assertEqual(browser.accessibility_findings(), [])
-        wait_for("the transfer", transfer)
-        wait_for("the removal", remove)
+        eventually(transfer, "the transfer")
+        eventually(remove, "the removal")
 
 
 class OneMember(Case):
@@ -192,7 +192,7 @@ class OneMember(Case):
     def test_checkers_detect_violations(self):
         browser.get(self.url())
         browser.execute_script("document.body.insertAdjacentHTML('beforeend', '<input style=\"color: red\">')")
-        self.assertIn("Content Security Policy", wait_for("a violation", browser.errors)[0])
+        self.assertIn("Content Security Policy", eventually(browser.errors, "a violation")[0])
         self.assertIn("label", [finding[1] for finding in browser.accessibility_findings()])
         browser.errors()
 
@@ -235,7 +235,7 @@ class OneMember(Case):
         request = Request(self.url("/events"), headers={"Cookie": f"slotkeeper_session={self.admin}"})
         with build_opener(ProxyHandler({})).open(request, timeout=60) as stream:
             self.servers.start_rollout(self.plan)
-            wait_for("a rollout event", lambda: stream.readline() == b"event: rollout\n")
+            eventually(lambda: stream.readline() == b"event: rollout\n", "a rollout event")
 
     def test_viewer_cannot_write(self):
         viewer = self.servers.token("vera", "viewer")
@@ -430,10 +430,10 @@ class OneMember(Case):
         self.assertEqual(browser.text(".chip"), "10.0.0.200:6379")
 
     def test_admin_promotes_a_learner(self):
-        peer, token = f"127.0.0.1:{free_port()}", self.servers.dir / "join.token"
+        peer, token = f"127.0.0.1:{free_port()}", self.servers.directory / "join.token"
         cli("member", "add", "--advertise-peer-address", peer, "--join-token-file", token, *self.flags())
         command = f"serve --data-dir learner --listen 127.0.0.1:{free_port()} --peer-listen {peer}"
-        join = "--peer-secret-file", "secret", "--join", self.servers.url, "--join-token-file", token
+        join = "--peer-secret-file", "peer.secret", "--join", self.servers.url, "--join-token-file", token
         self.servers.spawn(2, BINARY, *command.split(), *join)
         self.servers.wait_for_output(2, "serving")
         browser.sign_in(self.url("/admin"), self.admin)
@@ -447,7 +447,7 @@ class OneMember(Case):
                 browser.submit("#confirm")
             return [member["role"] for member in self.api("/members")["items"]] == ["voter", "voter"]
 
-        wait_for("the promotion", promote)
+        eventually(promote, "the promotion")
 
     def test_data_loss_is_shown_and_acknowledged(self):
         (source, _), (target, _) = self.servers.redis_cluster("real"), self.servers.start_redis()
@@ -463,7 +463,7 @@ class OneMember(Case):
         redis_cli(source, "config", "set", "rdbcompression", "no")
         redis_cli(source, "eval", script, 1, f"{{{tag}}}")
         self.servers.start_rollout(plan)
-        wait_for("the first keys", lambda: redis_cli(target, "dbsize") != "0")
+        eventually(lambda: redis_cli(target, "dbsize") != "0", "the first keys")
         # Without the statistics, no command explains the missing keys.
         redis_cli(source, stdin="multi\nflushall\nconfig resetstat\nexec\n")
 
@@ -501,7 +501,7 @@ class OneMember(Case):
             plain.find(".ack input").click()
             plain.submit("#confirm")
             self.assertIn("As of", plain.text("#connection"))
-        wait_for("the rollback", lambda: self.api(plan)["state"] == "rolled_back")
+        eventually(lambda: self.api(plan)["state"] == "rolled_back", "the rollback")
 
     def test_audit_filters_and_pages(self):
         for n in range(55):
@@ -519,8 +519,8 @@ class OneMember(Case):
 
 class OtherSetups(Case):
     def test_cookie_is_secure_under_tls(self):
-        cli("cert", "generate", "--dir", self.servers.dir / "tls", "--host", "localhost")
-        self.servers.ca = self.servers.dir / "tls/ca.pem"
+        cli("cert", "generate", "--dir", self.servers.directory / "tls", "--host", "localhost")
+        self.servers.ca = self.servers.directory / "tls/ca.pem"
         self.servers.start_group(1, 'tls_cert_file = "tls/server.pem"\ntls_key_file = "tls/server.key"')
         headers = self.post("/sign-in", "", token=self.servers.admin, next="//evil.example/ui/").headers
         self.assertEqual(
@@ -530,7 +530,7 @@ class OtherSetups(Case):
 
     def test_invalid_public_url_is_rejected(self):
         for url in "example.org", "ftp://example.org", "https://example.org/slots", "https://user@example.org":
-            result = cli("serve", "--data-dir", self.servers.dir / "data", "--public-url", url, check=False)
+            result = cli("serve", "--data-dir", self.servers.directory / "data", "--public-url", url, check=False)
             self.assertEqual(result.returncode, 2)
             self.assertIn("expected a URL without a path", result.stderr)
 
@@ -564,12 +564,12 @@ class OtherSetups(Case):
         self.check_export(cli(*create, "-o", "html").stdout)
         self.assertIn(MARKUP, browser.text())
         self.assertEqual(browser.accessibility_findings(), [])
-        file = self.servers.dir / "plan.json"
+        file = self.servers.directory / "plan.json"
         file.write_text(cli(*create, "-o", "json").stdout)
         self.assertIn(json.loads(file.read_text())["digest"], cli("plan", "show", file, "-o", "html").stdout)
 
     def check_export(self, page):
-        file = self.servers.dir / "plan.html"
+        file = self.servers.directory / "plan.html"
         file.write_text(page)
         browser.get(file.as_uri())
         self.assertIn("10.0.0.1:6379", browser.text("#shards"))

@@ -1,19 +1,26 @@
 """Process helpers for the deployment tests. All files are in /run, which is private to the test run."""
 
+import functools
 import os
 import re
 import signal
 import subprocess
+import sys
 import tempfile
-import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/support"))
+
+import processes
+
+ROOT = processes.ROOT
 TOOLS = Path(os.environ["TOOLS"])
 BINARY = ROOT / "target/dist-stage/bin/slotkeeper"
 DOCKERFILE = (ROOT / "deploy/docker/Dockerfile").read_text()
 # Nothing is inherited, so the tests cannot use the developer's kubeconfig or controller.
 ENV = {"PATH": f"{BINARY.parent}:{TOOLS}/kubernetes/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/run"}
+
+eventually = functools.partial(processes.eventually, interval=0.5, ignore=(AssertionError, OSError))
 
 
 def directory():
@@ -29,20 +36,6 @@ def run(*command, env=ENV, cwd=ROOT):
     )
     assert result.returncode == 0, f"{command} exited with {result.returncode}\n{result.stdout}{result.stderr}"
     return result.stdout
-
-
-def eventually(condition):
-    """Polls until `condition` returns a true value without raising an error, and returns that value."""
-    deadline = time.monotonic() + 120
-    while True:
-        try:
-            value = condition()
-            assert value, "the condition is still false after 120 s"
-            return value
-        except (AssertionError, OSError):
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(0.5)
 
 
 def guide_commands(page, heading):

@@ -1,90 +1,41 @@
 """Starts controllers and cache servers on loopback, for the tests and demo/cache.py."""
 
+import functools
 import json
 import os
-import random
-import secrets
 import socket
 import subprocess
-import time
-from contextlib import ExitStack, suppress
+import sys
 from pathlib import Path
 
 from slotkeeper import Node, TopologyCache
 
-ROOT = Path(__file__).resolve().parents[3]
-BINARY = os.environ.get("SLOTKEEPER") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/slotkeeper"
-TIMEOUT = 120
-# These ports lie below the ephemeral range, so no outgoing connection takes the port of a restarting server.
-_ports = iter(random.sample(range(27000, 32000), 5000))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "tests/support"))
+
+import processes
+from processes import BINARY, TIMEOUT, Processes, free_port
+
+ROOT = processes.ROOT
 
 
 class CommandError(Exception):
     pass
 
 
-def eventually(poll):
-    """Calls `poll` until it returns a true value without an I/O or CLI error."""
-    deadline = time.monotonic() + TIMEOUT
-    while time.monotonic() < deadline:
-        with suppress(OSError, CommandError):
-            if result := poll():
-                return result
-        time.sleep(0.05)
-    result = poll()
-    assert result, f"the condition did not hold within {TIMEOUT} s"
-    return result
+eventually = functools.partial(processes.eventually, interval=0.05, ignore=(OSError, CommandError))
 
 
-def free_port():
-    for port in _ports:
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise RuntimeError("no free port")
-
-
-class Process:
-    def __init__(self, command, log, env):
-        self.command, self.log, self.env = [str(part) for part in command], log, env
-        self.start()
-
-    def start(self):
-        with self.log.open("ab") as log:
-            self.child = subprocess.Popen(self.command, stdout=log, stderr=log, cwd=self.log.parent, env=self.env)
-
-    def kill(self):
-        self.child.kill()
-        self.child.wait()
-
-
-class Fleet(ExitStack):
+class Fleet(Processes):
     """A controller group and its cache servers. Leaving the context kills all processes."""
 
     def __init__(self, directory):
-        super().__init__()
-        self.directory = Path(directory)
-        self.token_file = self.directory / "admin.token"
-        self.members, self.urls, self.servers, self.cli_options = [], [], {}, []
         # The user's own slotkeeper settings must not apply.
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(directory)}
-
-    def spawn(self, name, *command):
-        process = Process(command, self.directory / f"{name}.log", self.env)
-        self.callback(process.kill)
-        return process
+        super().__init__(directory, {"PATH": os.environ["PATH"], "HOME": str(directory)})
+        self.members, self.urls, self.servers, self.cli_options = [], [], {}, []
 
     def start_controllers(self, count=1, *options, scheme="http"):
-        secret = self.directory / "peer.secret"
-        secret.touch(0o600)
-        secret.write_text(secrets.token_hex(32))
-        peers = {member: f"127.0.0.1:{free_port()}" for member in range(1, count + 1)}
-        options += ("--initial-members", ",".join(f"{member}={peer}" for member, peer in peers.items()))
-        options += ("--peer-secret-file", secret, "--admin-token-file", self.token_file)
-        for member, peer in peers.items():
-            name, address = f"member-{member}", f"127.0.0.1:{free_port()}"
-            identity = ["--data-dir", name, "--member-id", member, "--listen", address, "--peer-listen", peer]
-            self.members.append(self.spawn(name, BINARY, "serve", *identity, *options))
+        for member, address in self.spawn_group(BINARY, count, *options).items():
+            self.members.append(self.processes[member])
             self.urls.append(f"{scheme}://{address}")
         eventually(lambda: self.cli("cluster", "show", "default"))
         self.configure("--approvals=1", "--author-may-approve=true")

@@ -1,0 +1,86 @@
+"""Starts and polls processes on loopback for tests, demos and benchmarks. Needs only the standard library."""
+
+import os
+import random
+import secrets
+import socket
+import subprocess
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+BINARY = os.environ.get("SLOTKEEPER") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/slotkeeper"
+TIMEOUT = 120
+# These ports lie below the ephemeral range, so no outgoing connection takes the port of a restarting server. They lie
+# above the ports of the Rust tests.
+_ports = iter(random.sample(range(27000, 32000), 5000))
+
+
+def free_port():
+    for port in _ports:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError("no free port")
+
+
+def eventually(poll, description="the condition", seconds=TIMEOUT, *, interval=0.1, ignore=()):
+    """Calls `poll` until it returns a true value, and returns that value. Exceptions in `ignore` count as false."""
+    deadline = time.monotonic() + seconds
+    while True:
+        is_last, error = time.monotonic() >= deadline, None
+        try:
+            if result := poll():
+                return result
+        except ignore as caught:
+            error = caught
+        if is_last:
+            raise AssertionError(f"timed out after {seconds} s waiting for {description}") from error
+        time.sleep(interval)
+
+
+class Process:
+    """A background process that runs in the directory of its log file."""
+
+    def __init__(self, command, log, env):
+        self.command, self.log, self.env = [str(part) for part in command], log, env
+        self.start()
+
+    def start(self):
+        with self.log.open("ab") as log:
+            self.child = subprocess.Popen(self.command, stdout=log, stderr=log, cwd=self.log.parent, env=self.env)
+
+    def kill(self):
+        self.child.kill()
+        self.child.wait()
+
+
+class Processes(ExitStack):
+    """Processes that share a directory. Leaving the context kills them."""
+
+    def __init__(self, directory, env=None):
+        super().__init__()
+        self.directory, self.env = Path(directory), env
+        self.token_file = self.directory / "admin.token"
+        self.processes = {}
+
+    def spawn(self, name, *command):
+        """Starts a process that logs to NAME.log."""
+        process = self.processes[name] = Process(command, self.directory / f"{name}.log", self.env)
+        self.callback(process.kill)
+        return process
+
+    def spawn_group(self, binary, size, *options):
+        """Starts controllers named 1 to `size`, without waiting for them. Returns the API address of each by name."""
+        secret = self.directory / "peer.secret"
+        secret.touch(0o600)
+        secret.write_text(secrets.token_hex(32))
+        peers = {member: f"127.0.0.1:{free_port()}" for member in range(1, size + 1)}
+        addresses = {member: f"127.0.0.1:{free_port()}" for member in peers}
+        options += ("--initial-members", ",".join(f"{member}={peer}" for member, peer in peers.items()))
+        options += ("--peer-secret-file", secret, "--admin-token-file", self.token_file)
+        for member, peer in peers.items():
+            identity = ["--data-dir", f"member-{member}", "--member-id", member, "--listen", addresses[member]]
+            self.spawn(member, binary, "serve", *identity, "--peer-listen", peer, *options)
+        return addresses
