@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ClusterName, HealthStatus, Instant, Moving, Node, NodeId, NodeState, Rollout, RolloutState, Shard, ShardId, Slot,
-    SlotRange, Version, opens_at,
+    ClusterName, DriftKind, HealthStatus, Instant, Moving, Node, NodeId, NodeState, Rollout, RolloutState, Shard,
+    ShardId, Slot, SlotRange, Version, opens_at,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -341,16 +341,16 @@ pub fn member(member: Member) -> MemberView {
 /// Builds one drift summary per cluster. `observed` holds the number of differences that the leader found, by cluster
 /// and kind of drift. `size` returns a cluster's node count.
 pub fn nodes(
-    observed: BTreeMap<(ClusterName, &'static str), u64>,
+    observed: BTreeMap<(ClusterName, DriftKind), u64>,
     size: impl Fn(&ClusterName) -> Option<usize>,
 ) -> Vec<DriftSummary> {
     let mut clusters = BTreeMap::<ClusterName, (u64, Vec<&str>)>::new();
     for ((cluster, kind), count) in observed {
         let (unavailable, others) = clusters.entry(cluster).or_default();
-        if kind == "unreachable" {
+        if kind == DriftKind::Unreachable {
             *unavailable = count;
         } else {
-            others.push(kind);
+            others.push(kind.as_str());
         }
     }
     let summary = |(cluster, (unavailable, others)): (ClusterName, (u64, Vec<&str>))| {
@@ -374,19 +374,19 @@ pub fn count(number: usize) -> u32 {
 mod tests {
     use std::collections::BTreeMap;
 
-    use slotkeeper_core::domain::ClusterName;
+    use slotkeeper_core::domain::{ClusterName, DriftKind};
 
     use super::{eta_ms, nodes};
 
     #[test]
     fn drift_summary_counts_unavailable_nodes() {
         let counts = [
-            ("east", "unreachable", 2),
-            ("gone", "unreachable", 1),
-            ("north", "open-slot", 7),
-            ("west", "cluster-down", 1),
-            ("west", "unreachable", 1),
-            ("west", "unknown-node", 3),
+            ("east", DriftKind::Unreachable, 2),
+            ("gone", DriftKind::Unreachable, 1),
+            ("north", DriftKind::OpenSlot, 7),
+            ("west", DriftKind::ClusterDown, 1),
+            ("west", DriftKind::Unreachable, 1),
+            ("west", DriftKind::UnknownNode, 3),
         ];
         let name = |text: &str| ClusterName::new(text).unwrap();
         let observed: BTreeMap<_, _> =

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
+    ActionKind, ActionState, DriftKind, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_planner::{Facts, NO_ROLLBACK_CHECK};
@@ -91,10 +91,10 @@ pub(super) async fn probe_repairs(
     }
     // A repair moves keys to the slot's owner from each node that claims the slot or is migrating or importing it.
     let mut routes: BTreeSet<Route> = BTreeSet::new();
-    for drift in facts.drift.iter().filter(|drift| drift.kind != "disagreement") {
+    for drift in facts.drift.iter().filter(|drift| drift.kind != DriftKind::Disagreement) {
         let mut shards = cluster.shards.values().map(|shard| &shard.value);
         let Some(source) = shards.find(|shard| drift.node.as_ref() == Some(&shard.primary)) else { continue };
-        let owners = drift.slots.iter().filter_map(|slot| repairs.get(slot)).filter(|owner| **owner != source.id);
+        let owners = drift.slots.iter().filter_map(|slot| repairs.get(&slot)).filter(|owner| **owner != source.id);
         routes.extend(owners.map(|owner| (source.id.clone(), owner.clone())));
     }
     facts.repair_errors = nodes.check_repair(&cluster.topology(), &reachable_shards(cluster, facts), &routes).await;

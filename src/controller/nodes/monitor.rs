@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 
-use slotkeeper_core::domain::{ClusterName, HealthStatus, NodeId, ShardId};
-use slotkeeper_driver::drift::{self, Drift, DriftKind};
+use slotkeeper_core::domain::{ClusterName, Drift, DriftKind, HealthStatus, NodeId, ShardId};
+use slotkeeper_driver::drift;
 use slotkeeper_driver::nodes::Depth;
 use tracing::{info, warn};
 
@@ -84,12 +84,12 @@ impl Controller {
     /// Counts the drift items found in at least two consecutive checks of the nodes, by cluster and kind. The result is
     /// empty on followers, because only the leader monitors the nodes.
     #[must_use]
-    pub fn observed(&self) -> BTreeMap<(ClusterName, &'static str), u64> {
+    pub fn observed(&self) -> BTreeMap<(ClusterName, DriftKind), u64> {
         let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
         let mut counts = BTreeMap::new();
         for (cluster, observed) in &*observed {
             for (kind, ..) in observed.reported.keys() {
-                *counts.entry((cluster.clone(), kind.as_str())).or_default() += 1;
+                *counts.entry((cluster.clone(), *kind)).or_default() += 1;
             }
         }
         counts
@@ -120,7 +120,7 @@ impl Controller {
         for (cluster, tracker) in observed.iter().filter(|(_, tracker)| tracker.surveys >= 2) {
             let kinds = counts.entry(cluster.clone()).or_default();
             for (kind, ..) in tracker.reported.keys() {
-                *kinds.entry(kind.as_str().to_owned()).or_default() += 1;
+                *kinds.entry(*kind).or_default() += 1;
             }
         }
         counts

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::view;
-use slotkeeper_core::domain::{Address, CheckLevel, SlotRange, SlotSet, Topology, TopologyShard};
+use slotkeeper_core::domain::{Address, CheckLevel, DriftKind, SlotRange, SlotSet, Topology, TopologyShard};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::{Facts, LargeKey, NodeReport, NodeSurvey, NodesError, Sample, Survey};
 use slotkeeper_driver::observe_only::ObserveOnlyDriver;
@@ -116,7 +116,7 @@ async fn drift_is_cleared_when_the_driver_changes() {
         fixture.controller.observe(1, &main()).await.unwrap();
     }
     let observed = fixture.controller.observed();
-    assert!(observed.contains_key(&(main(), "unreachable")), "{observed:?}");
+    assert!(observed.contains_key(&(main(), DriftKind::Unreachable)), "{observed:?}");
     let driver = Some(DriverKind::Flip);
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observe(1, &main()).await.unwrap();

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Check, CheckLevel, PlanState, Slot, Zone};
-use slotkeeper_planner::{DriftFact, Facts};
+use slotkeeper_core::domain::{Check, CheckLevel, Drift, DriftKind, PlanState, Slot, Zone};
+use slotkeeper_planner::Facts;
 
 use super::*;
 use crate::controller::planning::draft::{Observations, draft};
@@ -39,8 +39,9 @@ async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
 #[tokio::test]
 async fn empty_repair_reports_the_remaining_drift() {
     let fixture = Fixture::of(DriverKind::Redis, &THIRDS).await;
-    let (kind, message) = ("foreign-claim".to_owned(), "slot 5: another node owns it".to_owned());
-    let drift = vec![DriftFact { kind, message, node: None, slots: [Slot::at(5)].into() }];
+    let message = "slot 5: another node owns it".to_owned();
+    let slots = std::iter::once(Slot::at(5)).collect();
+    let drift = vec![Drift { kind: DriftKind::ForeignClaim, node: None, shard: None, slots, message, hint: "".into() }];
     let observations = Observations { facts: Facts { drift, ..Facts::default() }, ..Observations::default() };
     let propose = Propose { repair: true, ..balance() };
     let cluster = fixture.cluster();

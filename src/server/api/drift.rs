@@ -29,7 +29,7 @@ pub async fn show_drift(
     let name = cluster.clone();
     let report = app.query_nodes(&cluster, async move { controller.drift(&name).await }).await?;
     let drift = report.drift.into_iter().map(|drift| DriftItem {
-        kind: drift.kind.as_str().to_owned(),
+        kind: drift.kind,
         node: drift.node,
         shard: drift.shard,
         ranges: drift.slots.ranges(),

@@ -49,7 +49,7 @@ impl ClusterCollector {
         let observed = self.controller.observed();
         let drift = self.series_by("kind", |cluster| {
             let items = observed.iter().filter(|((name, _), _)| *name == cluster.name);
-            items.map(|((_, kind), count)| (*kind, *count)).collect::<Vec<_>>()
+            items.map(|((_, kind), count)| (kind.as_str(), *count)).collect::<Vec<_>>()
         });
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::schema;
-use crate::domain::{NodeId, ShardId, SlotRange};
+use crate::domain::{DriftKind, NodeId, ShardId, SlotRange};
 
 /// The result of comparing the data nodes with the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,10 +25,9 @@ pub struct DriftView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DriftItem {
-    /// One of `stale-address`, `cluster-down`, `marked-failed`, `uncovered`, `two-owners`, `foreign-claim`,
-    /// `open-slot`, `unreachable`, `open-at-replica`, `other-node`, `failover`, `replica-elsewhere`, `unknown-node`,
-    /// `missing-node` or `disagreement`.
-    pub kind: String,
+    /// Kind of difference.
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::drift_kind))]
+    pub kind: DriftKind,
     /// Affected node, if any.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub node: Option<NodeId>,

@@ -3,7 +3,7 @@
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{NodeRepair, PlanState, Role, RolloutState};
+use crate::domain::{DriftKind, NodeRepair, PlanState, Role, RolloutState};
 
 fn one_of<const N: usize>(names: [&'static str; N]) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -35,6 +35,12 @@ pub fn plan_state() -> Object {
 #[must_use]
 pub fn node_repair() -> Object {
     one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
+}
+
+/// The schema that lists the serialized values of [`DriftKind`].
+#[must_use]
+pub fn drift_kind() -> Object {
+    one_of(DriftKind::ALL.map(DriftKind::as_str))
 }
 
 /// The schema that lists the serialized values of [`RolloutState`].

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use slotkeeper_cluster_nodes::{Health, NodeEntry, Role, View};
-use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Topology};
+use slotkeeper_core::domain::{Address, Drift, DriftKind, Node, NodeId, NodeState, Topology};
 
-use super::{Drift, DriftKind, SurveyIndex, has_expected_id, members, new_drift};
+use super::{SurveyIndex, has_expected_id, members, new_drift};
 use crate::nodes::{NodesError, Survey};
 
 /// Returns a copy of `topology` in which each node that seems to have moved has its likely new address, or `None` if no

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use slotkeeper_core::domain::{NodeId, Slot};
+use slotkeeper_core::domain::{DriftKind, NodeId, Slot};
 
 /// The placeholder that is replaced with the affected node's address.
 pub const NODE: &str = "ADDRESS";
@@ -63,4 +63,56 @@ pub fn restore_owner_command(slot: Slot, has_more: bool, address: &impl Display,
     format!(
         "run `redis-cli --cluster call {address} CLUSTER SETSLOT {slot} NODE {owner} --cluster-only-masters`{repeat}"
     )
+}
+
+/// Returns the default hint for a kind of drift.
+pub const fn for_kind(kind: DriftKind) -> &'static str {
+    match kind {
+        DriftKind::StaleAddress => {
+            "run `plan create --repair`, which reconnects the nodes; during a rollout, the leader reconnects them"
+        }
+        DriftKind::ClusterDown => {
+            "wait for gossip to converge; if this persists, check CLUSTER INFO and the logs of those nodes"
+        }
+        DriftKind::MarkedFailed => {
+            "wait twice the cluster-node-timeout for the flag to clear; if it persists, check that the node's \
+             cluster bus port is reachable"
+        }
+        DriftKind::Uncovered | DriftKind::TwoOwners | DriftKind::OpenSlot => "run `plan create --repair`",
+        DriftKind::ForeignClaim => {
+            "run `plan create --repair`, which returns the slots to their recorded owner; unassigned slots stay \
+             in place and are added to the table"
+        }
+        DriftKind::Unreachable => {
+            "start the node; if it is permanently lost, run `node drain --lost ADDRESS`, which abandons its data"
+        }
+        DriftKind::OtherNode => {
+            "if the node moved, run `node set ADDRESS --host HOST --port PORT`; if it is permanently lost, run \
+             `node drain --lost ADDRESS`, complete that plan, run `node remove ADDRESS`, and add the new server"
+        }
+        DriftKind::Failover => "no action needed: the topology is updated once a majority of the primaries agree",
+        DriftKind::ReplicaElsewhere => {
+            "run CLUSTER REPLICATE on the node with the ID of its recorded primary; to accept the change instead, \
+             run `node remove ADDRESS`, then `node add ADDRESS` (with --replica-of for a replica)"
+        }
+        DriftKind::UnknownNode => "run CLUSTER FORGET with its ID on every node",
+        DriftKind::MissingNode => {
+            "run `node remove ADDRESS`, then run `node add ADDRESS` (with --replica-of for a replica)"
+        }
+        DriftKind::Disagreement => "wait for gossip to converge; if this persists, run `plan create --repair`",
+        DriftKind::OpenAtReplica => {
+            "run CLUSTER SETSLOT <slot> STABLE on the primary, which propagates it to its replicas"
+        }
+    }
+}
+
+/// Returns the hint for slots whose recorded owner is lost.
+pub const fn for_lost_owner(kind: DriftKind) -> &'static str {
+    match kind {
+        DriftKind::Uncovered => REASSIGN,
+        _ => {
+            "the recorded owner is marked as lost; to accept the current owners, run `cluster import --replace \
+             --seed HOST:PORT`"
+        }
+    }
 }

@@ -8,42 +8,22 @@ mod addresses;
 mod claims;
 pub(super) mod hints;
 mod index;
-mod kind;
 mod members;
 mod open;
 mod owners;
 mod repairs;
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Health, Role};
-use slotkeeper_core::domain::{Address, NodeId, NodeState, ShardId, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{Address, Drift, DriftKind, NodeId, NodeState, ShardId, Slot, SlotSet, Topology};
 
 pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
-pub use self::kind::DriftKind;
 pub(super) use self::members::{has_expected_id, live_shards, members};
 pub use self::repairs::node_repairs;
 use super::nodes::{NodesError, Survey};
-
-/// One difference between the nodes and the recorded topology.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Drift {
-    /// The kind of difference.
-    pub kind: DriftKind,
-    /// The affected node, if any.
-    pub node: Option<NodeId>,
-    /// The node's shard, or the shard that should own the slots.
-    pub shard: Option<ShardId>,
-    /// The affected slots.
-    pub slots: SlotSet,
-    /// A description that names nodes by address.
-    pub message: String,
-    /// How the operator can resolve the drift.
-    pub hint: Cow<'static, str>,
-}
 
 /// Changes made by the controller, which drift detection takes into account.
 #[derive(Clone, Debug, Default)]
@@ -170,7 +150,7 @@ const fn is_node_absent(kind: DriftKind) -> bool {
 }
 
 fn new_drift(kind: DriftKind, message: String) -> Drift {
-    Drift { kind, node: None, shard: None, slots: SlotSet::new(), message, hint: kind.hint().into() }
+    Drift { kind, node: None, shard: None, slots: SlotSet::new(), message, hint: hints::for_kind(kind).into() }
 }
 
 /// Finds nodes that are unreachable, were reset, or were replaced by another server.
@@ -240,9 +220,10 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                 NodesError::Denied(_) => "the node is running; check the controller's password and ACL user".into(),
                 // Most primaries are unreachable, so the nodes may all have changed their addresses.
                 _ if 2 * index.primaries().count() < index.topology.shards.len() => {
-                    format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", kind.hint()).into()
+                    format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", hints::for_kind(kind))
+                        .into()
                 }
-                NodesError::Refused(_) | NodesError::Unavailable(_) => kind.hint().into(),
+                NodesError::Refused(_) | NodesError::Unavailable(_) => hints::for_kind(kind).into(),
             };
         }
         found.push(drift);
@@ -364,8 +345,10 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
             (true, _) if is_down => hints::START_UNKNOWN_NODE.into(),
             (true, _) => hints::RESHARD_UNKNOWN_NODE.into(),
             _ if repairs::is_ghost(index, node) => hints::FORGET.into(),
-            (false, Some(address)) => format!("run `node add {address}`, or {}", DriftKind::UnknownNode.hint()).into(),
-            (false, None) => DriftKind::UnknownNode.hint().into(),
+            (false, Some(address)) => {
+                format!("run `node add {address}`, or {}", hints::for_kind(DriftKind::UnknownNode)).into()
+            }
+            (false, None) => hints::for_kind(DriftKind::UnknownNode).into(),
         };
         Drift { node: Some(node.clone()), hint, ..new_drift(DriftKind::UnknownNode, message) }
     };

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::{Flag, Role};
-use slotkeeper_core::domain::{NodeId, Slot, SlotSet};
+use slotkeeper_core::domain::{Drift, DriftKind, NodeId, Slot, SlotSet};
 
 use super::index::SurveyIndex;
-use super::{Drift, DriftKind, ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+use super::{ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
 
 /// Finds unexpected migrating and importing flags on primaries.
 pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
@@ -30,7 +30,11 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
         let shard = index.shard_of(node).cloned();
         let is_shard_lost =
             |slot: Slot| index.topology.table.owner(slot).is_some_and(|owner| index.is_shard_lost(owner));
-        let hint = if slots.iter().any(is_shard_lost) { hints::CLOSE_AND_IMPORT } else { DriftKind::OpenSlot.hint() };
+        let hint = if slots.iter().any(is_shard_lost) {
+            hints::CLOSE_AND_IMPORT
+        } else {
+            hints::for_kind(DriftKind::OpenSlot)
+        };
         let hint = hint_for_slots(index, &unrepairable, &slots, hint).into();
         Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::OpenSlot, message) }
     };

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{NodeId, ShardId, Slot, SlotSet};
+use slotkeeper_core::domain::{Drift, DriftKind, NodeId, ShardId, Slot, SlotSet};
 
 use super::index::SurveyIndex;
-use super::{Drift, DriftKind, ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+use super::{ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
 
 /// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
 /// recorded owner are reported as one item.
@@ -53,9 +53,9 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
         };
         let node = claimants.first().map(|node| (*node).clone());
         let hint = match owner {
-            Some(owner) if index.is_shard_lost(owner) => kind.hint_for_lost_owner(),
+            Some(owner) if index.is_shard_lost(owner) => hints::for_lost_owner(kind),
             None if !claimants.iter().any(|node| index.role(node).is_some()) => hints::UNREACHABLE_OWNER,
-            _ => kind.hint(),
+            _ => hints::for_kind(kind),
         };
         let restore = owner.and_then(|owner| demoted_shard_hint(index, owner, claimants));
         let hint = restore.unwrap_or_else(|| hint_for_slots(index, &unrepairable, &slots, hint).into());

@@ -1,8 +1,8 @@
 //! The input of the preflight checks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{NodeId, RouteMethods, ShardId, Slot, SlotSet};
+use slotkeeper_core::domain::{Drift, NodeId, RouteMethods, ShardId, Slot, SlotSet};
 
 /// The observed state of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -10,7 +10,7 @@ pub struct Facts {
     /// Each node of the cluster.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The detected differences between the nodes and the recorded topology.
-    pub drift: Vec<DriftFact>,
+    pub drift: Vec<Drift>,
     /// Key counts and sampled key sizes.
     pub sample: SampleFacts,
     /// A reviewer must acknowledge a plan that migrates a key larger than this many bytes.
@@ -70,19 +70,6 @@ pub struct NodeFacts {
     pub acl_hidden: bool,
     /// The settings and `INFO` fields that could not be read.
     pub unknown: Vec<&'static str>,
-}
-
-/// One difference between the nodes and the recorded topology.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DriftFact {
-    /// The stable name of the drift kind, such as `open-slot`.
-    pub kind: String,
-    /// A description for the operator.
-    pub message: String,
-    /// The affected node, if any.
-    pub node: Option<NodeId>,
-    /// The affected slots.
-    pub slots: BTreeSet<Slot>,
 }
 
 /// Key counts and sampled key sizes.

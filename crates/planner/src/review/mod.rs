@@ -9,8 +9,8 @@ mod statistics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Check, CheckLevel, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody, Shard,
-    ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
+    ActionId, ActionKind, Check, CheckLevel, DriftKind, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody,
+    Shard, ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
 };
 
 use self::facts::Facts;
@@ -410,7 +410,7 @@ fn ranges(slots: &SlotSet) -> String {
 }
 
 fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
-    let at_nodes = review.facts.is_some_and(|facts| facts.drift.iter().any(|drift| drift.kind == "open-slot"));
+    let at_nodes = review.facts.is_some_and(|facts| facts.drift.iter().any(|drift| drift.kind == DriftKind::OpenSlot));
     match review.moving {
         // Avoid a duplicate: the preflight checks already cover slots that the nodes mark as migrating or importing.
         0 if at_nodes => None,

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, ServerVersion, Shard,
-    ShardId, Slot, max_safe_key_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, Drift, DriftKind, MIGRATE_BYTES_PER_MS, NodeId, PlanBody,
+    ServerVersion, Shard, ShardId, Slot, max_safe_key_bytes,
 };
 
-use super::facts::{DriftFact, Facts, NodeFacts};
+use super::facts::{Facts, NodeFacts};
 use super::migration;
 use super::{Finding, format_list};
 
@@ -222,31 +222,33 @@ fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId
 /// Fails if the nodes differ from the recorded topology in a way that affects the plan, unless the plan itself fixes
 /// the difference.
 fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
-    let repaired: BTreeSet<Slot> = body.repaired_slots().iter().collect();
+    let repaired = body.repaired_slots();
     let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
     let assigned = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
     let receivers = receivers(body, shards);
-    let is_blocking = |fact: &&DriftFact| {
-        let is_fixed = match fact.kind.as_str() {
+    let is_blocking = |fact: &&Drift| {
+        let is_fixed = match fact.kind {
             // The cluster is down because slots are unassigned. That is acceptable if the plan repairs slots or assigns
             // all of the affected ones.
-            "cluster-down" => !repaired.is_empty() || fact.slots.is_subset(&assigned),
-            "uncovered" => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
-            "other-node" => false,
+            DriftKind::ClusterDown => !repaired.is_empty() || fact.slots.is_subset(&assigned),
+            DriftKind::Uncovered => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
+            DriftKind::OtherNode => false,
             _ => fact.slots.is_subset(&repaired),
         };
-        match fact.kind.as_str() {
-            "unreachable" | "unknown-node" | "replica-elsewhere" => false,
+        match fact.kind {
+            DriftKind::Unreachable | DriftKind::UnknownNode | DriftKind::ReplicaElsewhere => false,
             // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
             // reconnects all nodes, including those whose address changed after planning.
-            "stale-address" => !body.is_repair(),
+            DriftKind::StaleAddress => !body.is_repair(),
             // These two kinds block the plan only if the node receives slots or is promoted. Clients would never be
             // redirected to a missing node, and a replica with an open slot would redirect them in a loop.
-            "missing-node" | "open-at-replica" => fact.node.as_ref().is_some_and(|node| receivers.contains(node)),
+            DriftKind::MissingNode | DriftKind::OpenAtReplica => {
+                fact.node.as_ref().is_some_and(|node| receivers.contains(node))
+            }
             _ => fact.slots.is_empty() || !is_fixed,
         }
     };
-    let findings: Vec<&DriftFact> = facts.drift.iter().filter(is_blocking).collect();
+    let findings: Vec<&Drift> = facts.drift.iter().filter(is_blocking).collect();
     if findings.is_empty() {
         return Finding::ok(
             "nodes-agree",
@@ -255,7 +257,8 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     }
     let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
     let more = if messages.len() > MESSAGES_MAX { ": run `cluster check`" } else { "" };
-    let name = if findings.iter().all(|fact| fact.kind == "open-slot") { "open-slots" } else { "nodes-disagree" };
+    let name =
+        if findings.iter().all(|fact| fact.kind == DriftKind::OpenSlot) { "open-slots" } else { "nodes-disagree" };
     Finding::fail(name, summarize(&messages) + more)
 }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
+    DriftKind, Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology,
+    TopologyShard,
 };
 use slotkeeper_core::wire::{
     ClusterHealthView, ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, RolloutAction,
@@ -187,7 +188,9 @@ impl<'a> ClusterPage<'a> {
         let health = &self.summary.health;
         let badges = |node: &Node| {
             let observed = match health.drift().iter().find(|item| item.node.as_ref() == Some(&node.id)) {
-                Some(item) if matches!(item.kind.as_str(), "unreachable" | "marked-failed") => Some("unreachable"),
+                Some(item) if matches!(item.kind, DriftKind::Unreachable | DriftKind::MarkedFailed) => {
+                    Some("unreachable")
+                }
                 Some(_) => Some("drift"),
                 None => matches!(health, Health::Checked(_)).then_some("healthy"),
             };

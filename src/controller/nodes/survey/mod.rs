@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::future::join;
 use slotkeeper_core::domain::{
-    Action, ActionKind, ClusterName, DriverKind, Goal, Instant, LoadMetric, NodeId, NodeState, PlanId, Rejection,
-    Rollout, ShardId, Slot, SlotSet, Statistics, Topology, Version,
+    Action, ActionKind, ClusterName, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric, NodeId, NodeState,
+    PlanId, Rejection, Rollout, ShardId, Slot, SlotSet, Statistics, Topology, Version,
 };
-use slotkeeper_driver::drift::{self, Drift, DriftKind, ExpectedChanges};
+use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, Durability, NodeSurvey, Sample, Survey, missed_s};
 use slotkeeper_driver::{Driver, NodeAdmin};
-use slotkeeper_planner::{self as planner, DriftFact, Facts, NodeFacts, SampleFacts};
+use slotkeeper_planner::{self as planner, Facts, NodeFacts, SampleFacts};
 use tokio::time::{self, sleep};
 
 use super::migration;
@@ -159,8 +159,8 @@ impl Controller {
         }
         migration::probe_repairs(inspector.nodes(), &after, &observations.repairs, &mut observations.facts).await;
         // Do not report the nodes that this request adds as missing: in a dry run, they have not joined the cluster.
-        let is_new = |fact: &DriftFact| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
-        observations.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode.as_str() || !is_new(fact));
+        let is_new = |fact: &Drift| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
+        observations.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode || !is_new(fact));
         Some(observations)
     }
 }
@@ -188,7 +188,6 @@ async fn collect_observations(
         (survey.nodes.iter().map(facts).collect(), repairs, node_repairs)
     })
     .await;
-    let drift = drift.iter().map(drift_fact).collect();
     let big_key_bytes = inspector.nodes().big_key_bytes();
     let fenced = inspector.nodes().are_fenced();
     Observations {
@@ -333,15 +332,6 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&
         denied: facts.denied.clone(),
         acl_hidden: facts.acl_hidden,
         unknown: facts.unknown.clone(),
-    }
-}
-
-fn drift_fact(drift: &Drift) -> DriftFact {
-    DriftFact {
-        kind: drift.kind.as_str().to_owned(),
-        message: drift.message.clone(),
-        node: drift.node.clone(),
-        slots: drift.slots.iter().collect(),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use slotkeeper_core::domain::{NodeId, Topology, Zone};
+use slotkeeper_core::domain::{DriftKind, NodeId, Topology, Zone};
 use slotkeeper_core::wire::{DriftItem, DriftView};
 
 use crate::error::{CliError, Exit};
@@ -13,7 +13,6 @@ use crate::term::output::{Format, escape, plural};
 
 /// Maximum number of drift items of one kind listed without `-o wide`.
 const MAX_ITEMS: usize = 5;
-const UNREACHABLE: &str = "unreachable";
 
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem.
 pub fn check(
@@ -57,7 +56,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
     );
     if let Some(drift) = drift {
         let _ = write!(text, "; {} of {} reachable", drift.nodes_reachable, plural(drift.nodes_queried, "node"));
-        let down = drift.drift.iter().filter(|item| [UNREACHABLE, "other-node"].contains(&item.kind.as_str()));
+        let down = drift.drift.iter().filter(|item| matches!(item.kind, DriftKind::Unreachable | DriftKind::OtherNode));
         let unserved: usize = down.flat_map(|item| &item.ranges).map(|range| range.count()).sum();
         if unserved > 0 {
             let _ = write!(text, "; {} unavailable", plural(unserved as u64, "slot"));
@@ -71,14 +70,13 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
 pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
-        Report::entry(&format!("FAIL  {}: {}", escape(&item.kind), escape(message)), Some(&item.hint), settings)
+        Report::entry(&format!("FAIL  {}: {}", item.kind.as_str(), escape(message)), Some(&item.hint), settings)
     };
     let mut text = Report::default();
-    for group in
-        items.chunk_by(|one, other| (&one.kind, one.ranges.is_empty()) == (&other.kind, other.ranges.is_empty()))
+    for group in items.chunk_by(|one, other| (one.kind, one.ranges.is_empty()) == (other.kind, other.ranges.is_empty()))
     {
         let all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
-        if !all && group[0].kind == UNREACHABLE && group[0].ranges.is_empty() {
+        if !all && group[0].kind == DriftKind::Unreachable && group[0].ranges.is_empty() {
             for (message, item) in by_zone(topology, items, group) {
                 text.append(format_item(&message, item));
             }
@@ -100,7 +98,7 @@ pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &
 /// counts the zone's unreachable nodes in `items` and quotes the paired item as an example.
 fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftItem]) -> Vec<(String, &'a DriftItem)> {
     let unreachable: BTreeSet<&NodeId> =
-        items.iter().filter(|item| item.kind == UNREACHABLE).filter_map(|item| item.node.as_ref()).collect();
+        items.iter().filter(|item| item.kind == DriftKind::Unreachable).filter_map(|item| item.node.as_ref()).collect();
     let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
     let mut zones: BTreeMap<Option<&Zone>, BTreeSet<&NodeId>> = BTreeMap::new();
     for node in nodes {
@@ -158,9 +156,9 @@ mod tests {
         Topology { cluster_id, version, shards, table, moving: Vec::new() }
     }
 
-    fn item(kind: &str, node: &str, ranges: &[&str]) -> DriftItem {
+    fn item(kind: DriftKind, node: &str, ranges: &[&str]) -> DriftItem {
         DriftItem {
-            kind: kind.to_owned(),
+            kind,
             node: Some(node.parse().unwrap()),
             shard: None,
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
@@ -173,9 +171,9 @@ mod tests {
     fn similar_items_are_grouped_and_outages_listed_separately() {
         let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         settings.cluster = "prod-07".to_owned();
-        let mut drift = vec![item("unreachable", "p0", &["0-99", "200-299"])];
-        drift.extend((0..7).map(|n| item("unreachable", &format!("r{n}"), &[])));
-        drift.extend((0..7).map(|n| item("missing-node", &format!("r{n}"), &[])));
+        let mut drift = vec![item(DriftKind::Unreachable, "p0", &["0-99", "200-299"])];
+        drift.extend((0..7).map(|n| item(DriftKind::Unreachable, &format!("r{n}"), &[])));
+        drift.extend((0..7).map(|n| item(DriftKind::MissingNode, &format!("r{n}"), &[])));
         let drift = DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift };
         let topology = topology();
         let heading = heading(&topology, Some(&drift), &settings.cluster);

@@ -1,6 +1,7 @@
 //! Nodes, shards, topologies and the settings of a cluster.
 
 mod address;
+mod drift;
 mod driver_kind;
 mod epoch;
 mod health;
@@ -13,6 +14,7 @@ mod zone_pattern;
 mod zones;
 
 pub use address::{Address, normalize_address};
+pub use drift::{Drift, DriftKind};
 pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
 pub use health::{FailoverMode, HealthPolicy, HealthStatus, NodeHealth, ProbeKind};

@@ -72,6 +72,12 @@ impl SlotSet {
         self.words.as_ref().is_some_and(|words| words[slot.index() / 64] >> (slot.index() % 64) & 1 == 1)
     }
 
+    /// Whether every slot of this set is in `other`.
+    #[must_use]
+    pub fn is_subset(&self, other: &Self) -> bool {
+        self.iter().all(|slot| other.contains(slot))
+    }
+
     /// Number of slots.
     #[must_use]
     pub fn len(&self) -> usize {

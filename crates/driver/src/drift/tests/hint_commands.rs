@@ -45,7 +45,7 @@ fn hint_commands_parse_and_state_the_database_limit() {
         DriftKind::Disagreement,
         DriftKind::OpenAtReplica,
     ];
-    let texts = kinds.into_iter().flat_map(|kind| [kind.hint(), kind.hint_for_lost_owner()]);
+    let texts = kinds.into_iter().flat_map(|kind| [hints::for_kind(kind), hints::for_lost_owner(kind)]);
     let texts = texts.chain([
         hints::REASSIGN,
         hints::CLOSE_AND_IMPORT,

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use redis::cmd;
-use slotkeeper_core::domain::{ActionKind, Slot, Topology};
+use slotkeeper_core::domain::{ActionKind, DriftKind, Slot, Topology};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::drift::{DriftKind, ExpectedChanges, drift, repairs};
+use crate::drift::{ExpectedChanges, drift, repairs};
 use crate::nodes::Depth;
 use crate::redis::{Failpoints, MethodSetting, Settings};
 use crate::{Driver as _, DriverError, Job};

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Action, ActionKind, CheckLevel, DriverKind, NodeId, PlanBody, Slot};
+use slotkeeper_core::domain::{Action, ActionKind, CheckLevel, Drift, DriftKind, DriverKind, NodeId, PlanBody, Slot};
 
 use super::{BALANCE, Cluster, id, limits, range};
-use crate::{DriftFact, Facts, NodeFacts, ReviewInput, check_repair, checks, obstacles, repair};
+use crate::{Facts, NodeFacts, ReviewInput, check_repair, checks, obstacles, repair};
 
 /// Returns three equal shards and an empty one, all with healthy nodes.
 fn healthy_cluster() -> (Cluster, Facts) {
@@ -55,6 +55,11 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
 fn set_target_memory(facts: &mut Facts, max_bytes: u64, host_bytes: u64, evicts: bool) {
     let target = node(facts, 3);
     (target.used_bytes, target.max_bytes, target.host_bytes, target.evicts) = (2 << 20, max_bytes, host_bytes, evicts);
+}
+
+fn drift_in(kind: DriftKind, message: &str, slots: impl IntoIterator<Item = usize>) -> Drift {
+    let slots = slots.into_iter().map(Slot::at).collect();
+    Drift { kind, node: None, shard: None, slots, message: message.to_owned(), hint: "".into() }
 }
 
 fn node(facts: &mut Facts, shard: usize) -> &mut NodeFacts {
@@ -200,8 +205,7 @@ fn departed_node_cannot_receive_slots_or_be_promoted() {
     promotes.actions[0].kind = ActionKind::Promote { shard: id(0), from: first, to: replica.clone() };
     for (node, blocks) in [(second, [false, false]), (fourth, [true, false]), (replica, [false, true])] {
         let message = format!("{node} does not know this cluster");
-        let kind = "missing-node".to_owned();
-        facts.drift = vec![DriftFact { kind, message: message.clone(), node: Some(node), slots: BTreeSet::new() }];
+        facts.drift = vec![Drift { node: Some(node), ..drift_in(DriftKind::MissingNode, &message, []) }];
         for (body, blocks) in [&balance, &promotes].into_iter().zip(blocks) {
             let expected = if blocks { vec![format!("nodes-disagree: {message}")] } else { Vec::new() };
             assert_eq!(obstacles(body, &cluster.shards, &facts), expected);
@@ -214,10 +218,8 @@ fn departed_node_cannot_receive_slots_or_be_promoted() {
 fn each_condition_is_reported_at_its_level() {
     use CheckLevel::{Fail, Ok, Warn};
     let unreachable = |facts: &mut Facts, shard| node(facts, shard).unreachable = Some("connection refused".to_owned());
-    let drift = |facts: &mut Facts, kind: &str, slot: usize| {
-        let slots = BTreeSet::from([Slot::at(slot)]);
-        let message = format!("slot {slot} is {kind}");
-        facts.drift.push(DriftFact { kind: kind.to_owned(), message, node: None, slots });
+    let drift = |facts: &mut Facts, kind: DriftKind, slot: usize| {
+        facts.drift.push(drift_in(kind, &format!("slot {slot} is {}", kind.as_str()), [slot]));
     };
     let replica = |facts: &mut Facts| facts.nodes.get_mut(&NodeId::new("r-0").unwrap()).unwrap().clone();
     let set = |facts: &mut Facts, to: NodeFacts| drop(facts.nodes.insert(NodeId::new("r-0").unwrap(), to));
@@ -245,18 +247,18 @@ fn each_condition_is_reported_at_its_level() {
                 set(f, to);
             }),
         ),
-        ("open-slots", Fail, "slot 7 is open-slot", false, Box::new(|f| drift(f, "open-slot", 7))),
+        ("open-slots", Fail, "slot 7 is open-slot", false, Box::new(|f| drift(f, DriftKind::OpenSlot, 7))),
         (
             "nodes-disagree",
             Fail,
             "slot 7 is two-owners; slot 9 is open-slot",
             false,
             Box::new(|f| {
-                drift(f, "two-owners", 7);
-                drift(f, "open-slot", 9);
+                drift(f, DriftKind::TwoOwners, 7);
+                drift(f, DriftKind::OpenSlot, 9);
             }),
         ),
-        ("nodes-agree", Ok, "agree", false, Box::new(|f| drift(f, "unknown-node", 7))),
+        ("nodes-agree", Ok, "agree", false, Box::new(|f| drift(f, DriftKind::UnknownNode, 7))),
         (
             "durability",
             Warn,
@@ -380,18 +382,13 @@ fn repair_is_blocked_only_by_drift_that_it_does_not_fix() {
     let body = repair(&cluster.input(), &slots, &limits()).unwrap();
     assert_eq!(check_repair(&cluster.input(), &limits(), &body), Ok(()));
     assert_eq!((body.summary.slots, body.waves.len(), body.actions.len()), (0, 2, 100));
-    let open_slots = |slots: &[usize]| DriftFact {
-        kind: "open-slot".to_owned(),
-        message: "open".to_owned(),
-        node: None,
-        slots: slots.iter().map(|slot| Slot::at(*slot)).collect(),
-    };
+    let open_slots = |slots: &[usize]| drift_in(DriftKind::OpenSlot, "open", slots.iter().copied());
     facts.drift.push(open_slots(&[150, 300]));
     assert_eq!(obstacles(&body, &cluster.shards, &facts), Vec::<String>::new());
     facts.drift.push(open_slots(&[150, 301]));
     assert_eq!(obstacles(&body, &cluster.shards, &facts), ["open-slots: open"]);
     // A repair cannot restore a missing node.
-    facts.drift = vec![DriftFact { kind: "other-node".to_owned(), ..open_slots(&[150, 300]) }];
+    facts.drift = vec![Drift { kind: DriftKind::OtherNode, ..open_slots(&[150, 300]) }];
     assert_eq!(obstacles(&body, &cluster.shards, &facts), ["nodes-disagree: open"]);
 
     let corrupt = |change: fn(&mut PlanBody)| {
@@ -437,18 +434,13 @@ fn repair_records_the_owners_of_unassigned_slots() {
     // A regular plan is blocked, because it would assign the slots without regard to the node that already claims them.
     let balance = cluster.plan(BALANCE);
     let blockers = |body: &PlanBody, facts: &Facts| obstacles(body, &cluster.shards, facts).len();
-    let fact = |kind: &str, slots: std::ops::Range<usize>| DriftFact {
-        kind: kind.to_owned(),
-        message: kind.to_owned(),
-        node: None,
-        slots: slots.map(Slot::at).collect(),
-    };
-    facts.drift = vec![fact("foreign-claim", 0..10)];
+    let fact = |kind: DriftKind, slots: std::ops::Range<usize>| drift_in(kind, kind.as_str(), slots);
+    facts.drift = vec![fact(DriftKind::ForeignClaim, 0..10)];
     assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (0, 1));
     // A regular plan fixes CLUSTERDOWN by assigning the unclaimed slots.
-    facts.drift = vec![fact("cluster-down", 10..100)];
+    facts.drift = vec![fact(DriftKind::ClusterDown, 10..100)];
     assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (0, 0));
-    facts.drift = vec![fact("cluster-down", 0..0)];
+    facts.drift = vec![fact(DriftKind::ClusterDown, 0..0)];
     assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (1, 1));
 }
 

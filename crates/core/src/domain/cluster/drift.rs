@@ -1,0 +1,115 @@
+//! Drift: differences between the data nodes and the recorded topology.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{NodeId, ShardId, SlotSet};
+
+/// One difference between the nodes and the recorded topology.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Drift {
+    /// The kind of difference.
+    pub kind: DriftKind,
+    /// The affected node, if any.
+    pub node: Option<NodeId>,
+    /// The node's shard, or the shard that should own the slots.
+    pub shard: Option<ShardId>,
+    /// The affected slots.
+    pub slots: SlotSet,
+    /// A description that names nodes by address.
+    pub message: String,
+    /// How the operator can resolve the drift.
+    pub hint: Cow<'static, str>,
+}
+
+/// The kinds of drift, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DriftKind {
+    /// Peers cannot reach a running node because they have an outdated address for it, or none.
+    StaleAddress,
+    /// Primaries reply to clients with `CLUSTERDOWN`.
+    ClusterDown,
+    /// The controller can reach a node that other nodes flag as failed in `CLUSTER NODES`.
+    MarkedFailed,
+    /// No node owns slots that the table assigns to a shard.
+    Uncovered,
+    /// Nodes of different shards claim the same slot.
+    TwoOwners,
+    /// A node owns slots that the table does not assign to its shard.
+    ForeignClaim,
+    /// A slot is marked as migrating or importing, but no rollout action is moving it.
+    OpenSlot,
+    /// A node cannot be queried.
+    Unreachable,
+    /// The server at a node's address has another ID or has left the cluster.
+    OtherNode,
+    /// A replica has become the primary of its shard.
+    Failover,
+    /// A node has the wrong role or replicates the wrong shard.
+    ReplicaElsewhere,
+    /// The cluster contains a node that is not in the topology.
+    UnknownNode,
+    /// A node of the topology is unknown to other nodes, or does not know them.
+    MissingNode,
+    /// A primary has a stale view of slot ownership.
+    Disagreement,
+    /// A replica still marks a slot as migrating or importing, but its primary no longer does.
+    OpenAtReplica,
+}
+
+impl DriftKind {
+    /// Every kind, most urgent first.
+    pub const ALL: [Self; 15] = [
+        Self::StaleAddress,
+        Self::ClusterDown,
+        Self::MarkedFailed,
+        Self::Uncovered,
+        Self::TwoOwners,
+        Self::ForeignClaim,
+        Self::OpenSlot,
+        Self::Unreachable,
+        Self::OtherNode,
+        Self::Failover,
+        Self::ReplicaElsewhere,
+        Self::UnknownNode,
+        Self::MissingNode,
+        Self::Disagreement,
+        Self::OpenAtReplica,
+    ];
+
+    /// Returns the stable name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::StaleAddress => "stale-address",
+            Self::ClusterDown => "cluster-down",
+            Self::MarkedFailed => "marked-failed",
+            Self::Uncovered => "uncovered",
+            Self::TwoOwners => "two-owners",
+            Self::ForeignClaim => "foreign-claim",
+            Self::OpenSlot => "open-slot",
+            Self::Unreachable => "unreachable",
+            Self::OtherNode => "other-node",
+            Self::Failover => "failover",
+            Self::ReplicaElsewhere => "replica-elsewhere",
+            Self::UnknownNode => "unknown-node",
+            Self::MissingNode => "missing-node",
+            Self::Disagreement => "disagreement",
+            Self::OpenAtReplica => "open-at-replica",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_names_match_the_displayed_names() {
+        for kind in DriftKind::ALL {
+            assert_eq!(serde_json::to_value(kind).unwrap(), kind.as_str());
+        }
+    }
+}
