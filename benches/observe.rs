@@ -8,9 +8,11 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use slotkeeper_cluster_nodes::{adopt, view};
-use slotkeeper_core::domain::{Address, ClusterId, Node, NodeId, ShardState, Topology, TopologyShard, Version, Weight};
+use slotkeeper_core::domain::{
+    Address, ClusterId, Node, NodeFacts, NodeId, ShardState, Topology, TopologyShard, Version, Weight,
+};
 use slotkeeper_driver::drift::{ExpectedChanges, drift, failovers};
-use slotkeeper_driver::nodes::{Facts, NodeReport, NodeSurvey, Survey};
+use slotkeeper_driver::nodes::{NodeReport, NodeSurvey, Survey};
 
 const ROUNDS: usize = 5;
 
@@ -67,7 +69,7 @@ fn main() {
             let reports = views.into_iter().map(|view| {
                 let id = view.myself().unwrap().id.clone();
                 let node = nodes.iter().find(|node| node.id == id).unwrap();
-                let report = Ok(NodeReport { view, facts: Facts::default() });
+                let report = Ok(NodeReport { view, facts: NodeFacts::default() });
                 (id, NodeSurvey { address: Address::from(*node), report })
             });
             let survey = Survey { nodes: reports.collect() };

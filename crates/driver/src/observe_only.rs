@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
-use slotkeeper_core::domain::{Address, DriverKind, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
+use slotkeeper_core::domain::{Address, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology};
 
-use super::nodes::{Candidate, Depth, Discovery, NodesError, Removal, Sample, Survey};
+use super::nodes::{Candidate, Depth, Discovery, NodesError, Removal, Survey};
 use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
 
 /// Supplies the survey and sample results of a test driver. Discovery, execution and membership changes panic.

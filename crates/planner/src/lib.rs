@@ -41,7 +41,7 @@ pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use repair::repair;
 pub use revert::{revert, with_leading_actions, with_leading_waves};
-pub use review::facts::{Facts, NodeFacts, SampleFacts};
+pub use review::facts::Facts;
 pub use review::migration::{METHOD_CHECK, NO_ROLLBACK_CHECK};
 pub use review::preflight::{obstacles, unacknowledged};
 pub use review::{ReviewInput, checks};

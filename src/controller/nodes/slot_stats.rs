@@ -1,7 +1,6 @@
 //! Reads live per-slot statistics from the nodes.
 
-use slotkeeper_core::domain::{ClusterName, Instant, Slot, SlotSet, ranges_of};
-use slotkeeper_driver::nodes::Sample;
+use slotkeeper_core::domain::{ClusterName, Instant, Sample, Slot, SlotSet, ranges_of};
 
 use crate::controller::{ControlError, Controller};
 

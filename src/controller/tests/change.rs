@@ -1,9 +1,9 @@
 //! Desired-state changes and their plans.
 
 use slotkeeper_core::domain::{
-    ActionKind, CheckLevel, Digest, Limits, PlanState, ShardState, SharedMap, Slot, SlotTable,
+    ActionKind, CheckLevel, Digest, Limits, NodeFacts, PlanState, ShardState, SharedMap, Slot, SlotTable,
 };
-use slotkeeper_planner::{Facts, NodeFacts};
+use slotkeeper_planner::Facts;
 
 use super::*;
 use crate::controller::planning::draft::{self, Observations};

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::view;
-use slotkeeper_core::domain::{Address, CheckLevel, DriftKind, SlotRange, SlotSet, Topology, TopologyShard};
+use slotkeeper_core::domain::{
+    Address, CheckLevel, DriftKind, LargeKey, NodeFacts, Sample, SlotRange, SlotSet, Topology, TopologyShard,
+};
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::nodes::{Facts, LargeKey, NodeReport, NodeSurvey, NodesError, Sample, Survey};
+use slotkeeper_driver::nodes::{NodeReport, NodeSurvey, NodesError, Survey};
 use slotkeeper_driver::observe_only::ObserveOnlyDriver;
 use tokio::time::{self, sleep};
 
@@ -48,7 +50,7 @@ impl ObserveOnlyDriver for DisagreeingNodes {
                 }
                 id => Ok(NodeReport {
                     view: view(cluster_nodes_of(id).as_bytes(), None).unwrap(),
-                    facts: Facts::default(),
+                    facts: NodeFacts::default(),
                 }),
             };
             (node.id.clone(), NodeSurvey { address: Address::from(node), report })
@@ -85,7 +87,7 @@ impl ObserveOnlyDriver for IsolatedNode {
         let query = |at: &Node| {
             let knows = |shard: &&TopologyShard| (shard.primary.id == self.0) == (at.id == self.0);
             let text: String = topology.shards.iter().filter(knows).map(|shard| line(shard, &at.id)).collect();
-            let facts = Facts { version: "7.0.15".to_owned(), ..Facts::default() };
+            let facts = NodeFacts { version: "7.0.15".to_owned(), ..NodeFacts::default() };
             let report = Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts });
             (at.id.clone(), NodeSurvey { address: Address::from(at), report })
         };

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use slotkeeper_core::domain::{DriverKind, Role, SlotSet, Topology};
+use slotkeeper_core::domain::{DriverKind, Role, Sample, SlotSet, Topology};
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::nodes::{Sample, Survey};
+use slotkeeper_driver::nodes::Survey;
 use slotkeeper_driver::observe_only::ObserveOnlyDriver;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

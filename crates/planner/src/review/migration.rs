@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{MethodChoice, MigrationMethod, PlanBody, Route, ServerVersion, SlotSet};
+use slotkeeper_core::domain::{MethodChoice, MigrationMethod, NodeFacts, PlanBody, Route, ServerVersion, SlotSet};
 
-use super::facts::{Facts, NodeFacts};
+use super::facts::Facts;
 use super::{Finding, format_list};
 
 /// The name of the check that marks a plan whose moves cannot be rolled back.

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, Drift, DriftKind, MIGRATE_BYTES_PER_MS, NodeId, PlanBody,
-    ServerVersion, Shard, ShardId, Slot, max_safe_key_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, Drift, DriftKind, Durability, MIGRATE_BYTES_PER_MS, NodeFacts,
+    NodeId, PlanBody, ServerVersion, Shard, ShardId, Slot, max_safe_key_bytes,
 };
 
-use super::facts::{Facts, NodeFacts};
+use super::facts::Facts;
 use super::migration;
 use super::{Finding, format_list};
 
@@ -264,8 +264,8 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
 
 fn durability(participants: &Participants<'_>) -> Finding {
     let participants = participants.all();
-    let lossy = |node: &&NodeFacts| node.lossy.as_ref().map(|setting| format!("{} ({setting})", node.address));
-    let names: Vec<String> = participants.values().filter_map(lossy).collect();
+    let lossy = participants.values().filter(|node| node.durability != Durability::Always);
+    let names: Vec<String> = lossy.map(|node| format!("{} ({})", node.address, node.durability.as_str())).collect();
     if names.is_empty() {
         return Finding::ok("durability", "acknowledged writes survive a crash (appendfsync always)");
     }
@@ -363,9 +363,9 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         participants.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
     let safe_bytes = timeout_ms.map_or(u64::MAX, max_safe_key_bytes);
     let limit = facts.big_key_bytes.min(safe_bytes);
-    let big: Vec<_> = facts.sample.largest.iter().filter(|(.., bytes)| *bytes > limit).collect();
-    let Some((.., largest)) = big.first() else {
-        let measured = facts.sample.measured.0;
+    let big: Vec<_> = facts.sample.largest.iter().filter(|key| key.bytes > limit).collect();
+    let Some(largest) = big.first() else {
+        let measured = facts.sample.measured;
         let limit_text = format_size(limit);
         if measured > 0 {
             return Some(Finding::ok("big-key", format!("none of {measured} keys sampled is above {limit_text}")));
@@ -383,12 +383,12 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         return body.actions.iter().any(|action| sends(&action.kind)).then(|| Finding::ok("big-key", text));
     };
     let names: Vec<String> =
-        big.iter().map(|(slot, name, bytes)| format!("slot {slot}: \"{name}\" {}", format_size(*bytes))).collect();
+        big.iter().map(|key| format!("slot {}: \"{}\" {}", key.slot, key.name, format_size(key.bytes))).collect();
     let timeout = timeout_ms.map(|timeout| format!(" (cluster-node-timeout: {timeout} ms)")).unwrap_or_default();
     let text = format!(
         "{}; migrating such a key blocks both nodes for up to {} ms{timeout}",
         format_list(names.iter().map(String::as_str)),
-        largest / MIGRATE_BYTES_PER_MS
+        largest.bytes / MIGRATE_BYTES_PER_MS
     );
     Some(Finding::ack("big-key", text))
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::future::join;
 use slotkeeper_core::domain::{
-    Action, ActionKind, ClusterName, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric, NodeId, NodeState,
-    PlanId, Rejection, Rollout, ShardId, Slot, SlotSet, Statistics, Topology, Version,
+    Action, ActionKind, ClusterName, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric, NodeFacts, NodeId,
+    NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics, Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
-use slotkeeper_driver::nodes::{Depth, Durability, NodeSurvey, Sample, Survey, missed_s};
+use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
 use slotkeeper_driver::{Driver, NodeAdmin};
-use slotkeeper_planner::{self as planner, Facts, NodeFacts, SampleFacts};
+use slotkeeper_planner::{self as planner, Facts};
 use tokio::time::{self, sleep};
 
 use super::migration;
@@ -191,7 +191,7 @@ async fn collect_observations(
     let big_key_bytes = inspector.nodes().big_key_bytes();
     let fenced = inspector.nodes().are_fenced();
     Observations {
-        facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced, ..Facts::default() },
+        facts: Facts { nodes, drift, sample, big_key_bytes, fenced, ..Facts::default() },
         repairs,
         node_repairs,
     }
@@ -316,33 +316,8 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&
         unreachable: facts.loading.then(|| "the node is still loading its data".to_owned()),
         lost,
         alive,
-        server: facts.server.clone(),
-        version: facts.version.clone(),
-        lossy: (facts.durability != Durability::Always).then(|| facts.durability.as_str().to_owned()),
-        used_bytes: facts.used_bytes,
-        max_bytes: facts.max_bytes,
-        host_bytes: facts.host_bytes,
-        evicts: facts.evicts,
-        offset: facts.offset,
-        link_up: facts.link_up,
         missed_s: replicated_shard.and_then(|shard| missed_s(view, &shard.primary, facts.link_lost_ms)),
-        replica_migration: facts.replica_migration,
-        node_timeout_ms: facts.node_timeout_ms,
-        user: facts.user.clone(),
-        denied: facts.denied.clone(),
-        acl_hidden: facts.acl_hidden,
-        unknown: facts.unknown.clone(),
-    }
-}
-
-fn sample_facts(sample: Sample) -> SampleFacts {
-    let slot = |number: u16| Slot::at(usize::from(number));
-    SampleFacts {
-        keys: sample.keys.into_iter().map(|(number, keys)| (slot(number), keys)).collect(),
-        measured: (sample.measured, sample.bytes),
-        largest: sample.largest.into_iter().map(|key| (slot(key.slot), key.name, key.bytes)).collect(),
-        stray_keys: sample.stray_keys,
-        errors: sample.errors,
+        ..facts.clone()
     }
 }
 

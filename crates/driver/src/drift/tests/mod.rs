@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use slotkeeper_cluster_nodes::{adopt, view};
 use slotkeeper_core::domain::{
-    Address, ClusterId, Node, NodeState, SLOT_COUNT, ShardState, SlotRange, SlotTable, TopologyShard, Version, Weight,
+    Address, ClusterId, Node, NodeFacts, NodeState, SLOT_COUNT, ShardState, SlotRange, SlotTable, TopologyShard,
+    Version, Weight,
 };
 
 use super::*;
-use crate::nodes::{Facts, NodeReport, NodeSurvey};
+use crate::nodes::{NodeReport, NodeSurvey};
 
 mod addresses;
 mod departed_nodes;
@@ -88,7 +89,7 @@ impl NodeOutputs {
             let report = if unreachable.contains(&node.id.as_str()) {
                 Err(NodesError::Unavailable("connection refused".to_owned()))
             } else {
-                Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts: Facts::default() })
+                Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts: NodeFacts::default() })
             };
             (node.id.clone(), NodeSurvey { address: Address::from(node), report })
         });

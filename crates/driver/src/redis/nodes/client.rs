@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
-use slotkeeper_core::domain::Address;
+use slotkeeper_core::domain::{Address, NodeFacts};
 use tokio::time::{Instant, sleep};
 
 use super::{endpoints, facts, join};
-use crate::nodes::{Depth, Facts, LeaseGuard, NodeReport, NodesError};
+use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -173,7 +173,7 @@ impl<'a> NodeClient<'a> {
             let commands = [&["CLUSTER", "NODES"], &["CLUSTER", "INFO"]].map(|args| command(args));
             let mut replies = self.pipeline(commands.into()).await?.into_iter();
             let mut next = || replies.next().expect("one reply per command");
-            (self.nodes_reply(next())?, Facts { serves: serves(next()), ..Facts::default() })
+            (self.nodes_reply(next())?, NodeFacts { serves: serves(next()), ..NodeFacts::default() })
         } else {
             self.status().await?
         };
@@ -186,7 +186,7 @@ impl<'a> NodeClient<'a> {
     }
 
     /// Like [`Self::status`], but first waits for handshakes, during which peers have temporary IDs.
-    pub async fn status_after_handshakes(&self) -> Result<(Vec<u8>, Facts), NodesError> {
+    pub async fn status_after_handshakes(&self) -> Result<(Vec<u8>, NodeFacts), NodesError> {
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         loop {
             let (text, facts) = self.status().await?;
@@ -198,8 +198,8 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    /// Returns the raw `CLUSTER NODES` output, and the server's `INFO` values, settings and ACL permissions as `Facts`.
-    pub async fn status(&self) -> Result<(Vec<u8>, Facts), NodesError> {
+    /// Returns the raw `CLUSTER NODES` output, and the server's `INFO` values, settings and ACL permissions as `NodeFacts`.
+    pub async fn status(&self) -> Result<(Vec<u8>, NodeFacts), NodesError> {
         let mut commands = vec![command(&["CLUSTER", "NODES"]), command(&["INFO"])];
         commands.extend(facts::SETTINGS.map(|name| command(&["CONFIG", "GET", name])));
         commands.push(command(&["CLUSTER", "INFO"]));

@@ -3,15 +3,15 @@
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
-use slotkeeper_core::domain::{Address, NodeId, ServerVersion, inflect};
+use slotkeeper_core::domain::{Address, Durability, NodeFacts, NodeId, ServerVersion, inflect};
 
 use super::{CONCURRENCY, Servers};
-use crate::nodes::{Discovery, Durability, Facts, NodesError};
+use crate::nodes::{Discovery, NodesError};
 
 struct NodeStatus {
     at: Address,
     view: View,
-    facts: Facts,
+    facts: NodeFacts,
 }
 
 impl NodeStatus {

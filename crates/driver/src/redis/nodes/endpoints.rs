@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use redis::Value;
-use slotkeeper_core::domain::{Address, Host, NodeId, Topology};
+use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology};
 use tokio::time::{Instant, sleep};
 
 use super::join::can_reach;
 use super::{CONCURRENCY, Servers};
 use crate::drift::{has_expected_id, misaddressed};
-use crate::nodes::{Depth, Endpoints, LeaseGuard, NodesError, Survey};
+use crate::nodes::{Depth, LeaseGuard, NodesError, Survey};
 use crate::redis::conn::reply::{fields, text};
 
 /// How long the peers may take to learn a node's address.

@@ -1,8 +1,9 @@
-//! Parses [`Facts`] from `INFO` and `CONFIG GET` replies.
+//! Parses [`NodeFacts`] from `INFO` and `CONFIG GET` replies.
 
 use std::collections::BTreeMap;
 
-use crate::nodes::{Durability, Facts};
+use slotkeeper_core::domain::{Durability, NodeFacts};
+
 use crate::redis::conn::reply::field;
 
 /// The server settings that are read with `CONFIG GET`.
@@ -44,9 +45,9 @@ pub(super) fn command_of(words: &str) -> String {
     words.split(' ').take(length).collect::<Vec<_>>().join(" ")
 }
 
-/// Builds `Facts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
-/// [`Facts::unknown`].
-pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts {
+/// Builds `NodeFacts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
+/// [`NodeFacts::unknown`].
+pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeFacts {
     let number = |name: &str| field(info, name).and_then(|text| text.parse().ok());
     let flag = |name: &str| field(info, name) == Some("1");
     let is_replica = field(info, "role") == Some("slave");
@@ -56,13 +57,11 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
     };
     // On a replica, read `slave_repl_offset`, which shows how much of the replication stream it has applied.
     let offset = if is_replica { number("slave_repl_offset") } else { number("master_repl_offset") };
-    Facts {
+    NodeFacts {
         run_id: field(info, "run_id").unwrap_or_default().to_owned(),
         server: server.to_owned(),
         version: version.unwrap_or_default().to_owned(),
         cluster: flag("cluster_enabled"),
-        serves: None,
-        endpoints: None,
         loading: flag("loading"),
         keys: databases(info).values().sum(),
         used_bytes: number("used_memory").unwrap_or(0),
@@ -75,14 +74,12 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
         durability: durability(flag("aof_enabled"), settings),
         replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),
         node_timeout_ms: settings.get("cluster-node-timeout").and_then(|value| value.parse().ok()),
-        user: None,
-        denied: Vec::new(),
-        acl_hidden: false,
         unknown: unknown(info, settings),
+        ..NodeFacts::default()
     }
 }
 
-/// The entry in [`Facts::unknown`] that means that `INFO` did not report the key count.
+/// The entry in [`NodeFacts::unknown`] that means that `INFO` did not report the key count.
 pub(super) const KEYSPACE: &str = "keyspace";
 
 fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
@@ -139,7 +136,7 @@ mod tests {
     #[test]
     fn parses_primary_and_replica_info() {
         let facts = of(PRIMARY, &settings(&[("appendfsync", "always"), ("cluster-node-timeout", "15000")]));
-        let expected = Facts {
+        let expected = NodeFacts {
             run_id: "abc".to_owned(),
             server: "redis".to_owned(),
             version: "7.0.15".to_owned(),
@@ -150,7 +147,7 @@ mod tests {
             durability: Durability::Always,
             node_timeout_ms: Some(15000),
             unknown: vec!["save", "cluster-allow-replica-migration"],
-            ..Facts::default()
+            ..NodeFacts::default()
         };
         assert_eq!(facts, expected);
         let replica = "valkey_version:8.1.0\r\nredis_version:7.2.4\r\nrole:slave\r\nmaster_link_status:down\r\n\

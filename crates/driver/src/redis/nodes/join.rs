@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Role, View};
-use slotkeeper_core::domain::{Address, NodeId, Topology, plural};
+use slotkeeper_core::domain::{Address, Durability, NodeFacts, NodeId, Topology, plural};
 use tokio::time::{Instant, sleep};
 
 use super::super::method;
@@ -16,7 +16,7 @@ use super::client::to_nodes_error;
 use super::facts::KEYSPACE;
 use super::members::{check_last_copy, has_expected_id, live_shards, members};
 use super::{CONCURRENCY, Servers, nodes_of};
-use crate::nodes::{Candidate, Depth, Durability, Facts, LeaseGuard, NodeReport, NodesError, Survey};
+use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey};
 
 /// How long the nodes may take to learn of a new node or its role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,7 +59,7 @@ pub(super) async fn inspect(
 fn check_candidate(
     address: &Address,
     view: &View,
-    facts: &Facts,
+    facts: &NodeFacts,
     members: &BTreeSet<&NodeId>,
     newcomers: &BTreeSet<NodeId>,
 ) -> Result<(NodeId, bool), NodesError> {
@@ -122,7 +122,7 @@ pub(super) fn bus_port(text: &[u8]) -> Option<u16> {
     digits.parse().ok().filter(|port| *port > 0)
 }
 
-fn operator_notes(address: &Address, facts: &Facts) -> Vec<String> {
+fn operator_notes(address: &Address, facts: &NodeFacts) -> Vec<String> {
     let mut notes = Vec::new();
     if facts.durability != Durability::Always {
         notes.push(format!("a crash can lose writes on {address}: {}", facts.durability.as_str()));
@@ -406,15 +406,15 @@ mod tests {
     const ME: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
     const OTHER: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
 
-    fn facts() -> Facts {
-        Facts { cluster: true, version: "7.0.15".to_owned(), ..Facts::default() }
+    fn facts() -> NodeFacts {
+        NodeFacts { cluster: true, version: "7.0.15".to_owned(), ..NodeFacts::default() }
     }
 
-    fn check(text: &str, facts: &Facts, members: &[&str]) -> Result<bool, String> {
+    fn check(text: &str, facts: &NodeFacts, members: &[&str]) -> Result<bool, String> {
         check_together(text, facts, members, &[])
     }
 
-    fn check_together(text: &str, facts: &Facts, members: &[&str], newcomers: &[&str]) -> Result<bool, String> {
+    fn check_together(text: &str, facts: &NodeFacts, members: &[&str], newcomers: &[&str]) -> Result<bool, String> {
         let ids = |ids: &[&str]| ids.iter().map(|id| NodeId::new(id).unwrap()).collect::<BTreeSet<_>>();
         let (members, newcomers) = (ids(members), ids(newcomers));
         let view = view(text.as_bytes(), None).unwrap();
@@ -432,16 +432,16 @@ mod tests {
         let removed = format!("{other}{} 10.0.0.3:7@10007 master,fail - 0 0 0 disconnected\n", "c".repeat(40));
         let owns = alone.replace("connected", "connected 0-9");
         for (text, facts, members, expected) in [
-            (&alone, Facts { cluster: false, ..facts() }, vec![], "not in cluster mode"),
-            (&alone, Facts { loading: true, ..facts() }, vec![], "still loading"),
-            (&alone, Facts { version: "3.2.12".to_owned(), ..facts() }, vec![], "3.2.12"),
-            (&alone, Facts { version: String::new(), ..facts() }, vec![], "version \"\""),
+            (&alone, NodeFacts { cluster: false, ..facts() }, vec![], "not in cluster mode"),
+            (&alone, NodeFacts { loading: true, ..facts() }, vec![], "still loading"),
+            (&alone, NodeFacts { version: "3.2.12".to_owned(), ..facts() }, vec![], "3.2.12"),
+            (&alone, NodeFacts { version: String::new(), ..facts() }, vec![], "version \"\""),
             (&alone, facts(), vec![ME], "already in the cluster"),
             (&other, facts(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
             (&removed, facts(), vec![OTHER], "is not a member; run `redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
             (&owns, facts(), vec![], "it has 10 slots: empty it"),
-            (&owns, Facts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys: empty it"),
-            (&alone, Facts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),
+            (&owns, NodeFacts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys: empty it"),
+            (&alone, NodeFacts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),
         ] {
             let reason = check(text, &facts, &members).unwrap_err();
             assert!(reason.contains(expected) && reason.contains("10.0.0.9:7"), "{reason}");
@@ -450,7 +450,7 @@ mod tests {
             "{ME} 10.0.0.9:7@10007 myself,slave {OTHER} 0 0 0 connected\n{OTHER} 10.0.0.1:7@10007 master - 0 0 0 \
              connected\n"
         );
-        assert_eq!(check(&replica, &Facts { keys: 3, ..facts() }, &[OTHER]), Ok(true));
+        assert_eq!(check(&replica, &NodeFacts { keys: 3, ..facts() }, &[OTHER]), Ok(true));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join};
 use futures::stream;
-use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
+use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology};
 use tokio::time::timeout;
 
 use self::client::NodeClient;
@@ -27,9 +27,7 @@ pub(super) use self::vitals::read_vitals;
 use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::method;
-use crate::nodes::{
-    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Sample, Survey,
-};
+use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Survey};
 
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);

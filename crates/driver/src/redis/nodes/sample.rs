@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
-use slotkeeper_core::domain::{Address, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{Address, LargeKey, Sample, Slot, SlotSet, Topology};
 use tokio::time::timeout;
 
 use super::client::NodeClient;
 use super::facts::databases;
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, Servers};
-use crate::nodes::{LargeKey, NodesError, Sample};
+use crate::nodes::NodesError;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::reply::{bytes, command, field, list, number, text};
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures::future::join;
 use slotkeeper_cluster_nodes::{adopt, view};
 use slotkeeper_core::domain::{
-    Address, ClusterId, Host, Node, NodeId, NodeState, ShardState, Topology, TopologyShard, Version, Weight,
+    Address, ClusterId, Host, Node, NodeFacts, NodeId, NodeState, ShardState, Topology, TopologyShard, Version, Weight,
 };
 use tokio::time::{Instant, sleep};
 
 use super::leave::check;
 use super::members::{check_last_copy, members};
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, UNREACHABLE_CONCURRENCY, nodes_of};
-use crate::nodes::{Depth, Facts, NodeReport, NodeSurvey, NodesError, Survey};
+use crate::nodes::{Depth, NodeReport, NodeSurvey, NodesError, Survey};
 use crate::redis::config::{Credentials, Secret, Settings};
 use crate::redis::conn::pool::ConnectionPool;
 
@@ -66,7 +66,7 @@ fn printed_by(id: &str, text: &str) -> String {
 fn survey(topology: &Topology, text: &str, (one, own): (&str, &str)) -> Survey {
     let nodes = nodes_of(topology).map(|(id, address)| {
         let text = if id.as_str() == one { own.to_owned() } else { printed_by(id.as_str(), text) };
-        let report = Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts: Facts::default() });
+        let report = Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts: NodeFacts::default() });
         (id.clone(), NodeSurvey { address, report })
     });
     Survey { nodes: nodes.collect() }

@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Action, ActionKind, CheckLevel, Drift, DriftKind, DriverKind, NodeId, PlanBody, Slot};
+use slotkeeper_core::domain::{
+    Action, ActionKind, CheckLevel, Drift, DriftKind, DriverKind, Durability, LargeKey, NodeFacts, NodeId, PlanBody,
+    Slot,
+};
 
 use super::{BALANCE, Cluster, id, limits, range};
-use crate::{Facts, NodeFacts, ReviewInput, check_repair, checks, obstacles, repair};
+use crate::{Facts, ReviewInput, check_repair, checks, obstacles, repair};
 
 /// Returns three equal shards and an empty one, all with healthy nodes.
 fn healthy_cluster() -> (Cluster, Facts) {
@@ -19,6 +22,7 @@ fn healthy_cluster() -> (Cluster, Facts) {
         let healthy = NodeFacts {
             address: node.to_string(),
             version: "7.0.15".to_owned(),
+            durability: Durability::Always,
             offset: 1 << 30,
             link_up,
             replica_migration: Some(false),
@@ -28,8 +32,9 @@ fn healthy_cluster() -> (Cluster, Facts) {
         };
         facts.nodes.insert(node, healthy);
     }
-    facts.sample.keys = Slot::all().map(|slot| (slot, 2)).collect();
-    facts.sample.measured = (100, 100 << 10);
+    facts.sample.keys = Slot::all().map(|slot| (slot.get(), 2)).collect();
+    facts.sample.measured = 100;
+    facts.sample.bytes = 100 << 10;
     (cluster, facts)
 }
 
@@ -264,7 +269,7 @@ fn each_condition_is_reported_at_its_level() {
             Warn,
             "a crash can lose writes: s-0003 (appendfsync everysec)",
             false,
-            Box::new(|f| node(f, 3).lossy = Some("appendfsync everysec".to_owned())),
+            Box::new(|f| node(f, 3).durability = Durability::EverySecond),
         ),
         (
             "acl-permissions",
@@ -329,7 +334,7 @@ fn each_condition_is_reported_at_its_level() {
             "slot 5: \"cart\" 65 MiB",
             true,
             Box::new(|f| {
-                f.sample.largest.push((Slot::at(5), "cart".to_owned(), 65 << 20));
+                f.sample.largest.push(LargeKey { slot: 5, name: "cart".to_owned(), bytes: 65 << 20 });
             }),
         ),
         // 4096 slots of two keys of one KiB each are 8 MiB.

@@ -1,11 +1,11 @@
 //! Tests for review warnings and acknowledgements.
 
 use slotkeeper_core::domain::{
-    Goal, Limits, LoadMetric, PlacedShard, Placement, PlacementGoal, Spread, Statistics, Tolerance,
+    Goal, Limits, LoadMetric, PlacedShard, Placement, PlacementGoal, Sample, Spread, Statistics, Tolerance,
 };
 
 use super::*;
-use crate::{SampleFacts, unacknowledged, with_leading_waves};
+use crate::{unacknowledged, with_leading_waves};
 
 /// Returns the text of the named check.
 fn text_of(cluster: &Cluster, body: &PlanBody, facts: &Facts, name: &str) -> String {
@@ -33,7 +33,7 @@ fn expected_eviction_requires_acknowledgement() {
 #[test]
 fn repair_includes_the_big_key_check() {
     let (cluster, mut facts) = healthy_cluster();
-    facts.sample = SampleFacts::default();
+    facts.sample = Sample::default();
     let body = repair(&cluster.input(), &[(Slot::at(5), id(0))].into(), &limits()).unwrap();
     let text = text_of(&cluster, &body, &facts, "big-key");
     assert!(text.starts_with("no keys were sampled: keys above 64 MiB"), "{text}");
@@ -46,7 +46,7 @@ fn key_that_blocks_for_half_the_node_timeout_needs_an_ack() {
     let (cluster, mut facts) = healthy_cluster();
     let body = cluster.plan(BALANCE);
     let missing_acks = |facts: &Facts| unacknowledged(&body, &cluster.shards, facts, &BTreeSet::new());
-    facts.sample.largest.push((Slot::at(5), "cart".to_owned(), 50_000_000));
+    facts.sample.largest.push(LargeKey { slot: 5, name: "cart".to_owned(), bytes: 50_000_000 });
     assert_eq!(missing_acks(&facts), [""; 0]);
     assert_eq!(text_of(&cluster, &body, &facts, "big-key"), "none of 100 keys sampled is above 64 MiB");
     node(&mut facts, 3).node_timeout_ms = Some(3_000);

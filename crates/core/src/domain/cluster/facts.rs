@@ -1,0 +1,170 @@
+//! What drivers read from the data nodes, and preflight checks evaluate.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::domain::{Address, Host, ShardId, Slot};
+
+/// The observed state of one node.
+///
+/// A driver reads the server's status and configuration. The controller then sets `address`, `unreachable`, `lost`,
+/// `alive` and `missed_s`, which also depend on the topology and on other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
+pub struct NodeFacts {
+    /// The address at which clients connect to the node.
+    pub address: String,
+    /// The reason why the node is unavailable. If set, only `address`, `lost` and `alive` are meaningful.
+    pub unreachable: Option<String>,
+    /// Whether the node is marked as lost.
+    pub lost: bool,
+    /// Whether the node is running despite being marked as lost.
+    pub alive: bool,
+    /// The seconds of writes that this replica missed. `None` if it was in sync, and [`u64::MAX`] if unknown.
+    pub missed_s: Option<u64>,
+    /// A random ID that changes on every restart.
+    pub run_id: String,
+    /// `redis` or `valkey`.
+    pub server: String,
+    /// The server version.
+    pub version: String,
+    /// Whether cluster mode is enabled.
+    pub cluster: bool,
+    /// Whether `CLUSTER INFO` reports `cluster_state:ok`, if known.
+    pub serves: Option<bool>,
+    /// The server's addresses, if known.
+    pub endpoints: Option<Endpoints>,
+    /// Whether the server is loading its data from disk.
+    pub loading: bool,
+    /// The number of keys in all databases.
+    pub keys: u64,
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// `maxmemory` in bytes, or 0 if unlimited.
+    pub max_bytes: u64,
+    /// The host's memory in bytes, or 0 if unknown.
+    pub host_bytes: u64,
+    /// Whether `maxmemory-policy` is one of the `allkeys-*` policies.
+    pub evicts: bool,
+    /// The replication offset in bytes.
+    pub offset: u64,
+    /// Whether the replication link is up. `None` for a primary.
+    pub link_up: Option<bool>,
+    /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
+    /// it was never up.
+    pub link_lost_ms: Option<u64>,
+    /// The persistence level.
+    pub durability: Durability,
+    /// `cluster-allow-replica-migration`, if known.
+    pub replica_migration: Option<bool>,
+    /// `cluster-node-timeout`, if known.
+    pub node_timeout_ms: Option<u64>,
+    /// The controller's ACL user.
+    pub user: Option<String>,
+    /// Commands that the controller needs but that its ACL user may not run.
+    pub denied: Vec<String>,
+    /// True if the controller could not check the permissions of its ACL user.
+    pub acl_hidden: bool,
+    /// The settings and `INFO` fields that could not be read.
+    pub unknown: Vec<&'static str>,
+}
+
+/// The addresses at which clients and peers reach a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoints {
+    /// The address that clients should use, or `None` if the server's settings could not be read.
+    pub preferred: Option<Address>,
+    /// The valid hosts of this server. A peer that lists another host for it in `CLUSTER NODES` has an outdated
+    /// address.
+    pub hosts: Vec<Host>,
+    /// The IP address for cluster bus connections: the one that the server announces, or else the one that the
+    /// controller connected to.
+    pub bus_ip: IpAddr,
+    /// The cluster bus port, if reported.
+    pub bus_port: Option<u16>,
+}
+
+/// A server's persistence level, from weakest to strongest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Durability {
+    /// The persistence settings could not be read.
+    #[default]
+    Unknown,
+    /// Nothing is written to disk.
+    None,
+    /// A crash loses the writes since the last snapshot.
+    Snapshots,
+    /// A crash loses the writes that the operating system has not flushed.
+    System,
+    /// A crash loses about one second of writes.
+    EverySecond,
+    /// A crash loses no acknowledged write.
+    Always,
+}
+
+impl Durability {
+    /// Describes the level in terms of the server configuration.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "persistence settings unknown",
+            Self::None => "no persistence",
+            Self::Snapshots => "snapshots only",
+            Self::System => "appendfsync no",
+            Self::EverySecond => "appendfsync everysec",
+            Self::Always => "appendfsync always",
+        }
+    }
+}
+
+/// Key counts and sampled key sizes for a set of slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sample {
+    /// The key count of each requested slot.
+    pub keys: BTreeMap<u16, u64>,
+    /// The estimated size of each slot in bytes, if available.
+    pub slot_bytes: BTreeMap<u16, u64>,
+    /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
+    pub slot_busy_us: BTreeMap<u16, u64>,
+    /// The number of keys whose size was measured.
+    pub measured: u64,
+    /// The total size of the measured keys.
+    pub bytes: u64,
+    /// The largest measured keys, in descending order of size.
+    pub largest: Vec<LargeKey>,
+    /// A lower bound on the keys that a shard's primary holds in slots that it does not own. Known only for shards
+    /// whose slots were all requested.
+    pub stray_keys: BTreeMap<ShardId, u64>,
+    /// One message per shard that could not be sampled.
+    pub errors: Vec<String>,
+}
+
+impl Sample {
+    /// Returns the total key count of `slots`, or `None` if any of them was not counted.
+    #[must_use]
+    pub fn keys_in(&self, slots: impl IntoIterator<Item = Slot>) -> Option<u64> {
+        slots.into_iter().map(|slot| self.keys.get(&slot.get()).copied()).sum()
+    }
+
+    /// Estimates the total bytes of that many `keys` from the mean sampled key size. Returns `None` if there are keys
+    /// but none was measured.
+    #[must_use]
+    pub fn bytes_of(&self, keys: u64) -> Option<u64> {
+        match (keys, self.measured) {
+            (0, _) => Some(0),
+            (_, 0) => None,
+            _ => u64::try_from(u128::from(keys) * u128::from(self.bytes) / u128::from(self.measured)).ok(),
+        }
+    }
+}
+
+/// A key and its size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LargeKey {
+    /// The key's slot.
+    pub slot: u16,
+    /// The key name, escaped and truncated.
+    pub name: String,
+    /// The size reported by `MEMORY USAGE`.
+    pub bytes: u64,
+}
