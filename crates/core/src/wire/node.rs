@@ -53,77 +53,62 @@ pub struct NodeView {
     pub health: Option<NodeHealthView>,
 }
 
-/// A node to add.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct NodeSpec {
-    /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub name: Option<NodeId>,
-    /// Host name or IP address that clients connect to.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
-    pub host: Host,
-    /// Client port.
-    #[cfg_attr(feature = "openapi", schema(value_type = u16, minimum = 1, maximum = 65535))]
-    pub port: NonZeroU16,
-    /// Failure domain.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub zone: Option<Zone>,
-    /// Weight of the new shard. Defaults to 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
-    pub weight: Option<Weight>,
-    /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub shard: Option<ShardId>,
-    /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or the `HOST:PORT` of a
-    /// node, which can be a primary that the same request adds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub replica_of: Option<ShardRef>,
+/// Defines a request that has the fields of a new node, followed by `$fields`. `#[serde(flatten)]` would not do: it does
+/// not support `deny_unknown_fields`, and its errors do not name the invalid field.
+macro_rules! node_request {
+    ($(#[$doc:meta])* $name:ident { $($fields:tt)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+        #[serde(deny_unknown_fields)]
+        pub struct $name {
+            /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+            pub name: Option<NodeId>,
+            /// Host name or IP address that clients connect to.
+            #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
+            pub host: Host,
+            /// Client port.
+            #[cfg_attr(feature = "openapi", schema(value_type = u16, minimum = 1, maximum = 65535))]
+            pub port: NonZeroU16,
+            /// Failure domain.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+            pub zone: Option<Zone>,
+            /// Weight of the new shard. Defaults to 1.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
+            pub weight: Option<Weight>,
+            /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+            pub shard: Option<ShardId>,
+            /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or the `HOST:PORT`
+            /// of a node, which can be a primary that the same request adds.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+            pub replica_of: Option<ShardRef>,
+            $($fields)*
+        }
+    };
 }
 
-/// Adds a node and optionally proposes a plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct NodeAdd {
-    /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub name: Option<NodeId>,
-    /// Host name or IP address that clients connect to.
-    #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
-    pub host: Host,
-    /// Client port.
-    #[cfg_attr(feature = "openapi", schema(value_type = u16, minimum = 1, maximum = 65535))]
-    pub port: NonZeroU16,
-    /// Failure domain.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub zone: Option<Zone>,
-    /// Weight of the new shard. Defaults to 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::WeightNumber>))]
-    pub weight: Option<Weight>,
-    /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
-    pub shard: Option<ShardId>,
-    /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or a node's `HOST:PORT`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub replica_of: Option<ShardRef>,
-    /// Whether to also propose a plan. Defaults to `true`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub propose: Option<bool>,
-    /// Reason to record in the plan and the audit log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Text>,
+node_request! {
+    /// A node to add.
+    NodeSpec {}
+}
+
+node_request! {
+    /// Adds a node and optionally proposes a plan.
+    NodeAdd {
+        /// Whether to also propose a plan. Defaults to `true`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub propose: Option<bool>,
+        /// Reason to record in the plan and the audit log.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub reason: Option<Text>,
+    }
 }
 
 /// Updates a node. Omitted fields are unchanged.
