@@ -1,7 +1,7 @@
 //! The controller's error type.
 
 use slotkeeper_core::domain::Rejection;
-use slotkeeper_planner::PlanError;
+use slotkeeper_planner::{AssemblyError, PlanError};
 
 use crate::raft::{COMMAND_MAX_BYTES, RaftError};
 
@@ -26,6 +26,15 @@ pub enum ControlError {
     /// The verifier rejected the planner's output. This is a bug, and nothing was proposed.
     #[error("internal error: the plan failed verification: {}", .0.join("; "))]
     PlanDefect(Vec<String>),
+}
+
+impl From<AssemblyError> for ControlError {
+    fn from(error: AssemblyError) -> Self {
+        match error {
+            AssemblyError::Planning(error) => Self::Planning(error),
+            AssemblyError::Defect(violations) => Self::PlanDefect(violations),
+        }
+    }
 }
 
 impl From<RaftError> for ControlError {

@@ -9,7 +9,8 @@
 //! 3. `schedule` groups the moves into actions and waves.
 //! 4. `verify` checks the result independently, and `review` reports operational risks.
 //!
-//! `placement` assigns replicas and primaries to hosts. See `docs/internals/planner.md` for the guarantees.
+//! `placement` assigns replicas and primaries to hosts, and `assemble` combines both into one verified plan. See
+//! `docs/internals/planner.md` for the guarantees.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +22,7 @@ use slotkeeper_core::domain::{
     Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
 };
 
+mod assemble;
 mod error;
 mod explain;
 mod load;
@@ -36,11 +38,12 @@ mod select;
 mod tolerance_curve;
 mod verify;
 
+pub use assemble::{AssemblyError, AssemblyInput, assemble};
 pub use error::{Change, PlacementError, PlanError, Remedy, Setting};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use repair::repair;
-pub use revert::{revert, with_leading_actions, with_leading_waves};
+pub use revert::{revert, with_leading_waves};
 pub use review::facts::Facts;
 pub use review::migration::{METHOD_CHECK, NO_ROLLBACK_CHECK};
 pub use review::preflight::{obstacles, unacknowledged};

@@ -62,15 +62,6 @@ fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16,
     if input.lost.contains(shard) { Err(error("is lost")) } else { Ok(index) }
 }
 
-/// Prepends one wave of actions that move no slots, such as promotions.
-///
-/// # Panics
-/// Panics if an action in `leading` moves slots.
-#[must_use]
-pub fn with_leading_actions(body: PlanBody, leading: Vec<ActionKind>) -> PlanBody {
-    with_leading_waves(body, vec![leading])
-}
-
 /// Prepends the non-empty waves in `leading` and renumbers the actions.
 ///
 /// # Panics

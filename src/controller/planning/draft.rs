@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, NodeId, NodeRepair,
+    Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, Node, NodeId, NodeRepair,
     NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
-use slotkeeper_planner::{self as planner, Facts, Input, PlacementInput, PlanError, ReviewInput};
+use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Facts, Input, PlanError, ReviewInput};
 
 use super::history;
 use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
@@ -60,26 +60,23 @@ pub fn draft(
     check_statistics_age(statistics, now)?;
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
     let facts = observations.map(|observations| &observations.facts);
+    let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
     let mut body = match &propose.reverts {
         None if propose.repair => repair(cluster, &input, &limits, observations)?,
         Some(reverted) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
-        None => run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?,
+        None => run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?,
     };
     if body.actions.is_empty() {
-        let mut reason = body.no_plan_reason.unwrap_or_else(|| "every shard has its share".to_owned());
-        if body.placement.is_some() {
-            reason += ", and replica placement already meets the goal";
-        }
+        let reason = body.no_plan_reason.unwrap_or_else(|| "every shard has its share".to_owned());
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
     if propose.limits.is_none() && body.allows_large_actions(cluster.driver) != large_actions {
         limits.slots_per_move =
             if large_actions { cluster.policy.limits.slots_per_move } else { Limits::SLOTS_PER_MOVE_MAX };
-        body = run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?;
+        body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?;
     }
     estimate(&mut body, observations);
     body.summary.eta_seconds = planner::eta_seconds(&body, &limits, cluster.driver);
-    let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
     let checks = planner::checks(&ReviewInput {
         input,
         nodes: &nodes,
@@ -143,30 +140,22 @@ fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result
 /// Plans the role changes and slot moves for a goal, and verifies the result.
 fn plan_goal(
     cluster: &Cluster,
-    input: &Input<'_>,
+    input: Input<'_>,
+    nodes: &BTreeMap<&NodeId, &Node>,
     propose: &Propose,
     limits: &Limits,
     facts: Option<&Facts>,
-) -> Result<PlanBody, ControlError> {
-    let memory = history::owner_history(cluster, None);
-    let objective = propose.choice.objective.unwrap_or_default();
-    let body = planner::plan_with_history(input, propose.goal, objective, limits, &memory)?;
-    let Some(goal) = propose.placement else {
-        let body = planner::with_leading_actions(body, promotions(cluster, facts, |_| true));
-        planner::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
-        return Ok(body);
-    };
-    let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
-    let members = PlacementInput { shards: input.shards, nodes: &nodes };
-    let placed = planner::place(&members, goal)?;
-    // `planner::place` ignores draining shards, so add the promotions that replace their lost primaries here.
-    let mut waves = vec![promotions(cluster, facts, |shard| shard.state == ShardState::Draining)];
-    waves.extend(placed.waves);
-    let mut body = planner::with_leading_waves(body, waves);
-    body.placement = Some(placed.placement);
-    planner::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
-    planner::check_placement(&members, goal, &body).map_err(ControlError::PlanDefect)?;
-    Ok(body)
+) -> Result<PlanBody, AssemblyError> {
+    planner::assemble(&AssemblyInput {
+        input,
+        nodes,
+        goal: propose.goal,
+        objective: propose.choice.objective.unwrap_or_default(),
+        placement: propose.placement,
+        limits,
+        history: &history::owner_history(cluster, None),
+        promotions: &promotions(cluster, facts),
+    })
 }
 
 /// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
@@ -404,8 +393,8 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
 /// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
 /// draining, which is better than lost). Among replicas in the same state, a healthy one is preferred, and then the
 /// most up-to-date one.
-fn promotions(cluster: &Cluster, facts: Option<&Facts>, include: impl Fn(&Shard) -> bool) -> Vec<ActionKind> {
-    let shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| include(shard));
+fn promotions(cluster: &Cluster, facts: Option<&Facts>) -> Vec<ActionKind> {
+    let shards = cluster.shards.values().map(|shard| &shard.value);
     shards
         .filter_map(|shard| {
             let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;

@@ -63,7 +63,7 @@ fn infeasible_placement_reports_the_reason() {
     let hosts = run(&["plan", "create", "--offline", &path, "--replicas", "1", "--spread", "host"]);
     assert_eq!(hosts.code, 0, "{}", hosts.stderr);
     let output = hosts.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(output.contains("replicas are already placed as requested"), "{}", hosts.stdout);
+    assert!(output.contains("replica placement already meets the goal"), "{}", hosts.stdout);
     let few = run(&["plan", "create", "--offline", &path, "--replicas", "4", "--spread", "host"]);
     assert!(few.stderr.contains("5 nodes per shard require as many hosts"), "{}", few.stderr);
 }

@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::{BALANCE, Cluster, id, limits, range, weight};
-use crate::{PlanError, check, check_revert, plan, plan_for, revert, with_leading_actions};
+use crate::{PlanError, check, check_revert, plan, plan_for, revert, with_leading_waves};
 
 fn plan_error(cluster: &Cluster, goal: Goal) -> String {
     plan(&cluster.input(), goal, &limits()).unwrap_err().to_string()
@@ -249,18 +249,18 @@ fn promotions_run_in_a_separate_first_wave() {
     let mut cluster = Cluster::equal(3);
     let node = |name: &str| NodeId::new(name).unwrap();
     let promote = || vec![ActionKind::Promote { shard: id(0), from: node("s-0000"), to: node("r-1") }];
-    let alone = with_leading_actions(cluster.plan(BALANCE), promote());
+    let alone = with_leading_waves(cluster.plan(BALANCE), vec![promote()]);
     assert_eq!((alone.summary.waves, alone.no_plan_reason.as_ref()), (1, None));
     check(&cluster.input(), BALANCE, &limits(), &alone).unwrap();
     cluster.add(1);
-    let body = with_leading_actions(cluster.plan(BALANCE), promote());
+    let body = with_leading_waves(cluster.plan(BALANCE), vec![promote()]);
     check(&cluster.input(), BALANCE, &limits(), &body).unwrap();
     assert!(body.action(body.waves[0][0]).is_some_and(|first| first.kind == promote()[0]));
     let mut mixed = body.clone();
     let second = mixed.waves.remove(1);
     mixed.waves[0].extend(second);
     assert!(check(&cluster.input(), BALANCE, &limits(), &mixed).is_err());
-    assert_eq!(with_leading_actions(body.clone(), Vec::new()), body);
+    assert_eq!(with_leading_waves(body.clone(), vec![Vec::new()]), body);
 }
 
 /// Generates full-size tables with random slot ranges, weights, slot count bounds, pins, and draining or lost shards.

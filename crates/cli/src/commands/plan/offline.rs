@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Address, Base, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective,
-    PlacementGoal, Plan, PlanBody, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable,
-    Statistics, Tolerance, Weight,
+    PlacementGoal, Plan, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable, Statistics,
+    Tolerance, Weight,
 };
-use slotkeeper_planner::{self as planner, Input, PlacementError, PlacementInput, PlanError, ReviewInput};
+use slotkeeper_planner::{
+    self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, PlacementError, PlanError, ReviewInput,
+};
 
 use super::args::{CreateArgs, GoalKind, ObjectiveArg};
 use super::cluster_file::ClusterFile;
@@ -302,14 +304,14 @@ impl DesiredCluster {
         let ClusterFile { shards, table, .. } = &self.source;
         let lost = BTreeSet::new();
         let input = Input { table, shards, lost: &lost, statistics };
-        let body =
-            planner::plan_for(&input, goal, objective, limits).map_err(|error| CliError::invalid(error.to_string()))?;
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
-        let mut body = with_roles(body, self.promotions, &PlacementInput { shards, nodes: &nodes }, placement)?;
+        let history = &OwnerHistory::default();
+        let promotions = &self.promotions;
+        let assembly = AssemblyInput { input, nodes: &nodes, goal, objective, placement, limits, history, promotions };
+        let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
         }
-        planner::check(&input, goal, limits, &body).map_err(|violations| verification_error(&violations))?;
         body.summary.eta_seconds = planner::eta_seconds(&body, limits, driver);
         let checks = planner::checks(&ReviewInput {
             facts: None,
@@ -347,39 +349,15 @@ impl DesiredCluster {
     }
 }
 
-/// Inserts the actions that change primaries and replicas before the slot moves in `body`. If `goal` is set, computes
-/// these actions from it. Otherwise, uses `promotions`.
-fn with_roles(
-    body: PlanBody,
-    promotions: Vec<ActionKind>,
-    input: &PlacementInput<'_>,
-    goal: Option<PlacementGoal>,
-) -> Result<PlanBody, CliError> {
-    let Some(goal) = goal else { return Ok(planner::with_leading_actions(body, promotions)) };
-    let placed = planner::place(input, goal).map_err(|error| {
+fn assembly_error(error: &AssemblyError) -> CliError {
+    match error {
         // The planner's error explains how to set zones on a controller. Add how to set them with `--offline`.
-        let hint = if matches!(
-            error,
-            PlanError::Placement(PlacementError::ZonesUnknown { .. } | PlacementError::ZonesDiffer { .. })
-        ) {
-            "; with --offline, pass --zones FILE or --zone-pattern"
-        } else {
-            ""
-        };
-        CliError::invalid(format!("{error}{hint}"))
-    })?;
-    let mut body = planner::with_leading_waves(body, placed.waves);
-    if body.actions.is_empty() {
-        body.no_plan_reason =
-            body.no_plan_reason.map(|message| message + ", and replicas are already placed as requested");
+        AssemblyError::Planning(PlanError::Placement(
+            PlacementError::ZonesUnknown { .. } | PlacementError::ZonesDiffer { .. },
+        )) => CliError::invalid(format!("{error}; with --offline, pass --zones FILE or --zone-pattern")),
+        AssemblyError::Planning(_) => CliError::invalid(error.to_string()),
+        AssemblyError::Defect(_) => CliError::error(error.to_string()),
     }
-    body.placement = Some(placed.placement);
-    planner::check_placement(input, goal, &body).map_err(|violations| verification_error(&violations))?;
-    Ok(body)
-}
-
-fn verification_error(violations: &[String]) -> CliError {
-    CliError::error(format!("internal error: the plan failed verification: {}", violations.join("; ")))
 }
 
 /// Creates a shard for offline planning, with a placeholder primary named after it.

@@ -1,0 +1,72 @@
+//! Combines slot moves and role changes into one verified plan, for the controller and for offline plans alike.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{
+    ActionKind, Goal, Limits, Node, NodeId, Objective, PlacementGoal, PlanBody, ShardId, ShardState,
+};
+
+use crate::{
+    Input, OwnerHistory, PlacementInput, PlanError, check, check_placement, place, plan_with_history,
+    with_leading_waves,
+};
+
+/// A cluster and the goals to plan for.
+#[derive(Clone, Copy, Debug)]
+pub struct AssemblyInput<'a> {
+    /// The slot table and the shards.
+    pub input: Input<'a>,
+    /// The nodes of the shards.
+    pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
+    /// The goal for the slots.
+    pub goal: Goal,
+    /// Decides which slots move.
+    pub objective: Objective,
+    /// The goal for primaries and replicas, if any.
+    pub placement: Option<PlacementGoal>,
+    /// The rate and concurrency limits.
+    pub limits: &'a Limits,
+    /// The previous owners of the slots.
+    pub history: &'a OwnerHistory,
+    /// The promotions that replace draining or lost primaries. A placement goal overrides those of active shards.
+    pub promotions: &'a [ActionKind],
+}
+
+/// The reason why [`assemble`] returned no plan.
+#[derive(Debug, thiserror::Error)]
+pub enum AssemblyError {
+    /// The planner cannot reach a goal.
+    #[error(transparent)]
+    Planning(#[from] PlanError),
+    /// The verifier rejected the planner's output with these violations. This is a bug.
+    #[error("internal error: the plan failed verification: {}", .0.join("; "))]
+    Defect(Vec<String>),
+}
+
+/// Plans the role changes, followed by the slot moves, and verifies the result.
+///
+/// # Errors
+/// Returns the errors of [`plan_with_history`] and [`place`], and the violations that the verifier finds.
+pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError> {
+    let AssemblyInput { input, nodes, goal, objective, placement, limits, history, promotions } = *assembly;
+    let mut body = plan_with_history(&input, goal, objective, limits, history)?;
+    let mut waves = vec![promotions.to_vec()];
+    let members = PlacementInput { shards: input.shards, nodes };
+    if let Some(placement) = placement {
+        let placed = place(&members, placement)?;
+        // `place` chooses the primaries of active shards, but ignores draining shards.
+        let is_draining =
+            |id: &ShardId| input.shards.iter().any(|shard| shard.id == *id && shard.state == ShardState::Draining);
+        waves[0].retain(|kind| matches!(kind, ActionKind::Promote { shard, .. } if is_draining(shard)));
+        waves.extend(placed.waves);
+        body.placement = Some(placed.placement);
+        body.no_plan_reason =
+            body.no_plan_reason.map(|reason| reason + ", and replica placement already meets the goal");
+    }
+    let body = with_leading_waves(body, waves);
+    check(&input, goal, limits, &body).map_err(AssemblyError::Defect)?;
+    if let Some(placement) = placement {
+        check_placement(&members, placement, &body).map_err(AssemblyError::Defect)?;
+    }
+    Ok(body)
+}
