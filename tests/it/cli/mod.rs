@@ -1,5 +1,6 @@
 //! Tests that run the real binary without a controller.
 
+mod drift_hints;
 mod plan_files;
 mod compare;
 mod help;

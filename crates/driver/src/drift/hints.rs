@@ -58,7 +58,7 @@ pub const START_UNKNOWN_NODE: &str = "start that node, which may still have the 
     --replace --seed HOST:PORT`";
 
 /// Returns the command that assigns `slot` back to `owner`. It is safe only if no keys moved with the slot.
-pub fn restore_owner_command(slot: Slot, has_more: bool, address: &impl Display, owner: &NodeId) -> String {
+pub(crate) fn restore_owner_command(slot: Slot, has_more: bool, address: &impl Display, owner: &NodeId) -> String {
     let repeat = if has_more { " (repeat for each slot)" } else { "" };
     format!(
         "run `redis-cli --cluster call {address} CLUSTER SETSLOT {slot} NODE {owner} --cluster-only-masters`{repeat}"
@@ -66,6 +66,7 @@ pub fn restore_owner_command(slot: Slot, has_more: bool, address: &impl Display,
 }
 
 /// Returns the default hint for a kind of drift.
+#[must_use]
 pub const fn for_kind(kind: DriftKind) -> &'static str {
     match kind {
         DriftKind::StaleAddress => {
@@ -107,6 +108,7 @@ pub const fn for_kind(kind: DriftKind) -> &'static str {
 }
 
 /// Returns the hint for slots whose recorded owner is lost.
+#[must_use]
 pub const fn for_lost_owner(kind: DriftKind) -> &'static str {
     match kind {
         DriftKind::Uncovered => REASSIGN,

@@ -6,7 +6,7 @@
 
 mod addresses;
 mod claims;
-pub(super) mod hints;
+pub mod hints;
 mod index;
 mod members;
 mod open;
