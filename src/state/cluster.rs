@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant,
-    LOST_NODE_ACK, Moving, Node, NodeHealth, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role,
+    ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, HealthStatus,
+    Instant, LOST_NODE_ACK, Moving, Node, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role,
     Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
@@ -112,6 +112,22 @@ pub struct Cluster {
     /// The results of the health checks. Empty if the policy has no probe.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub health: SharedMap<NodeId, NodeHealth>,
+}
+
+/// The replicated health of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeHealth {
+    /// The current status.
+    pub status: HealthStatus,
+    /// Time of the last status change.
+    pub since: Instant,
+    /// The error that caused the status.
+    pub error: Option<String>,
+    /// The number of recent outages. Each one after the first doubles how long the node must pass its probes to become
+    /// healthy again.
+    pub outages: u8,
+    /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
+    pub ejected: bool,
 }
 
 /// A plan with its mutable lifecycle state.

@@ -23,7 +23,7 @@ pub use audit::{
 };
 pub use cluster::{
     Approval, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS, NODES_MAX,
-    PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+    NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
     AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MemberChange, ObservedAddress,

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionState, Address, FailoverMode, HealthStatus, NodeHealth, NodeId, NodeState, Plan, PlanId, PlanState,
-    Rejection, Role, SharedMap,
+    ActionState, Address, FailoverMode, HealthStatus, NodeId, NodeState, Plan, PlanId, PlanState, Rejection, Role,
+    SharedMap,
 };
 
 use super::discard::discard_pending;
 use super::{Context, Outcome, change, review, rollout};
-use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport};
+use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport, NodeHealth};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
 const STABLE_MS: u64 = 600_000;

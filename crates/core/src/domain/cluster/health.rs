@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Instant, Invalid, format_millis};
+use crate::domain::{Invalid, format_millis};
 
 /// The request with which the leader checks a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -68,22 +68,6 @@ pub enum HealthStatus {
     /// The node was not probed yet, the controller's configuration prevents a probe, or the node is a Redis replica
     /// whose replication link is down.
     Unknown,
-}
-
-/// The replicated health of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeHealth {
-    /// The current status.
-    pub status: HealthStatus,
-    /// Time of the last status change.
-    pub since: Instant,
-    /// The error that caused the status.
-    pub error: Option<String>,
-    /// The number of recent outages. Each one after the first doubles how long the node must pass its probes to become
-    /// healthy again.
-    pub outages: u8,
-    /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
-    pub ejected: bool,
 }
 
 impl ProbeKind {

@@ -19,7 +19,7 @@ pub use drift::{Drift, DriftKind};
 pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
 pub use facts::{Durability, Endpoints, LargeKey, NodeFacts, Sample};
-pub use health::{FailoverMode, HealthPolicy, HealthStatus, NodeHealth, ProbeKind};
+pub use health::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 pub use node::{Host, Node, NodeState};
 pub use policy::Policy;
 pub use server_version::{RdbVersion, ServerVersion};
