@@ -85,7 +85,8 @@ impl Cluster {
     /// fingerprint does not include these settings, so they are compared separately.
     fn changed_bounds(&self, planned: &ShardChange) -> Option<String> {
         let now = ShardBounds::from(&self.shards.get(&planned.id)?.value);
-        let (planned, id) = (&planned.bounds, &planned.id);
+        let id = &planned.id;
+        let planned = &planned.bounds;
         let shown = |bound: Option<u16>| bound.map_or_else(|| "none".to_owned(), |bound| bound.to_string());
         [("min_slots", planned.min_slots, now.min_slots), ("max_slots", planned.max_slots, now.max_slots)]
             .into_iter()

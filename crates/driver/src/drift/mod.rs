@@ -384,7 +384,8 @@ fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
     let mut drifts: Vec<Drift> = Vec::new();
     for (node, peers) in failed {
         let message = format!("{} is reachable, but is marked fail by {}", index.name(node), index.names(&peers));
-        let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
+        let shard = index.shard_of(node).cloned();
+        let node = Some(node.clone());
         drifts.push(Drift { node, shard, ..new_drift(DriftKind::MarkedFailed, message) });
     }
     // A primary that wrongly believes that a dead node owns a slot replies with `CLUSTERDOWN`. Skip such primaries:

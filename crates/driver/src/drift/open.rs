@@ -62,7 +62,8 @@ pub(super) fn on_replicas(index: &SurveyIndex<'_>, expected_changes: &ExpectedCh
             format!("{}: open on replica {replica}, but closed on its primary {primary}", format_slots(&slots));
         let hint =
             format!("CLUSTER SETSLOT {first} STABLE at {primary}{each}, which propagates to its replicas").into();
-        let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
+        let shard = index.shard_of(node).cloned();
+        let node = Some(node.clone());
         found.push(Drift { node, shard, slots, hint, ..new_drift(DriftKind::OpenAtReplica, message) });
     }
     found

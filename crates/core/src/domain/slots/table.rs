@@ -155,9 +155,10 @@ impl SlotTable {
 
     /// Splits the slots in `part` into the longest possible ranges that have a single owner or none.
     pub fn runs_in(&self, part: SlotRange) -> impl Iterator<Item = (Option<&ShardId>, SlotRange)> + '_ {
-        let first = part.first().index();
-        owner_runs(&self.owners[first..=part.last().index()]).map(move |(owner, slots)| {
-            let (first, last) = (Slot::at(first + slots.start), Slot::at(first + slots.end - 1));
+        let offset = part.first().index();
+        owner_runs(&self.owners[offset..=part.last().index()]).map(move |(owner, slots)| {
+            let first = Slot::at(offset + slots.start);
+            let last = Slot::at(offset + slots.end - 1);
             (self.shards.get(usize::from(owner)), SlotRange::new(first, last).expect("slot ranges are not empty"))
         })
     }
