@@ -53,8 +53,8 @@ pub struct NodeView {
     pub health: Option<NodeHealthView>,
 }
 
-/// Defines a request that has the fields of a new node, followed by `$fields`. `#[serde(flatten)]` would not do: it does
-/// not support `deny_unknown_fields`, and its errors do not name the invalid field.
+/// Defines a request that has the fields of a new node, followed by `$fields`. `#[serde(flatten)]` is unsuitable: it
+/// does not support `deny_unknown_fields`, and its errors do not name the invalid field.
 macro_rules! node_request {
     ($(#[$doc:meta])* $name:ident { $($fields:tt)* }) => {
         $(#[$doc])*

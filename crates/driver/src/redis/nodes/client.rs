@@ -198,7 +198,7 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    /// Returns the raw `CLUSTER NODES` output, and the server's `INFO` values, settings and ACL permissions as `NodeFacts`.
+    /// Returns the raw `CLUSTER NODES` output, and the server's `INFO` values, settings and ACL permissions.
     pub async fn status(&self) -> Result<(Vec<u8>, NodeFacts), NodesError> {
         let mut commands = vec![command(&["CLUSTER", "NODES"]), command(&["INFO"])];
         commands.extend(facts::SETTINGS.map(|name| command(&["CONFIG", "GET", name])));
