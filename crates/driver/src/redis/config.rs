@@ -78,6 +78,32 @@ pub enum MethodSetting {
     Classic,
 }
 
+/// The time limits of plan actions. The configuration file cannot change them.
+#[derive(Clone, Copy, Debug)]
+pub struct ActionTimeouts {
+    /// How long an action may make no progress before the attempt fails, for example because a node is unreachable.
+    /// The default lets operators see the failure within 30 s.
+    pub stall: Duration,
+    /// How long a server's atomic migration task may stay in one state that is normally brief before the attempt
+    /// fails. The default exceeds the servers' own `repl-timeout` of one minute.
+    pub task_stall: Duration,
+    /// How long an atomic migration task may continue after the rollout starts to abort or roll back.
+    pub abort_grace: Duration,
+    /// The delay before an atomic migration is retried, multiplied by the number of failures.
+    pub retry_delay: Duration,
+}
+
+impl Default for ActionTimeouts {
+    fn default() -> Self {
+        Self {
+            stall: Duration::from_secs(25),
+            task_stall: Duration::from_secs(90),
+            abort_grace: Duration::from_secs(10),
+            retry_delay: Duration::from_millis(500),
+        }
+    }
+}
+
 /// Settings of the driver.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -106,6 +132,8 @@ pub struct Settings {
     pub connect_timeout: Duration,
     /// The default timeout for a reply.
     pub call_timeout: Duration,
+    /// The time limits of plan actions.
+    pub action_timeouts: ActionTimeouts,
     /// Test hooks between migration steps.
     pub failpoints: Failpoints,
 }
@@ -124,6 +152,7 @@ impl Default for Settings {
             reply_bytes: 32 << 20,
             connect_timeout: Duration::from_secs(2),
             call_timeout: Duration::from_secs(5),
+            action_timeouts: ActionTimeouts::default(),
             failpoints: Failpoints::default(),
         }
     }

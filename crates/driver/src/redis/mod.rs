@@ -41,7 +41,7 @@ use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
 use self::actions::moved_keys::MovedKeys;
 use self::actions::roles;
-pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
+pub use self::config::{Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::conn::connection::Connection;
 pub(super) use self::conn::connection::resolve;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};

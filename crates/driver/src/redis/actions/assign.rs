@@ -31,8 +31,6 @@ use crate::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
 use crate::redis::throttle::{BatchSizer, ByteRateLimiter};
 use crate::{DriverError, Hint, Job, Reason};
 
-/// How long the action may make no progress before the attempt fails.
-const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for gossip to spread a slot's new owner before sending `CLUSTER SETSLOT NODE` to the other nodes.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +45,7 @@ pub(crate) struct SlotAssignment<'a> {
     pub(crate) limiter: Arc<ByteRateLimiter>,
     /// When this attempt first found a node that did not know the new owner.
     pub(crate) propagation_started: OnceLock<Instant>,
-    /// The number of key batches migrated and slots claimed so far. Each increase restarts `STALL_TIMEOUT`.
+    /// The number of key batches migrated and slots claimed so far. Each increase restarts the stall timeout.
     pub(crate) sent: AtomicU64,
     pub(crate) loss_check: Arc<LossCheck>,
 }
@@ -105,7 +103,7 @@ impl SlotAssignment<'_> {
                 Err(NodeError::Permanent(reason)) => {
                     return self.resolve_failure(kind, DriverError::Pause(reason)).await;
                 }
-                Err(NodeError::Transient(reason)) if start.elapsed() > STALL_TIMEOUT => {
+                Err(NodeError::Transient(reason)) if start.elapsed() > self.pool.settings().action_timeouts.stall => {
                     if !self.job.ending {
                         return Err(DriverError::Incomplete(reason));
                     }

@@ -30,9 +30,6 @@ use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
-/// How long a migration may make no progress before the attempt fails. The value is chosen so that operators see the
-/// failure within 30 s.
-const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The initial and maximum delay between probes that show no progress.
@@ -220,7 +217,7 @@ impl<'a> ClassicMigration<'a> {
     async fn drive(&mut self, slots: &[Slot], destination: Destination) -> Result<(), Stall> {
         let mut remaining: Vec<Slot> = slots.to_vec();
         let mut obstacles = PendingObstacles::new();
-        // If the source or target is already unreachable, measure `STALL_TIMEOUT` from the start of that outage.
+        // If the source or target is already unreachable, measure the stall timeout from the start of that outage.
         let outages = [self.from, self.to].map(|shard| self.pool.unreachable_since(&shard.primary));
         let mut since = outages[0].min(outages[1]);
         let mut delay = BACKOFF.0;
@@ -264,7 +261,7 @@ impl<'a> ClassicMigration<'a> {
                 Err(error) => last_error = Some(error),
             }
             let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
-            if since.elapsed() >= STALL_TIMEOUT || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
+            if since.elapsed() >= self.pool.settings().action_timeouts.stall || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
                 return Err(self.stall(&remaining, last_error.as_ref(), &obstacles));
             }
             hints::report_wait(self.job, since, || self.stall(&remaining, last_error.as_ref(), &obstacles).reason);

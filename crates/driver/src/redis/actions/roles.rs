@@ -15,8 +15,6 @@ use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
-/// How long a role change may stall before the attempt fails.
-const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +52,7 @@ pub(crate) async fn promote(
         if requested_at.is_some_and(|at| at.elapsed() > Duration::from_secs(6)) {
             requested_at = None;
         }
-        if start.elapsed() > STALL_TIMEOUT {
+        if start.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become the primary of shard {}", shard.id));
             return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
         }
@@ -277,7 +275,7 @@ pub(crate) async fn set_replica_of(
             }
             Err(NodeError::Permanent(reason)) => return Err(abandon(pool, job, node, shard, reason).await),
         };
-        if since.elapsed() > STALL_TIMEOUT {
+        if since.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
             let is_ending = job.ending || job.is_ending();
             return Err(if is_ending {

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::cancel::cancel_failed_exports;
 use super::protocol::Dialect;
-use super::{POLL_INTERVAL, STALL_TIMEOUT};
+use super::POLL_INTERVAL;
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
@@ -46,7 +46,7 @@ impl DialectCache {
                     job.progress.set_waiting(job.action.id, None);
                     return dialect;
                 }
-                Err(NodeError::Transient(reason)) if since.elapsed() < STALL_TIMEOUT => {
+                Err(NodeError::Transient(reason)) if since.elapsed() < pool.settings().action_timeouts.stall => {
                     hints::report_wait(job, since, || reason);
                 }
                 Err(_) => return None,

@@ -37,19 +37,9 @@ use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::throttle::ByteRateLimiter;
 use crate::{Direction, DriverError, Job, Reason, Transfer};
 
-/// The attempt fails if a node is unreachable for this long, or if only one of the two nodes reports the new owner for
-/// this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
-/// How long a server's migration task may stay in one state that is normally brief before the attempt fails. This
-/// exceeds the servers' own `repl-timeout` of one minute.
-const TASK_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 90 });
-/// How long a task may continue after the rollout starts to abort or roll back.
-const ABORT_GRACE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 /// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
 /// step.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// The delay before a retry, multiplied by the number of failures.
-const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 500 });
 /// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
 const SAMPLE_SLOTS: usize = 16;
 const SAMPLE_KEYS_PER_SLOT: usize = 4;
@@ -202,7 +192,7 @@ impl AtomicMigration<'_> {
                 Err(Interrupt::Finished(outcome)) => return Ok(outcome),
                 Err(Interrupt::Driver(error)) => return Err(error),
                 Err(Interrupt::Node(error)) => {
-                    if matches!(error, NodeError::Permanent(_)) || last_contact.elapsed() >= STALL_TIMEOUT {
+                    if matches!(error, NodeError::Permanent(_)) || last_contact.elapsed() >= self.pool.settings().action_timeouts.stall {
                         if state.last.is_none() {
                             // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
                             // classic migration.
@@ -287,7 +277,7 @@ impl AtomicMigration<'_> {
                 return Err(Interrupt::Finished(Outcome::Migrated));
             }
             Next::Settle => {
-                if since.elapsed() >= STALL_TIMEOUT {
+                if since.elapsed() >= self.pool.settings().action_timeouts.stall {
                     return Err(Interrupt::Driver(DriverError::Incomplete(
                         self.with_context(slots, &HAND_OVER_PENDING.into()),
                     )));
@@ -296,12 +286,12 @@ impl AtomicMigration<'_> {
             Next::Wait(status) => {
                 self.reach("in-task").await;
                 self.charge_inherited_task(observed, state).await;
-                let is_overdue = state.ending_since.is_some_and(|since| since.elapsed() >= ABORT_GRACE);
+                let is_overdue = state.ending_since.is_some_and(|since| since.elapsed() >= self.pool.settings().action_timeouts.abort_grace);
                 if is_overdue && !self.dialect.hands_over(&observed.tasks) {
                     self.cancel(observed).await?;
                 } else if !self.dialect.may_last(&status)
                     && !protocol::is_task_conflict(&status)
-                    && since.elapsed() >= TASK_STALL_TIMEOUT
+                    && since.elapsed() >= self.pool.settings().action_timeouts.task_stall
                 {
                     let reason = Reason::from(format!("the task is not progressing: {status}"));
                     return Err(Interrupt::Driver(DriverError::Incomplete(self.with_context(slots, &reason))));
@@ -369,7 +359,7 @@ impl AtomicMigration<'_> {
             return Ok(NextPoll::Later);
         }
         let attempts = state.failures.count.max(state.rejections);
-        sleep(RETRY_DELAY * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
+        sleep(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
         self.reach("before-ask").await;
         let sent = Instant::now();
         match self.start(observed).await? {

@@ -29,7 +29,7 @@ fn start_succeeding(dialect: Dialect, after: Duration) -> Shared {
 /// Some slots have already moved, so stopping at the abort would leave the action neither completed nor reverted.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_migration_completes_during_abort() {
-    // The task takes longer than `ABORT_GRACE`, after which an abort would cancel it if no slot had moved yet.
+    // The task takes longer than `abort_grace`, after which an abort would cancel it if no slot had moved yet.
     let fake = start_succeeding(Dialect::Redis, Duration::from_millis(1500));
     let job = Job { ending: true, ..job(&fake) };
     fake.lock().unwrap().moved.insert(0);

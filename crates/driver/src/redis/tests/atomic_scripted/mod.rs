@@ -14,9 +14,9 @@ use std::thread;
 
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
 
-use super::fixture::{TIMEOUT, key_in, topology_from};
+use super::fixture::{TIMEOUT, driver, key_in, topology_from};
 use crate::redis::actions::atomic::protocol::Dialect;
-use crate::redis::{ConnectionPool, Redis, Settings};
+use crate::redis::Settings;
 use crate::{Direction, Driver as _, DriverError, Job, Lease};
 
 const SOURCE: &str = "00000000000000000000000000000000000000aa";
@@ -251,7 +251,7 @@ fn start(
 
 /// Migrates slots 0-3 and 5-9 with a new driver.
 async fn migrate(fake: &Shared) -> Result<(), DriverError> {
-    Redis::new(Arc::new(ConnectionPool::new(Settings::default()))).execute(&job(fake)).await
+    driver(Settings::default()).execute(&job(fake)).await
 }
 
 fn job(fake: &Shared) -> Job {
@@ -390,7 +390,7 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
             moved.extend(job_slots());
         }
     });
-    let driver = Redis::new(Arc::new(ConnectionPool::new(Settings::default())));
+    let driver = driver(Settings::default());
     let mut job = job(&fake);
     job.limits.bytes_per_second = Some(10_000);
     driver.execute(&job).await.unwrap();
@@ -415,7 +415,7 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stall_is_reported_before_the_action_fails() {
     let fake = start(Some(Dialect::Valkey), |_, _, _| {});
-    let (job, driver) = (job(&fake), Redis::new(Arc::new(ConnectionPool::new(Settings::default()))));
+    let (job, driver) = (job(&fake), driver(Settings::default()));
     let message = async {
         tokio::select! {
             result = driver.execute(&job) => panic!("{result:?}"),
