@@ -1,14 +1,60 @@
-//! The leader's in-memory record of slots whose last `MIGRATE` had an unknown outcome. See `keys::in_doubt` for how
-//! they are handled.
+//! The leader's in-memory state that key-by-key migrations and repairs share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use slotkeeper_core::domain::{ClusterName, NodeId, Slot};
+use tokio::time::Instant;
 
+use super::throttle::BatchSizer;
 use crate::Job;
 
-/// A slot whose last `MIGRATE` had an unknown outcome.
+/// The state that actions share during one Raft leader term.
+#[derive(Debug, Default)]
+pub(crate) struct MigrationState {
+    pub(crate) in_doubt: InDoubtSlots,
+    pub(crate) batch_sizes: BatchSizes,
+    pub(crate) repair_locks: RepairLocks,
+}
+
+impl MigrationState {
+    /// Forgets the state of the term that has ended.
+    pub(crate) fn clear(&self) {
+        locked(&self.in_doubt.slots).clear();
+        locked(&self.batch_sizes.0).clear();
+        locked(&self.repair_locks.0).clear();
+    }
+}
+
+/// The adaptive `MIGRATE` batch size for each source node.
+#[derive(Debug, Default)]
+pub(crate) struct BatchSizes(Mutex<BTreeMap<NodeId, BatchSizer>>);
+
+impl BatchSizes {
+    /// Returns the batch size learned from earlier migrations from `source`, or a small initial size.
+    pub(crate) fn get(&self, source: &NodeId, max_block_time: Duration) -> BatchSizer {
+        locked(&self.0).get(source).cloned().unwrap_or_else(|| BatchSizer::new(max_block_time))
+    }
+
+    pub(crate) fn insert(&self, source: &NodeId, sizer: BatchSizer) {
+        locked(&self.0).insert(source.clone(), sizer);
+    }
+}
+
+/// One lock per cluster, so that only one repair action at a time assigns a slot to a node.
+#[derive(Debug, Default)]
+pub(crate) struct RepairLocks(Mutex<BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>>);
+
+impl RepairLocks {
+    /// Returns the lock of `cluster`, which stores the time of the last assignment.
+    pub(crate) fn get(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<Instant>> {
+        let new_lock = || Arc::new(tokio::sync::Mutex::new(Instant::now()));
+        Arc::clone(locked(&self.0).entry(cluster.clone()).or_insert_with(new_lock))
+    }
+}
+
+/// A slot whose last `MIGRATE` had an unknown outcome. See `keys::in_doubt` for how it is handled.
 #[derive(Clone, Debug)]
 pub(crate) struct InDoubtSlot {
     /// The source node, which ran the `MIGRATE`.
@@ -38,11 +84,6 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl InDoubtSlots {
-    /// Forgets all slots at the end of a term.
-    pub(crate) fn clear(&self) {
-        locked(&self.slots).clear();
-    }
-
     pub(crate) fn get(&self, job: &Job, slot: Slot) -> Option<InDoubtSlot> {
         locked(&self.slots).get(&(job.cluster.clone(), slot)).cloned()
     }

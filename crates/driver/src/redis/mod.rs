@@ -47,6 +47,7 @@ pub(super) use self::conn::connection::resolve;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
 pub use self::failpoints::Failpoints;
+use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
 use self::throttle::ByteRateLimiter;
@@ -58,6 +59,7 @@ use crate::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Progres
 pub struct Redis {
     pool: Arc<ConnectionPool>,
     servers: Servers,
+    migrations: MigrationState,
     dialects: DialectCache,
     busy: Arc<BusyShards>,
     /// The state of each cluster's most recent plan.
@@ -84,6 +86,7 @@ impl Redis {
         Self {
             servers: Servers::new(Arc::clone(&pool)),
             pool,
+            migrations: MigrationState::default(),
             dialects: DialectCache::default(),
             busy: Arc::default(),
             plans: Mutex::new(BTreeMap::new()),
@@ -272,6 +275,7 @@ impl Redis {
     ) -> SlotAssignment<'a> {
         SlotAssignment {
             pool: &self.pool,
+            migrations: &self.migrations,
             job,
             to,
             lost,
@@ -291,7 +295,8 @@ impl Redis {
     ) -> Result<(), DriverError> {
         let key = (job.action.id, job.direction == Direction::Back);
         let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
-        let result = ClassicMigration::new(&self.pool, job, shards, self.limiter(job), &mut retry_state, loss_check)
+        let limiter = self.limiter(job);
+        let result = ClassicMigration::new(&self.pool, &self.migrations, job, shards, limiter, &mut retry_state, loss_check)
             .run(slots)
             .await;
         if matches!(result, Err(DriverError::Incomplete(_))) {
@@ -341,6 +346,7 @@ impl Driver for Redis {
 
     fn step_down(&self) {
         self.pool.step_down();
+        self.migrations.clear();
     }
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {

@@ -364,7 +364,7 @@ pub async fn probe_primary(
         let node = &cluster.map_or_else(|| node.clone(), |cluster| pool.locate(cluster, node));
         let probe = probe_node(node).await;
         if !matches!(probe, Err(NodeError::Permanent(_))) {
-            pool.record_probe(node, probe.is_ok());
+            pool.outages.record_probe(node, probe.is_ok());
         }
         probe
     };

@@ -23,6 +23,7 @@ use crate::redis::hints;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
 use crate::redis::keys::listing::{Listings, key_size_limit};
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::migration_state::MigrationState;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{
     LOST_NODE_TIMEOUT, NodeError, NodeProbe, has_keys, member_ids, members, probe_primary, probe_topology,
@@ -38,6 +39,7 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 /// One attempt to make the shard `to` the owner of slots.
 pub(crate) struct SlotAssignment<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
+    pub(crate) migrations: &'a MigrationState,
     pub(crate) job: &'a Job,
     pub(crate) to: &'a TopologyShard,
     /// The slots' previous owner, if that shard was declared lost. It is skipped when the primaries are queried.
@@ -637,7 +639,7 @@ impl SlotAssignment<'_> {
     /// node without it knowing, the node would win that slot back, and the rightful owner would delete its keys. The
     /// lock is therefore held from probing the nodes until the previous owner has been notified.
     async fn claim_exclusively(&self, slot: Slot) -> Result<(), NodeError> {
-        let lock = self.pool.claims(&self.job.cluster);
+        let lock = self.migrations.repair_locks.get(&self.job.cluster);
         let since = Instant::now();
         let mut claimed_at = lock.lock().await;
         if *claimed_at > since {
@@ -688,7 +690,7 @@ impl SlotAssignment<'_> {
     /// keys. `newer` remains the owner and redirects clients to `older` for keys that it lacks.
     async fn withdraw(&self, slot: Slot, older: &NodeProbe, newer: &NodeProbe) -> Result<(), NodeError> {
         withdraw_claim(self.pool, self.job, older, newer, &[slot]).await?;
-        resolve_in_doubt(self.pool, self.job, newer, older, &[slot]).await?;
+        resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, newer, older, &[slot]).await?;
         self.execute(newer, vec![set_slot(slot, SetSlot::Migrating(&older.id))]).await?;
         Err(NodeError::Transient(
             format!("waiting to confirm that {} has released slot {slot} to {}", older.node, newer.node).into(),
@@ -733,7 +735,7 @@ impl SlotAssignment<'_> {
         } else if target.flag.is_some() {
             self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
         }
-        resolve_in_doubt(self.pool, self.job, from, to, &[slot]).await?;
+        resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, from, to, &[slot]).await?;
         if !owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
             // `from` has an outdated owner for the slot, so tell it that `to` is the owner. A node that is importing a
             // slot misses a failover of its owner, and rejects `MIGRATE` while it believes that a failed node owns the
@@ -756,6 +758,7 @@ impl SlotAssignment<'_> {
         let returns_keys = from.slot_state(slot).owner.as_ref() != Some(&from.id);
         let migrator = KeyMigrator {
             pool: self.pool,
+            in_doubt: &self.migrations.in_doubt,
             job: self.job,
             source: from,
             target: to,

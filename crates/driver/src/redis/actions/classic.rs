@@ -22,6 +22,7 @@ use crate::redis::conn::reply::command;
 use crate::redis::keys::in_doubt::{self, resolve_in_doubt};
 use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::migration_state::MigrationState;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, members, probe_primary};
 use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
@@ -100,6 +101,7 @@ pub(crate) struct RetryState {
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ClassicMigration<'a> {
     pool: &'a Arc<ConnectionPool>,
+    migrations: &'a MigrationState,
     job: &'a Job,
     from: &'a TopologyShard,
     to: &'a TopologyShard,
@@ -133,6 +135,7 @@ pub(crate) struct ClassicMigration<'a> {
 impl<'a> ClassicMigration<'a> {
     pub(crate) fn new(
         pool: &'a Arc<ConnectionPool>,
+        migrations: &'a MigrationState,
         job: &'a Job,
         (from, to): (&'a TopologyShard, &'a TopologyShard),
         limiter: Arc<ByteRateLimiter>,
@@ -144,6 +147,7 @@ impl<'a> ClassicMigration<'a> {
         retry_state.trusted.retain(|_, history| history.is_none());
         Self {
             pool,
+            migrations,
             job,
             from,
             to,
@@ -218,7 +222,7 @@ impl<'a> ClassicMigration<'a> {
         let mut remaining: Vec<Slot> = slots.to_vec();
         let mut obstacles = PendingObstacles::new();
         // If the source or target is already unreachable, measure the stall timeout from the start of that outage.
-        let outages = [self.from, self.to].map(|shard| self.pool.unreachable_since(&shard.primary));
+        let outages = [self.from, self.to].map(|shard| self.pool.outages.unreachable_since(&shard.primary));
         let mut since = outages[0].min(outages[1]);
         let mut delay = BACKOFF.0;
         let mut previous = None;
@@ -475,7 +479,9 @@ impl<'a> ClassicMigration<'a> {
         let to = member_ids(self.to);
         self.redirected.clear();
         for (owner, other) in [(&source, &target), (&target, &source)] {
-            self.redirected.extend(in_doubt::find_redirected(pool, self.job, owner, other, [&from, &to], slots).await);
+            let records = &self.migrations.in_doubt;
+let found = in_doubt::find_redirected(pool, records, self.job, owner, other, [&from, &to], slots).await;
+self.redirected.extend(found);
         }
         Ok(Some(ProbePair { source, target }))
     }
@@ -655,7 +661,7 @@ impl<'a> ClassicMigration<'a> {
                 self.record_rejections(&release, released)?;
             }
             if mode != Mode::ReturnKeys {
-                resolve_in_doubt(self.pool, self.job, source, target, &slots_at(Step::CloseSource)).await?;
+                resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &slots_at(Step::CloseSource)).await?;
                 self.set(source, slots_at(Step::CloseSource), SetSlot::Stable, "close-source").await?;
             }
             self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, "close-target").await?;
@@ -681,7 +687,7 @@ impl<'a> ClassicMigration<'a> {
             }
             let migrating = [imported, slots_at(Step::Migrate)].concat();
             self.mark_opened(&migrating);
-            resolve_in_doubt(self.pool, self.job, source, target, &migrating).await?;
+            resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &migrating).await?;
             let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
             // Move keys only for slots that had keys at the last probe. The other slots are probed again before the
             // target takes ownership, so keys written since then are not missed.
@@ -734,7 +740,7 @@ impl<'a> ClassicMigration<'a> {
                 self.rejections.insert(slot, "waiting for other slots to roll back".into());
             }
         }
-        resolve_in_doubt(self.pool, self.job, source, target, &selected).await?;
+        resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &selected).await?;
         let closed = self.set(source, selected, SetSlot::Stable, "close-source").await?;
         let can_return = |slot: &Slot| {
             let on_source = source.slot_state(*slot);
@@ -816,9 +822,10 @@ impl<'a> ClassicMigration<'a> {
         let failpoints = self.pool.settings().failpoints.clone();
         failpoints.reach("before-drain").await;
         let mut listings = std::mem::take(&mut self.listings);
-        let mut sizer = self.pool.sizer(&source.id);
+        let mut sizer = self.migrations.batch_sizes.get(&source.id, self.pool.settings().max_block_time);
         let migrator = KeyMigrator {
             pool: self.pool,
+            in_doubt: &self.migrations.in_doubt,
             job: self.job,
             source,
             target,
@@ -829,7 +836,7 @@ impl<'a> ClassicMigration<'a> {
             sent: &self.sent,
         };
         let outcomes = migrator.run(slots, &mut listings, &mut sizer).await;
-        self.pool.store_sizer(&source.id, sizer);
+        self.migrations.batch_sizes.insert(&source.id, sizer);
         self.record_outcomes(outcomes?);
         failpoints.reach("after-drain").await;
         Ok(())

@@ -3,6 +3,7 @@
 pub(super) mod acl;
 pub(super) mod connection;
 pub(super) mod error;
+mod outages;
 pub(super) mod pool;
 pub(super) mod reply;
 mod stream;

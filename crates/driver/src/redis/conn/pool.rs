@@ -3,19 +3,16 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use slotkeeper_core::domain::{Address, ClusterName, Host, Node, NodeId, Topology};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::acl::{TermUser, install_user};
 use super::connection::{Connection, format_address};
 use super::error::ConnectionError;
+use super::outages::Outages;
 use crate::redis::capabilities::CapabilityCache;
 use crate::redis::config::{Credentials, Settings};
-use crate::redis::migration_state::InDoubtSlots;
-use crate::redis::throttle::BatchSizer;
 
 /// The cluster and the server's `host:port`.
 type Key = (Option<ClusterName>, String);
@@ -25,12 +22,8 @@ type Key = (Option<ClusterName>, String);
 pub struct ConnectionPool {
     settings: Settings,
     term: Mutex<Term>,
-    pub(crate) in_doubt: InDoubtSlots,
     pub(crate) capabilities: CapabilityCache,
-    /// The adaptive `MIGRATE` batch size for each source node.
-    sizers: Mutex<BTreeMap<NodeId, BatchSizer>>,
-    /// For each unreachable address, the times of the first and the latest failed probe.
-    outages: Mutex<BTreeMap<String, (Instant, Instant)>>,
+    pub(crate) outages: Outages,
 }
 
 /// The connections and ACL users of the current Raft leader term. They are dropped when the leader steps down.
@@ -46,9 +39,6 @@ struct Term {
     /// This term's ACL user for each cluster in which fencing has started. It is kept so that a retry uses the same
     /// password.
     pending_users: BTreeMap<ClusterName, TermUser>,
-    /// One lock per cluster, so that only one repair action at a time assigns a slot to a node. Each lock stores the
-    /// time of the last assignment.
-    claims: BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>,
 }
 
 impl Term {
@@ -60,13 +50,10 @@ impl Term {
             addresses: BTreeMap::new(),
             users: BTreeMap::new(),
             pending_users: BTreeMap::new(),
-            claims: BTreeMap::new(),
         }
     }
 }
 
-/// An outage is forgotten if the server has not been probed for this long.
-const OUTAGE_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of idle connections per server.
 const IDLE_MAX: usize = 8;
 
@@ -77,10 +64,8 @@ impl ConnectionPool {
         Self {
             settings,
             term: Mutex::new(Term::new()),
-            in_doubt: InDoubtSlots::default(),
             capabilities: CapabilityCache::default(),
-            sizers: Mutex::default(),
-            outages: Mutex::default(),
+            outages: Outages::default(),
         }
     }
 
@@ -90,47 +75,10 @@ impl ConnectionPool {
         &self.settings
     }
 
-    /// Returns the `MIGRATE` batch size learned from earlier migrations from `source`, or a small initial size.
-    pub(crate) fn sizer(&self, source: &NodeId) -> BatchSizer {
-        let sizers = self.sizers.lock().unwrap_or_else(PoisonError::into_inner);
-        sizers.get(source).cloned().unwrap_or_else(|| BatchSizer::new(self.settings.max_block_time))
-    }
 
-    pub(crate) fn store_sizer(&self, source: &NodeId, sizer: BatchSizer) {
-        self.sizers.lock().unwrap_or_else(PoisonError::into_inner).insert(source.clone(), sizer);
-    }
 
-    /// Returns the lock that a repair action holds while it assigns a slot to a node of `cluster`. The lock stores the
-    /// time of the last assignment.
-    pub(crate) fn claims(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<Instant>> {
-        let new_lock = || Arc::new(tokio::sync::Mutex::new(Instant::now()));
-        self.locked(|term| Arc::clone(term.claims.entry(cluster.clone()).or_insert_with(new_lock)))
-    }
 
-    /// Returns when the node became unreachable, or the current time if it is reachable. Actions measure their timeout
-    /// from this time, so that they do not each wait for a full timeout during the same outage.
-    pub(crate) fn unreachable_since(&self, node: &Node) -> Instant {
-        let outages = self.outages.lock().unwrap_or_else(PoisonError::into_inner);
-        let outage = outages
-            .get(&format_address(&node.host, node.port))
-            .filter(|(_, last_probe)| last_probe.elapsed() < OUTAGE_TTL);
-        outage.map_or_else(Instant::now, |(since, _)| *since)
-    }
 
-    pub(crate) fn record_probe(&self, node: &Node, is_reachable: bool) {
-        let mut outages = self.outages.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Instant::now();
-        let key = format_address(&node.host, node.port);
-        if is_reachable {
-            outages.remove(&key);
-            return;
-        }
-        let (since, last_probe) = outages.entry(key).or_insert((now, now));
-        if last_probe.elapsed() >= OUTAGE_TTL {
-            *since = now;
-        }
-        *last_probe = now;
-    }
 
     /// Sets the addresses at which the nodes of `cluster` are dialed. From then on, [`Self::shared`] and
     /// [`Self::exclusive`] check the node ID, so that no command reaches a server that took over a node's address.
@@ -279,9 +227,7 @@ impl ConnectionPool {
     pub fn step_down(&self) {
         let previous = self.locked(|term| std::mem::replace(term, Term::new()));
         previous.ended.send_replace(true);
-        self.in_doubt.clear();
-        self.sizers.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        self.outages.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.outages.clear();
     }
 
     async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {

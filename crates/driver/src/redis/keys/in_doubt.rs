@@ -26,7 +26,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number, text};
 use crate::redis::deadline::{deadline_check, deadline_ms, pipeline_asking};
 use crate::redis::hints::format_slots;
-use crate::redis::migration_state::{InDoubtSlot, locked};
+use crate::redis::migration_state::{InDoubtSlot, InDoubtSlots, locked};
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members};
 use crate::redis::setslot::{SetSlot, set_slot};
 
@@ -75,7 +75,7 @@ pub(crate) enum GuardOutcome {
 /// Wraps `MIGRATE` in the guard script (`SCRIPT`), and records the slots in which a failed `MIGRATE` may have left
 /// stale copies on the target.
 pub(crate) struct MigrateGuard<'a> {
-    pool: &'a ConnectionPool,
+    records: &'a InDoubtSlots,
     cluster: &'a ClusterName,
     node: &'a NodeId,
     redirect: Option<&'a NodeId>,
@@ -94,7 +94,7 @@ impl<'a> MigrateGuard<'a> {
     /// If the source has restarted or failed over since, its keys may be outdated, so the target's copies are never
     /// deleted.
     pub(crate) fn new(
-        pool: &'a ConnectionPool,
+        records: &'a InDoubtSlots,
         job: &'a Job,
         source: &'a NodeProbe,
         target: &'a NodeProbe,
@@ -102,7 +102,7 @@ impl<'a> MigrateGuard<'a> {
         trusted: &'a BTreeMap<Slot, Option<String>>,
     ) -> Self {
         let can_guard =
-            !returns_keys && !source.is_valkey && !locked(&pool.in_doubt.without_scripts).contains(&source.id);
+            !returns_keys && !source.is_valkey && !locked(&records.without_scripts).contains(&source.id);
         let third = source.view.nodes.iter().find(|node| {
             node.role == Role::Master
                 && node.health == Health::Good
@@ -116,7 +116,7 @@ impl<'a> MigrateGuard<'a> {
         let cluster = &job.cluster;
         let node = &source.id;
         let history = &source.history;
-        Self { pool, cluster, node, redirect, deadline_ms, history, trusted }
+        Self { records, cluster, node, redirect, deadline_ms, history, trusted }
     }
 
     /// Wraps a `MIGRATE` whose last `keys` arguments are key names.
@@ -152,7 +152,7 @@ impl<'a> MigrateGuard<'a> {
     ) -> GuardOutcome {
         let Some(redirect) = self.redirect else { return GuardOutcome::Other };
         if error_reply.is_script_rejection() {
-            locked(&self.pool.in_doubt.without_scripts).insert(self.node.clone());
+            locked(&self.records.without_scripts).insert(self.node.clone());
             return GuardOutcome::Unguarded;
         }
         let Some(remaining) = parse_remaining(error_reply.text()) else { return GuardOutcome::Other };
@@ -166,7 +166,7 @@ impl<'a> MigrateGuard<'a> {
             may_arrive: false,
             complete: true,
         };
-        let mut slots = locked(&self.pool.in_doubt.slots);
+        let mut slots = locked(&self.records.slots);
         let record = slots.entry((self.cluster.clone(), slot)).or_insert_with(new);
         if record.node != *self.node || record.redirect != *redirect {
             *record = new();
@@ -199,6 +199,7 @@ fn parse_remaining(message: &str) -> Option<&str> {
 /// doubt if `other` is importing it.
 pub(crate) async fn find_redirected(
     pool: &ConnectionPool,
+    records: &InDoubtSlots,
     job: &Job,
     owner: &NodeProbe,
     other: &NodeProbe,
@@ -216,7 +217,7 @@ pub(crate) async fn find_redirected(
     let mut redirected = BTreeSet::new();
     for (to, slots) in open {
         let is_known = |record: InDoubtSlot| record.node == owner.id && record.redirect == *to;
-        let known = |slot: &Slot| pool.in_doubt.get(job, *slot).is_some_and(is_known);
+        let known = |slot: &Slot| records.get(job, *slot).is_some_and(is_known);
         let (recorded, others): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(known);
         redirected.extend(recorded);
         let node = job.topology.shards.iter().flat_map(members).find(|node| node.id == *to);
@@ -243,6 +244,7 @@ pub(crate) async fn find_redirected(
 /// back.
 pub(crate) async fn resolve_in_doubt(
     pool: &ConnectionPool,
+    records: &InDoubtSlots,
     job: &Job,
     source: &NodeProbe,
     target: &NodeProbe,
@@ -255,26 +257,27 @@ pub(crate) async fn resolve_in_doubt(
     let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(|slot| Some((*slot, redirect(slot)?))).collect();
     // Forget the in-doubt records of slots that are no longer redirected to a third node.
     for slot in slots.iter().filter(|slot| !redirected.iter().any(|(redirected, _)| redirected == *slot)) {
-        locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), *slot));
+        locked(&records.slots).remove(&(job.cluster.clone(), *slot));
     }
-    clear(pool, job, source, target, &redirected).await
+    clear(pool, records, job, source, target, &redirected).await
 }
 
 /// Removes stale copies after the target rejected a batch, and marks the slots as `MIGRATING` to the target again. This
 /// must happen immediately: the migration may stop here, and clients need the keys that have already moved.
 pub(crate) async fn resume(
     pool: &ConnectionPool,
+    records: &InDoubtSlots,
     job: &Job,
     source: &NodeProbe,
     target: &NodeProbe,
     slots: &BTreeSet<Slot>,
 ) -> Result<(), NodeError> {
-    let redirect = |slot: &Slot| Some((*slot, pool.in_doubt.get(job, *slot)?.redirect));
+    let redirect = |slot: &Slot| Some((*slot, records.get(job, *slot)?.redirect));
     let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(redirect).collect();
     if redirected.is_empty() {
         return Ok(());
     }
-    clear(pool, job, source, target, &redirected).await?;
+    clear(pool, records, job, source, target, &redirected).await?;
     let conn = pool.shared(&job.cluster, &source.node).await?;
     let open = redirected.iter().map(|(slot, _)| set_slot(*slot, SetSlot::Migrating(&target.id))).collect();
     for reply in conn.pipeline(open, conn.timeout()).await? {
@@ -288,6 +291,7 @@ pub(crate) async fn resume(
 /// keys.
 async fn clear(
     pool: &ConnectionPool,
+    records: &InDoubtSlots,
     job: &Job,
     source: &NodeProbe,
     target: &NodeProbe,
@@ -303,7 +307,7 @@ async fn clear(
         // Ignore recorded keys if the record names another source or third node. It then stems from an earlier failure,
         // and clients may have written those keys on the target since.
         let is_current = |record: &InDoubtSlot| record.node == source.id && record.redirect == *redirect;
-        (*slot, pool.in_doubt.get(job, *slot).filter(is_current))
+        (*slot, records.get(job, *slot).filter(is_current))
     };
     let remaining: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(remaining).collect();
     if remaining.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
@@ -332,7 +336,7 @@ async fn clear(
             )),
             result => result?,
         }
-        locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), slot));
+        locked(&records.slots).remove(&(job.cluster.clone(), slot));
     }
     Ok(())
 }

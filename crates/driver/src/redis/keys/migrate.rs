@@ -21,6 +21,7 @@ use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, format_key, text};
 use crate::redis::hints;
+use crate::redis::migration_state::InDoubtSlots;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
 use crate::{Hint, Job, Reason};
@@ -47,6 +48,7 @@ pub(crate) enum SlotOutcome {
 /// Migrates keys from one node to another.
 pub(crate) struct KeyMigrator<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
+    pub(crate) in_doubt: &'a InDoubtSlots,
     pub(crate) job: &'a Job,
     pub(crate) source: &'a NodeProbe,
     pub(crate) target: &'a NodeProbe,
@@ -221,7 +223,7 @@ impl KeyMigrator<'_> {
                 }
             }
             in_doubt::warn_of_stale_copies(self.job, self.target, &unguarded);
-            in_doubt::resume(self.pool, self.job, self.source, self.target, &rejected).await?;
+            in_doubt::resume(self.pool, self.in_doubt, self.job, self.source, self.target, &rejected).await?;
             if let Some(reason) = unresponsive {
                 defer_all(&mut batches, outcomes, &reason);
             }
@@ -269,7 +271,7 @@ impl KeyMigrator<'_> {
     }
 
     fn guard(&self) -> MigrateGuard<'_> {
-        MigrateGuard::new(self.pool, self.job, self.source, self.target, self.returns_keys, self.trusted)
+        MigrateGuard::new(self.in_doubt, self.job, self.source, self.target, self.returns_keys, self.trusted)
     }
 
     fn describe_error(&self, error_reply: &ErrorReply) -> Reason {
@@ -425,7 +427,7 @@ impl KeyMigrator<'_> {
             Err(error_reply) => {
                 if self.guard().record_error(batch.slot, batch.names(), &error_reply) == GuardOutcome::Rejected {
                     let slot = BTreeSet::from([batch.slot]);
-                    in_doubt::resume(self.pool, self.job, self.source, self.target, &slot).await?;
+                    in_doubt::resume(self.pool, self.in_doubt, self.job, self.source, self.target, &slot).await?;
                 }
                 Some(SlotOutcome::Retry(self.describe_error(&error_reply)))
             }

@@ -38,7 +38,7 @@ impl DialectCache {
         shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
     ) -> Option<Dialect> {
-        let since = pool.unreachable_since(&shards.0.primary).min(pool.unreachable_since(&shards.1.primary));
+        let since = pool.outages.unreachable_since(&shards.0.primary).min(pool.outages.unreachable_since(&shards.1.primary));
         loop {
             job.lease.held().await;
             match self.common(pool, job, shards, slots).await {

@@ -169,7 +169,7 @@ impl AtomicMigration<'_> {
         };
         let started = Instant::now();
         let mut last_contact = [self.from, self.to]
-            .map(|shard| self.pool.unreachable_since(&shard.primary))
+            .map(|shard| self.pool.outages.unreachable_since(&shard.primary))
             .into_iter()
             .fold(started, Instant::min);
         loop {

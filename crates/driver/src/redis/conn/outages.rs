@@ -1,0 +1,48 @@
+//! Tracks for how long servers have been unreachable.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use slotkeeper_core::domain::Node;
+use tokio::time::Instant;
+
+use super::connection::format_address;
+
+/// An outage is forgotten if the server has not been probed for this long.
+const OUTAGE_TTL: Duration = Duration::from_secs(10);
+
+/// For each unreachable address, the times of the first and the latest failed probe.
+#[derive(Debug, Default)]
+pub(crate) struct Outages(Mutex<BTreeMap<String, (Instant, Instant)>>);
+
+impl Outages {
+    /// Returns when the node became unreachable, or the current time if it is reachable. Actions measure their timeout
+    /// from this time, so that they do not each wait for a full timeout during the same outage.
+    pub(crate) fn unreachable_since(&self, node: &Node) -> Instant {
+        let outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = outages
+            .get(&format_address(&node.host, node.port))
+            .filter(|(_, last_probe)| last_probe.elapsed() < OUTAGE_TTL);
+        outage.map_or_else(Instant::now, |(since, _)| *since)
+    }
+
+    pub(crate) fn record_probe(&self, node: &Node, is_reachable: bool) {
+        let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let key = format_address(&node.host, node.port);
+        if is_reachable {
+            outages.remove(&key);
+            return;
+        }
+        let (since, last_probe) = outages.entry(key).or_insert((now, now));
+        if last_probe.elapsed() >= OUTAGE_TTL {
+            *since = now;
+        }
+        *last_probe = now;
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+}
