@@ -6,11 +6,8 @@ use slotkeeper_core::domain::{
     Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight, inflect, plural,
 };
 
-use super::line::{self, Health, Line, Role, quote};
+use super::line::{self, Health, Line, Lines, Role, quote};
 use super::{ImportedCluster, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
-
-/// The parsed `CLUSTER NODES` output: maps each node ID to `(line number, parsed line)`.
-pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
 
 /// Builds a cluster from the `CLUSTER NODES` output in `text`. When importing a live cluster, `running` holds the
 /// parsed output of the other reachable nodes. It is `None` when importing a file.

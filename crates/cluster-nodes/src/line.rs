@@ -1,11 +1,16 @@
 //! One line of `CLUSTER NODES`: `id host:port@bus[,hostname[,aux=value…]] flags master ping pong epoch link slots…`.
 
+use std::collections::BTreeMap;
+
 use slotkeeper_core::domain::{Host, Invalid, NodeId, Slot, SlotRange};
 
 /// The number of fields that precede the slot list.
 const FIELDS: usize = 8;
 /// The length of a Redis node ID.
 const ID_DIGITS: usize = 40;
+
+/// The parsed `CLUSTER NODES` output: maps each node ID to `(line number, parsed line)`.
+pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
 
 /// One parsed line. See [`super::NodeEntry`] for the shared fields.
 #[derive(Debug)]

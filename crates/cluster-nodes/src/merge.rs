@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Address, Host, NodeId, SLOT_COUNT, Slot, SlotRange, ranges_of};
 
-use super::build::Lines;
+use super::line::Lines;
 use super::{Health, NodeEntry, ParseError, Role, View};
 
 /// The evidence that a node owns a slot, weakest first.

@@ -9,7 +9,7 @@ use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
 use slotkeeper_core::domain::Address;
 use tokio::time::{Instant, sleep};
 
-use super::{endpoints, facts, join};
+use super::{endpoints, facts};
 use crate::nodes::{Depth, Facts, LeaseGuard, NodeReport, NodesError};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
@@ -181,7 +181,7 @@ impl<'a> NodeClient<'a> {
         let config = self.pipeline(vec![command(&["CONFIG", "GET", "cluster-*"])]).await?.pop().and_then(Result::ok);
         let server = (self.address, self.link().await?.ip().to_canonical());
         facts.endpoints =
-            view.myself().map(|me| endpoints::parse(server, (me.port, join::bus_port(&text)), config.as_ref()));
+            view.myself().map(|me| endpoints::parse(server, (me.port, endpoints::bus_port(&text)), config.as_ref()));
         Ok(NodeReport { view, facts })
     }
 

@@ -9,7 +9,6 @@ use redis::Value;
 use slotkeeper_core::domain::{Address, Host, NodeId, Topology};
 use tokio::time::{Instant, sleep};
 
-use super::join::can_reach;
 use super::{CONCURRENCY, Servers};
 use crate::drift::{has_expected_id, misaddressed};
 use crate::nodes::{Depth, Endpoints, LeaseGuard, NodesError, Survey};
@@ -45,6 +44,19 @@ pub(super) fn parse(
     let bus_ip = bus_host.as_ref().and_then(|host| host.as_str().parse().ok()).unwrap_or(ip);
     let hosts = [Host::new(&bus_ip.to_string()).ok(), bus_host, client_host].into_iter().flatten().collect();
     Endpoints { preferred, hosts, bus_ip, bus_port }
+}
+
+/// Parses the bus port from the `host:port@bus` field of the `myself` line.
+pub(super) fn bus_port(text: &[u8]) -> Option<u16> {
+    let line = std::str::from_utf8(text).ok()?.lines().find(|line| line.contains("myself"))?;
+    let digits = line.split(' ').nth(1)?.split('@').nth(1)?.split(',').next()?;
+    digits.parse().ok().filter(|port| *port > 0)
+}
+
+/// Returns whether a node at `server` can connect to `other`. It cannot if only `other` is a loopback address, which
+/// often happens when the controller resolves the name of its own host.
+pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
+    !other.is_loopback() || server.is_loopback()
 }
 
 impl Servers {
@@ -103,5 +115,35 @@ impl Servers {
         }
         let results: Vec<_> = stream::iter(meets).buffer_unordered(CONCURRENCY).collect().await;
         results.into_iter().try_for_each(|result| result.map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ME: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
+
+    #[test]
+    fn loopback_address_is_reachable_only_from_loopback() {
+        for (server, other, found) in [
+            ("10.0.0.1", "127.0.1.1", false),
+            ("fd00::1", "::1", false),
+            ("127.0.0.1", "127.0.1.1", true),
+            ("127.0.0.1", "10.0.0.2", true),
+            ("10.0.0.1", "10.0.0.2", true),
+        ] {
+            assert_eq!(can_reach(server.parse().unwrap(), other.parse().unwrap()), found, "{server} {other}");
+        }
+    }
+
+    #[test]
+    fn bus_port_is_read_from_the_myself_line() {
+        let line = |address: &str| format!("x 1.1.1.1:1@2 master\n{ME} {address} myself,master - 0 0 0 connected");
+        for (address, bus) in
+            [("10.0.0.9:7@10007", Some(10007)), ("::1:7@99,name,shard-id=x", Some(99)), (":7@0", None), ("h:7", None)]
+        {
+            assert_eq!(bus_port(line(address).as_bytes()), bus, "{address}");
+        }
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::super::method;
 use super::client::to_nodes_error;
+use super::endpoints::{bus_port, can_reach};
 use super::facts::KEYSPACE;
 use super::members::{check_last_copy, has_expected_id, live_shards, members};
 use super::{CONCURRENCY, Servers, nodes_of};
@@ -115,12 +116,6 @@ fn check_candidate(
     Ok((me.id.clone(), !others.is_empty()))
 }
 
-/// Parses the bus port from the `host:port@bus` field of the `myself` line.
-pub(super) fn bus_port(text: &[u8]) -> Option<u16> {
-    let line = std::str::from_utf8(text).ok()?.lines().find(|line| line.contains("myself"))?;
-    let digits = line.split(' ').nth(1)?.split('@').nth(1)?.split(',').next()?;
-    digits.parse().ok().filter(|port| *port > 0)
-}
 
 fn operator_notes(address: &Address, facts: &Facts) -> Vec<String> {
     let mut notes = Vec::new();
@@ -391,11 +386,6 @@ async fn meet(
     Ok(results.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
 }
 
-/// Returns whether a node at `server` can connect to `other`. It cannot if only `other` is a loopback address, which
-/// often happens when the controller resolves the name of its own host.
-pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
-    !other.is_loopback() || server.is_loopback()
-}
 
 #[cfg(test)]
 mod tests {
@@ -475,26 +465,5 @@ mod tests {
         }
     }
 
-    #[test]
-    fn loopback_address_is_reachable_only_from_loopback() {
-        for (server, other, found) in [
-            ("10.0.0.1", "127.0.1.1", false),
-            ("fd00::1", "::1", false),
-            ("127.0.0.1", "127.0.1.1", true),
-            ("127.0.0.1", "10.0.0.2", true),
-            ("10.0.0.1", "10.0.0.2", true),
-        ] {
-            assert_eq!(can_reach(server.parse().unwrap(), other.parse().unwrap()), found, "{server} {other}");
-        }
-    }
 
-    #[test]
-    fn bus_port_is_read_from_the_myself_line() {
-        let line = |address: &str| format!("x 1.1.1.1:1@2 master\n{ME} {address} myself,master - 0 0 0 connected");
-        for (address, bus) in
-            [("10.0.0.9:7@10007", Some(10007)), ("::1:7@99,name,shard-id=x", Some(99)), (":7@0", None), ("h:7", None)]
-        {
-            assert_eq!(bus_port(line(address).as_bytes()), bus, "{address}");
-        }
-    }
 }
