@@ -41,7 +41,9 @@ use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
 use self::actions::moved_keys::MovedKeys;
 use self::actions::roles;
-pub use self::config::{Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
+pub use self::config::{
+    Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls,
+};
 pub use self::conn::connection::Connection;
 pub(super) use self::conn::connection::resolve;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
@@ -296,9 +298,10 @@ impl Redis {
         let key = (job.action.id, job.direction == Direction::Back);
         let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
         let limiter = self.limiter(job);
-        let result = ClassicMigration::new(&self.pool, &self.migrations, job, shards, limiter, &mut retry_state, loss_check)
-            .run(slots)
-            .await;
+        let result =
+            ClassicMigration::new(&self.pool, &self.migrations, job, shards, limiter, &mut retry_state, loss_check)
+                .run(slots)
+                .await;
         if matches!(result, Err(DriverError::Incomplete(_))) {
             self.with_plan(job, |state| state.retries.insert(key, retry_state));
         }

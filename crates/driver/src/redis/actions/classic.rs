@@ -265,7 +265,9 @@ impl<'a> ClassicMigration<'a> {
                 Err(error) => last_error = Some(error),
             }
             let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
-            if since.elapsed() >= self.pool.settings().action_timeouts.stall || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
+            if since.elapsed() >= self.pool.settings().action_timeouts.stall
+                || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT
+            {
                 return Err(self.stall(&remaining, last_error.as_ref(), &obstacles));
             }
             hints::report_wait(self.job, since, || self.stall(&remaining, last_error.as_ref(), &obstacles).reason);
@@ -480,8 +482,8 @@ impl<'a> ClassicMigration<'a> {
         self.redirected.clear();
         for (owner, other) in [(&source, &target), (&target, &source)] {
             let records = &self.migrations.in_doubt;
-let found = in_doubt::find_redirected(pool, records, self.job, owner, other, [&from, &to], slots).await;
-self.redirected.extend(found);
+            let found = in_doubt::find_redirected(pool, records, self.job, owner, other, [&from, &to], slots).await;
+            self.redirected.extend(found);
         }
         Ok(Some(ProbePair { source, target }))
     }
@@ -661,7 +663,15 @@ self.redirected.extend(found);
                 self.record_rejections(&release, released)?;
             }
             if mode != Mode::ReturnKeys {
-                resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &slots_at(Step::CloseSource)).await?;
+                resolve_in_doubt(
+                    self.pool,
+                    &self.migrations.in_doubt,
+                    self.job,
+                    source,
+                    target,
+                    &slots_at(Step::CloseSource),
+                )
+                .await?;
                 self.set(source, slots_at(Step::CloseSource), SetSlot::Stable, "close-source").await?;
             }
             self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, "close-target").await?;

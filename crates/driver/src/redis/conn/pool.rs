@@ -75,11 +75,6 @@ impl ConnectionPool {
         &self.settings
     }
 
-
-
-
-
-
     /// Sets the addresses at which the nodes of `cluster` are dialed. From then on, [`Self::shared`] and
     /// [`Self::exclusive`] check the node ID, so that no command reaches a server that took over a node's address.
     pub(crate) fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {

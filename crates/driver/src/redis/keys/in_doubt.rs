@@ -101,8 +101,7 @@ impl<'a> MigrateGuard<'a> {
         returns_keys: bool,
         trusted: &'a BTreeMap<Slot, Option<String>>,
     ) -> Self {
-        let can_guard =
-            !returns_keys && !source.is_valkey && !locked(&records.without_scripts).contains(&source.id);
+        let can_guard = !returns_keys && !source.is_valkey && !locked(&records.without_scripts).contains(&source.id);
         let third = source.view.nodes.iter().find(|node| {
             node.role == Role::Master
                 && node.health == Health::Good

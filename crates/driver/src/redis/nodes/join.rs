@@ -116,7 +116,6 @@ fn check_candidate(
     Ok((me.id.clone(), !others.is_empty()))
 }
 
-
 fn operator_notes(address: &Address, facts: &Facts) -> Vec<String> {
     let mut notes = Vec::new();
     if facts.durability != Durability::Always {
@@ -386,7 +385,6 @@ async fn meet(
     Ok(results.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
 }
 
-
 #[cfg(test)]
 mod tests {
     use slotkeeper_cluster_nodes::view;
@@ -464,6 +462,4 @@ mod tests {
             assert!(reason.contains(expected), "{reason}");
         }
     }
-
-
 }

@@ -6,9 +6,9 @@ use std::sync::{Mutex, PoisonError};
 use slotkeeper_core::domain::{Slot, TopologyShard};
 use tokio::time::sleep;
 
+use super::POLL_INTERVAL;
 use super::cancel::cancel_failed_exports;
 use super::protocol::Dialect;
-use super::POLL_INTERVAL;
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
@@ -38,7 +38,8 @@ impl DialectCache {
         shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
     ) -> Option<Dialect> {
-        let since = pool.outages.unreachable_since(&shards.0.primary).min(pool.outages.unreachable_since(&shards.1.primary));
+        let since =
+            pool.outages.unreachable_since(&shards.0.primary).min(pool.outages.unreachable_since(&shards.1.primary));
         loop {
             job.lease.held().await;
             match self.common(pool, job, shards, slots).await {

@@ -192,7 +192,9 @@ impl AtomicMigration<'_> {
                 Err(Interrupt::Finished(outcome)) => return Ok(outcome),
                 Err(Interrupt::Driver(error)) => return Err(error),
                 Err(Interrupt::Node(error)) => {
-                    if matches!(error, NodeError::Permanent(_)) || last_contact.elapsed() >= self.pool.settings().action_timeouts.stall {
+                    if matches!(error, NodeError::Permanent(_))
+                        || last_contact.elapsed() >= self.pool.settings().action_timeouts.stall
+                    {
                         if state.last.is_none() {
                             // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
                             // classic migration.
@@ -286,7 +288,9 @@ impl AtomicMigration<'_> {
             Next::Wait(status) => {
                 self.reach("in-task").await;
                 self.charge_inherited_task(observed, state).await;
-                let is_overdue = state.ending_since.is_some_and(|since| since.elapsed() >= self.pool.settings().action_timeouts.abort_grace);
+                let is_overdue = state
+                    .ending_since
+                    .is_some_and(|since| since.elapsed() >= self.pool.settings().action_timeouts.abort_grace);
                 if is_overdue && !self.dialect.hands_over(&observed.tasks) {
                     self.cancel(observed).await?;
                 } else if !self.dialect.may_last(&status)

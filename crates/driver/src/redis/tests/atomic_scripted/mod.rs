@@ -15,8 +15,8 @@ use std::thread;
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
 
 use super::fixture::{TIMEOUT, driver, key_in, topology_from};
-use crate::redis::actions::atomic::protocol::Dialect;
 use crate::redis::Settings;
+use crate::redis::actions::atomic::protocol::Dialect;
 use crate::{Direction, Driver as _, DriverError, Job, Lease};
 
 const SOURCE: &str = "00000000000000000000000000000000000000aa";
