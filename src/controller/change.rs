@@ -15,8 +15,21 @@ use super::{
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
 
-/// The changes to commit, the resulting cluster, and the plan.
+/// The arguments of [`Controller::change`], completed with what the nodes reported.
+#[derive(Clone, Copy)]
+struct ChangeRequest<'a> {
+    controller: &'a Controller,
+    caller: &'a Caller,
+    cluster: &'a ClusterName,
+    changes: &'a [Change],
+    propose: Option<&'a Propose>,
+    observations: Option<&'a Observations>,
+    dry_run: bool,
+}
+
+/// The changes to commit, the cluster before and after them, and the plan.
 struct PreparedChange {
+    before: Arc<Cluster>,
     changes: Vec<Change>,
     after: Cluster,
     draft: Draft,
@@ -30,12 +43,8 @@ impl PreparedChange {
     /// Detects a request whose changes are already in effect, such as a repeated drain. Returns the cluster's open
     /// (proposed or approved) plan if it is equivalent to the new plan, so that the plan keeps its approvals. Returns
     /// `None` if the open plan is expired or stale, or if only the new plan could start.
-    fn find_duplicate(
-        &self,
-        before: &Cluster,
-        now: Instant,
-        observations: Option<&Observations>,
-    ) -> Option<Arc<PlanRecord>> {
+    fn find_duplicate(&self, now: Instant, observations: Option<&Observations>) -> Option<Arc<PlanRecord>> {
+        let before = &self.before;
         let new = self.draft.plan.as_ref()?;
         let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
         let has_no_effect = self.after.shards.values().map(|shard| &shard.value).eq(&shards)
@@ -117,12 +126,8 @@ impl Controller {
         for change in &mut changes {
             self.verify_address(caller, cluster, change).await;
         }
-        // `is_current` records whether this request has done a linearizable read. Do one before planning, and before
-        // answering without a commit, so that neither uses stale local state. A change without a plan can skip the
-        // read, because the state machine validates the change when it applies it.
-        let mut is_current = propose.is_some();
-        let mut replans = 0;
-        if is_current {
+        if propose.is_some() {
+            // Do not plan on stale local state.
             self.linearize_for(&caller.principal).await?;
         }
         let propose = match (propose, self.previous_receipt(caller)?) {
@@ -133,77 +138,26 @@ impl Controller {
             (Some(propose), None) => self.observe_for_plan(caller, &*self.cluster(cluster)?, &changes, propose).await,
             _ => None,
         };
+        let request = ChangeRequest {
+            controller: self,
+            caller,
+            cluster,
+            changes: &changes,
+            propose: propose.as_ref(),
+            observations: observations.as_ref(),
+            dry_run,
+        };
         if !dry_run {
-            self.stop_moves_for(caller, cluster, &changes, propose.as_ref()).await?;
+            request.stop_interrupted_rollout().await?;
         }
-        loop {
-            if let Some(receipt) = self.previous_receipt(caller)? {
-                return self.change_result(cluster, receipt, None, None);
-            }
-            let prepared = self.cluster(cluster).and_then(|before| {
-                let prepared =
-                    self.prepare(caller, &before, &changes, propose.as_ref(), dry_run, observations.as_ref())?;
-                Ok((before, prepared))
-            });
-            let will_commit = prepared.as_ref().is_ok_and(|(_, prepared)| !dry_run && !prepared.is_empty());
-            if !will_commit && !is_current {
-                self.linearize_for(&caller.principal).await?;
-                is_current = true;
-                continue;
-            }
-            let (before, prepared) = prepared?;
-            let duplicate =
-                if dry_run { None } else { prepared.find_duplicate(&before, self.now(), observations.as_ref()) };
-            let version = before.version();
-            if let plan @ Some(_) = duplicate {
-                return Ok(ChangeResult { receipt: None, cluster: before, version, plan, no_plan_reason: None });
-            }
-            let settles = prepared.draft.plan.is_none()
-                && propose.as_ref().is_some_and(is_exact)
-                && !prepared.after.has_unfinished_drain();
-            let empty = prepared.is_empty() && (!settles || before.undo.is_empty());
-            let PreparedChange { changes, after, draft } = prepared;
-            let plan = draft.plan.map(Arc::new);
-            let no_plan_reason = draft.no_plan_reason;
-            let op = if settles {
-                Op::Settle { cluster: cluster.clone(), changes, base: version }
-            } else {
-                Op::Change { cluster: cluster.clone(), changes, plan: plan.clone() }
-            };
-            // Validate locally, so that a dry run fails like the real request and rejected plans do not bloat the log.
-            let validation = if !empty && (dry_run || plan.is_some()) {
-                self.dry_run_op(caller, op.clone()).map(drop)
-            } else {
-                Ok(())
-            };
-            let proposed = plan.map(|plan| Arc::new(PlanRecord::new(&after, plan)));
-            if dry_run || empty {
-                validation?;
-                return Ok(ChangeResult {
-                    receipt: None,
-                    cluster: Arc::new(after),
-                    version,
-                    plan: proposed,
-                    no_plan_reason,
-                });
-            }
-            let result = match validation {
-                Ok(()) => self.submit(caller, op).await,
-                Err(rejection) => Err(rejection.into()),
-            };
-            match result {
-                Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
-                Err(error) => return Err(error),
-                Ok(receipt) => return self.change_result(cluster, receipt, proposed, no_plan_reason),
-            }
-        }
+        request.run().await
     }
 
     /// Checks that [`Self::change`] would accept a request, without the preflight checks.
     pub(super) async fn validate_change(
         &self,
         caller: &Caller,
-        before: &Cluster,
+        before: &Arc<Cluster>,
         changes: &[Change],
         propose: Option<Propose>,
     ) -> Result<(), ControlError> {
@@ -211,30 +165,21 @@ impl Controller {
             Some(propose) => Some(self.with_live_statistics(before, propose).await),
             None => None,
         };
-        let PreparedChange { changes, draft, .. } =
-            self.prepare(caller, before, changes, propose.as_ref(), true, None)?;
+        let request = ChangeRequest {
+            controller: self,
+            caller,
+            cluster: &before.name,
+            changes,
+            propose: propose.as_ref(),
+            observations: None,
+            dry_run: true,
+        };
+        let PreparedChange { changes, draft, .. } = request.prepare(Arc::clone(before))?;
         let op = Op::Change { cluster: before.name.clone(), changes, plan: draft.plan.map(Arc::new) };
         match self.dry_run_op(caller, op).map_err(ControlError::from) {
             Err(error) if !is_concurrent_change(&error) => Err(error),
             _ => Ok(()),
         }
-    }
-
-    /// If `changes` will abort the active rollout, for example by marking a node as lost, first stops that rollout's
-    /// slot moves with [`Self::stop_moves`]. Validates the request beforehand, so that an invalid one stops nothing.
-    async fn stop_moves_for(
-        &self,
-        caller: &Caller,
-        cluster: &ClusterName,
-        changes: &[Change],
-        propose: Option<&Propose>,
-    ) -> Result<(), ControlError> {
-        let Ok(cluster) = self.cluster(cluster) else { return Ok(()) };
-        if propose.is_some() && cluster.is_interrupted_by(changes) && self.previous_receipt(caller)?.is_none() {
-            self.prepare(caller, &cluster, changes, propose, true, None)?;
-            self.stop_moves(&Caller { idempotency: None, ..caller.clone() }, &cluster).await?;
-        }
-        Ok(())
     }
 
     /// Pauses a running rollout or aborts a rollback, before a plan to replace a lost node is computed. Otherwise,
@@ -252,46 +197,6 @@ impl Controller {
             Ok(_) | Err(ControlError::Rejected(Rejection::RolloutState { .. })) => Ok(true),
             Err(error) => Err(error),
         }
-    }
-
-    /// Applies `changes` to a copy of the cluster and, if `propose` is set, computes a plan on that copy. The proposal
-    /// can require further changes (see `draft::implied_changes`). These are included too, unless the proposal reverts
-    /// an earlier plan and there is nothing to move back.
-    fn prepare(
-        &self,
-        caller: &Caller,
-        before: &Cluster,
-        changes: &[Change],
-        propose: Option<&Propose>,
-        dry_run: bool,
-        observations: Option<&Observations>,
-    ) -> Result<PreparedChange, ControlError> {
-        // Check `If-Match` here too, because a request that commits nothing never reaches the state machine.
-        if let Some(precondition) = &caller.precondition {
-            precondition.check(before)?;
-        }
-        let mut changes = changes.to_vec();
-        let requested = changes.len();
-        if let Some(propose) = propose {
-            changes.extend(draft::implied_changes(before, propose)?);
-        }
-        let mut after = before.with_changes(&changes)?;
-        if dry_run {
-            // `with_changes` may have increased the epoch. A dry run commits nothing, so base its plan on the cluster's
-            // actual epoch.
-            after.epoch = before.epoch;
-        }
-        let draft = match propose {
-            Some(propose) => {
-                draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, observations)?
-            }
-            None => Draft::default(),
-        };
-        if draft.plan.is_none() && propose.is_some_and(|propose| propose.reverts.is_some()) {
-            changes.truncate(requested);
-            return Ok(PreparedChange { after: before.with_changes(&changes)?, changes, draft });
-        }
-        Ok(PreparedChange { changes, after, draft })
     }
 
     /// Returns the receipt of an earlier request with the same idempotency key. Call this before validating, because
@@ -322,5 +227,147 @@ impl Controller {
         let stored = receipt.plan.as_ref().and_then(|plan| cluster.plans.get(plan).cloned());
         let plan = if receipt.plan.is_some() { stored.or(record) } else { None };
         Ok(ChangeResult { receipt: Some(receipt), cluster, version, plan, no_plan_reason })
+    }
+}
+
+impl ChangeRequest<'_> {
+    /// If the changes will abort the active rollout, for example by marking a node as lost, first stops that rollout's
+    /// slot moves. Validates the request beforehand, so that an invalid one stops nothing.
+    async fn stop_interrupted_rollout(&self) -> Result<(), ControlError> {
+        let Self { controller, caller, .. } = *self;
+        let Ok(cluster) = controller.cluster(self.cluster) else { return Ok(()) };
+        if self.propose.is_some()
+            && cluster.is_interrupted_by(self.changes)
+            && controller.previous_receipt(caller)?.is_none()
+        {
+            let trial = Self { dry_run: true, observations: None, ..*self };
+            trial.prepare(Arc::clone(&cluster))?;
+            controller.stop_moves(&Caller { idempotency: None, ..caller.clone() }, &cluster).await?;
+        }
+        Ok(())
+    }
+
+    /// Prepares and commits the request. Starts over if the local state was stale or another request came first.
+    async fn run(&self) -> Result<ChangeResult, ControlError> {
+        let Self { controller, caller, cluster, .. } = *self;
+        // Whether this request has done a linearizable read, as `Controller::change` does before planning. An answer
+        // without a commit needs one. A commit does not, because the state machine validates the change.
+        let mut is_current = self.propose.is_some();
+        let mut replans = 0;
+        loop {
+            if let Some(receipt) = controller.previous_receipt(caller)? {
+                return controller.change_result(cluster, receipt, None, None);
+            }
+            let prepared = controller.cluster(cluster).and_then(|before| self.prepare(before));
+            let will_commit = !self.dry_run && prepared.as_ref().is_ok_and(|prepared| !prepared.is_empty());
+            if !will_commit && !is_current {
+                controller.linearize_for(&caller.principal).await?;
+                is_current = true;
+                continue;
+            }
+            let prepared = prepared?;
+            if let Some(result) = self.reuse_open_plan(&prepared) {
+                return Ok(result);
+            }
+            let (op, preview) = self.build_op(prepared);
+            let Some(op) = op else { return Ok(preview) };
+            if self.dry_run {
+                // Validate locally, so that a dry run fails like the real request.
+                controller.dry_run_op(caller, op)?;
+                return Ok(preview);
+            }
+            match self.commit(op, preview).await {
+                Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// Applies the changes to a copy of the cluster and, if a plan is requested, computes it on that copy. The proposal
+    /// can require further changes (see `draft::implied_changes`). These are included too, unless the proposal reverts
+    /// an earlier plan and there is nothing to move back.
+    fn prepare(&self, before: Arc<Cluster>) -> Result<PreparedChange, ControlError> {
+        let Self { controller, caller, propose, observations, .. } = *self;
+        // Check `If-Match` here too, because a request that commits nothing never reaches the state machine.
+        if let Some(precondition) = &caller.precondition {
+            precondition.check(&before)?;
+        }
+        let mut changes = self.changes.to_vec();
+        if let Some(propose) = propose {
+            changes.extend(draft::implied_changes(&before, propose)?);
+        }
+        let mut after = before.with_changes(&changes)?;
+        if self.dry_run {
+            // `with_changes` may have increased the epoch. A dry run commits nothing, so base its plan on the cluster's
+            // actual epoch.
+            after.epoch = before.epoch;
+        }
+        let draft = match propose {
+            Some(propose) => draft::draft(
+                &after,
+                &changes,
+                propose,
+                caller,
+                controller.now(),
+                &*controller.inner.random,
+                observations,
+            )?,
+            None => Draft::default(),
+        };
+        if draft.plan.is_none() && propose.is_some_and(|propose| propose.reverts.is_some()) {
+            changes.truncate(self.changes.len());
+            after = before.with_changes(&changes)?;
+        }
+        Ok(PreparedChange { before, changes, after, draft })
+    }
+
+    /// Answers with the cluster's open plan if the request only repeats it.
+    fn reuse_open_plan(&self, prepared: &PreparedChange) -> Option<ChangeResult> {
+        if self.dry_run {
+            return None;
+        }
+        let plan = prepared.find_duplicate(self.controller.now(), self.observations)?;
+        let cluster = Arc::clone(&prepared.before);
+        Some(ChangeResult {
+            receipt: None,
+            version: cluster.version(),
+            cluster,
+            plan: Some(plan),
+            no_plan_reason: None,
+        })
+    }
+
+    /// Returns whether the request makes the cluster's pending changes permanent, because they need no slot moves.
+    fn settles(&self, prepared: &PreparedChange) -> bool {
+        prepared.draft.plan.is_none() && self.propose.is_some_and(is_exact) && !prepared.after.has_unfinished_drain()
+    }
+
+    /// Returns the operation to commit, unless it would change nothing, and the answer to give without a commit.
+    fn build_op(&self, prepared: PreparedChange) -> (Option<Op>, ChangeResult) {
+        let settles = self.settles(&prepared);
+        let has_effect = !prepared.is_empty() || settles && !prepared.before.undo.is_empty();
+        let PreparedChange { before, changes, after, draft } = prepared;
+        let cluster = self.cluster.clone();
+        let version = before.version();
+        let plan = draft.plan.map(Arc::new);
+        let op = if settles {
+            Op::Settle { cluster, changes, base: version }
+        } else {
+            Op::Change { cluster, changes, plan: plan.clone() }
+        };
+        let plan = plan.map(|plan| Arc::new(PlanRecord::new(&after, plan)));
+        let no_plan_reason = draft.no_plan_reason;
+        let preview = ChangeResult { receipt: None, cluster: Arc::new(after), version, plan, no_plan_reason };
+        (has_effect.then_some(op), preview)
+    }
+
+    async fn commit(&self, op: Op, preview: ChangeResult) -> Result<ChangeResult, ControlError> {
+        let Self { controller, caller, cluster, .. } = *self;
+        if preview.plan.is_some() {
+            // Validate locally, so that rejected plans do not bloat the log.
+            controller.dry_run_op(caller, op.clone())?;
+        }
+        let receipt = controller.submit(caller, op).await?;
+        controller.change_result(cluster, receipt, preview.plan, preview.no_plan_reason)
     }
 }
