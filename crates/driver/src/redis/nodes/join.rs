@@ -2,7 +2,6 @@
 //! other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
