@@ -17,7 +17,7 @@ use axum::routing::get;
 use memchr::memmem;
 use slotkeeper::controller::{BootstrapConfig, Caller, Controller, ImportOptions, InMemoryGroup};
 use slotkeeper::server::{ServerConfig, listener, router};
-use slotkeeper_core::domain::{ClusterName, DriverKind, Policy, PrincipalName, Role};
+use slotkeeper_core::domain::{ClusterName, ClusterScope, DriverKind, Policy, PrincipalName, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -51,7 +51,8 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
         .expect("bootstrap");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));
     let name = PrincipalName::new("bench").expect("valid");
-    let (_, token) = controller.create_token(&caller, name, Role::Client, None).await.expect("a token");
+    let (_, token) =
+        controller.create_token(&caller, name, Role::Client, ClusterScope::ALL, None).await.expect("a token");
     let text = nodes_text(shards);
     let imported = controller
         .import_nodes_text(&caller, &cluster, text.as_bytes(), None, &ImportOptions::default())

@@ -177,7 +177,7 @@ async fn run_controller(
     info!("stopping");
     // Transfer leadership before closing the listeners, so that requests that arrive meanwhile are forwarded to the new
     // leader.
-    controller.hand_over().await;
+    controller.member_admin().hand_over().await;
     stop.send_replace(true);
     for task in tasks.into_iter().filter(|task| !task.is_finished()) {
         if let Err(error) = task.await {

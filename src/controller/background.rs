@@ -11,8 +11,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::tokens::{Bearer, FIRST_TOKEN};
-use super::{Caller, ControlError, Controller, Op};
+use super::nodes::departure;
+use super::tokens::{self, Bearer, FIRST_TOKEN};
+use super::{Caller, ControlError, Controller, Op, events, members};
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
@@ -53,11 +54,11 @@ impl Controller {
         tokio::spawn(async move {
             tokio::select! {
                 () = wait_for_stop(stop) => {}
-                () = controller.publish_loop() => {}
-                () = controller.leader_drift_loop() => {}
-                () = controller.expiry_loop() => {}
-                () = controller.departure_loop() => {}
-                () = controller.finish_member_changes() => {}
+                () = publish_loop(&controller) => {}
+                () = events::leader_drift_loop(controller.group(), &controller.inner.leader_drift) => {}
+                () = expiry_loop(&controller) => {}
+                () = departure::departure_loop(&controller) => {}
+                () = members::finish_member_changes(&controller) => {}
             }
         })
     }
@@ -88,7 +89,7 @@ impl Controller {
                 if self.is_bootstrapped() {
                     return Ok(());
                 }
-                match self.initialize(term, config, &mut announce).await {
+                match initialize(self, term, config, &mut announce).await {
                     Ok(()) => return Ok(()),
                     Err(ControlError::Unavailable(reason)) => warn!(reason, "bootstrap failed; retrying"),
                     Err(ControlError::Timeout) => warn!("bootstrap timed out; retrying"),
@@ -111,113 +112,113 @@ impl Controller {
     pub(crate) fn is_bootstrapped(&self) -> bool {
         self.read(|state| state.generation_high.0 > 0)
     }
+}
 
-    /// Creates the first admin token and the cluster `default`, provided that this member is still the leader in
-    /// `term`. If leadership changes, the next leader starts over with a new token.
-    async fn initialize(
-        &self,
-        term: u64,
-        config: &BootstrapConfig,
-        announce: &mut (impl FnMut(&str) + Send),
-    ) -> Result<(), ControlError> {
-        let caller = Caller::system("first-start");
-        let id = TokenId::new(FIRST_TOKEN).expect("`FIRST_TOKEN` is a valid token ID");
-        if self.read(|state| state.tokens.contains_key(&id)) {
-            self.submit_in(term, &caller, Op::RevokeToken { id: id.clone(), may_be_last: true }).await?;
-        }
-        let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
-        if let Some(supplied) = &config.admin_token {
-            let clusters = ClusterScope::ALL;
-            let secret_sha256 = supplied.secret_sha256.clone();
-            let token = Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
-            self.submit_in(term, &caller, token).await?;
-            info!("new group created with the supplied admin token");
-        } else {
-            let (token, bearer) = self.new_token(id, name, Role::Admin, ClusterScope::ALL, None);
-            self.submit_in(term, &caller, token).await?;
-            announce(&bearer);
-        }
-        let cluster = Op::CreateCluster {
-            name: ClusterName::new("default").expect("`default` is a valid cluster name"),
-            id: self.fresh_cluster_id(),
-            driver: config.driver,
-            policy: config.policy.clone(),
-        };
-        match self.submit_in(term, &caller, cluster).await {
-            Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => Ok(()),
-            Err(error) => Err(error),
+/// Creates the first admin token and the cluster `default`, provided that this member is still the leader in
+/// `term`. If leadership changes, the next leader starts over with a new token.
+async fn initialize(
+    controller: &Controller,
+    term: u64,
+    config: &BootstrapConfig,
+    announce: &mut (impl FnMut(&str) + Send),
+) -> Result<(), ControlError> {
+    let caller = Caller::system("first-start");
+    let id = TokenId::new(FIRST_TOKEN).expect("`FIRST_TOKEN` is a valid token ID");
+    if controller.read(|state| state.tokens.contains_key(&id)) {
+        controller.submit_in(term, &caller, Op::RevokeToken { id: id.clone(), may_be_last: true }).await?;
+    }
+    let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
+    if let Some(supplied) = &config.admin_token {
+        let clusters = ClusterScope::ALL;
+        let secret_sha256 = supplied.secret_sha256.clone();
+        let token = Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
+        controller.submit_in(term, &caller, token).await?;
+        info!("new group created with the supplied admin token");
+    } else {
+        let (token, bearer) = tokens::new_token(&controller.random(), id, name, Role::Admin, ClusterScope::ALL, None);
+        controller.submit_in(term, &caller, token).await?;
+        announce(&bearer);
+    }
+    let cluster = Op::CreateCluster {
+        name: ClusterName::new("default").expect("`default` is a valid cluster name"),
+        id: controller.fresh_cluster_id(),
+        driver: config.driver,
+        policy: config.policy.clone(),
+    };
+    match controller.submit_in(term, &caller, cluster).await {
+        Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Waits until this member has caught up, then publishes new topology versions, coalescing rapid changes.
+async fn publish_loop(controller: &Controller) {
+    while !controller.status().recovered {
+        sleep(RECOVERY_POLL_INTERVAL).await;
+    }
+    info!("ready to serve client requests");
+    let mut applied = controller.applied();
+    loop {
+        applied.borrow_and_update();
+        tokens::notify_token_watchers(controller);
+        let waiting = u32::try_from(controller.publisher().waiting()).unwrap_or(u32::MAX);
+        let waiter_delay = (DELAY_PER_WAITER * waiting).min(WAITER_DELAY_MAX);
+        let pause = if publish_changed(controller).await { PUBLISH_INTERVAL + waiter_delay } else { IDLE_INTERVAL };
+        sleep(pause).await;
+        if applied.changed().await.is_err() {
+            return;
         }
     }
+}
 
-    /// Waits until this member has caught up, then publishes new topology versions, coalescing rapid changes.
-    async fn publish_loop(&self) {
-        while !self.status().recovered {
-            sleep(RECOVERY_POLL_INTERVAL).await;
-        }
-        info!("ready to serve client requests");
-        let mut applied = self.applied();
-        loop {
-            applied.borrow_and_update();
-            self.notify_token_watchers();
-            let waiting = u32::try_from(self.publisher().waiting()).unwrap_or(u32::MAX);
-            let waiter_delay = (DELAY_PER_WAITER * waiting).min(WAITER_DELAY_MAX);
-            let pause = if self.publish_changed().await { PUBLISH_INTERVAL + waiter_delay } else { IDLE_INTERVAL };
-            sleep(pause).await;
-            if applied.changed().await.is_err() {
-                return;
-            }
-        }
+/// Publishes changed clusters and unpublishes deleted ones. Returns whether anything changed. Rendering runs on a
+/// blocking thread so that it does not delay requests.
+async fn publish_changed(controller: &Controller) -> bool {
+    let clusters = controller.clusters();
+    let publisher = controller.publisher();
+    let deleted: Vec<ClusterName> = publisher
+        .published()
+        .into_iter()
+        .filter(|name| clusters.binary_search_by(|cluster| cluster.name.cmp(name)).is_err())
+        .collect();
+    for name in &deleted {
+        publisher.forget(name);
     }
-
-    /// Publishes changed clusters and unpublishes deleted ones. Returns whether anything changed. Rendering runs on a
-    /// blocking thread so that it does not delay requests.
-    async fn publish_changed(&self) -> bool {
-        let clusters = self.clusters();
-        let publisher = self.publisher();
-        let deleted: Vec<ClusterName> = publisher
-            .published()
-            .into_iter()
-            .filter(|name| clusters.binary_search_by(|cluster| cluster.name.cmp(name)).is_err())
-            .collect();
-        for name in &deleted {
-            publisher.forget(name);
-        }
-        let newer: Vec<_> = clusters
-            .into_iter()
-            .filter(|cluster| publisher.version(&cluster.name).is_none_or(|published| published < cluster.version()))
-            .collect();
-        if newer.is_empty() {
-            return !deleted.is_empty();
-        }
-        let publisher = publisher.clone();
-        let rendering = off_thread(move || {
-            for cluster in newer {
-                publisher.publish(&cluster.name, cluster.topology());
-            }
-        });
-        rendering.await.expect("rendering a topology does not fail");
-        true
+    let newer: Vec<_> = clusters
+        .into_iter()
+        .filter(|cluster| publisher.version(&cluster.name).is_none_or(|published| published < cluster.version()))
+        .collect();
+    if newer.is_empty() {
+        return !deleted.is_empty();
     }
+    let publisher = publisher.clone();
+    let rendering = off_thread(move || {
+        for cluster in newer {
+            publisher.publish(&cluster.name, cluster.topology());
+        }
+    });
+    rendering.await.expect("rendering a topology does not fail");
+    true
+}
 
-    /// On the leader, periodically submits `Op::Expire` if a plan or idempotency record has expired, and removes old
-    /// expired tokens.
-    async fn expiry_loop(&self) {
-        let leading = self.leading();
-        let caller = Caller::system("expiry");
-        loop {
-            sleep(EXPIRY_INTERVAL).await;
-            if leading.borrow().is_none() {
-                continue;
-            }
-            let now = self.now();
-            let expire = self.read(|state| is_due(state, now)).then_some(Op::Expire);
-            let tokens = self.read(|state| tokens_to_purge(state, now));
-            let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
-            for op in expire.into_iter().chain(revoke) {
-                if let Err(error) = self.submit(&caller, op).await {
-                    warn!(%error, "could not expire old plans, tokens or idempotency records; retrying");
-                    break;
-                }
+/// On the leader, periodically submits `Op::Expire` if a plan or idempotency record has expired, and removes old
+/// expired tokens.
+async fn expiry_loop(controller: &Controller) {
+    let leading = controller.leading();
+    let caller = Caller::system("expiry");
+    loop {
+        sleep(EXPIRY_INTERVAL).await;
+        if leading.borrow().is_none() {
+            continue;
+        }
+        let now = controller.now();
+        let expire = controller.read(|state| is_due(state, now)).then_some(Op::Expire);
+        let tokens = controller.read(|state| tokens_to_purge(state, now));
+        let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
+        for op in expire.into_iter().chain(revoke) {
+            if let Err(error) = controller.submit(&caller, op).await {
+                warn!(%error, "could not expire old plans, tokens or idempotency records; retrying");
+                break;
             }
         }
     }

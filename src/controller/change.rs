@@ -7,6 +7,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_planner as planner;
 
+use super::nodes::address;
 use super::planning::draft::{self, Draft, Observations};
 use super::{
     Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt, SteerVerb,
@@ -124,7 +125,7 @@ impl Controller {
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
         for change in &mut changes {
-            self.verify_address(caller, cluster, change).await;
+            address::verify_address(self, caller, cluster, change).await;
         }
         if propose.is_some() {
             // Do not plan on stale local state.

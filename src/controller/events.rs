@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{ClusterName, Version};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Cluster, Controller, PlanRecord};
+use super::{Cluster, Controller, Group, PlanRecord};
 
 /// Minimum time between two checks for changes by the same subscription.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
@@ -77,20 +77,19 @@ impl Controller {
         });
         stream::iter(initial).chain(changes.flatten())
     }
+}
 
-    /// Polls the leader for its drift counts while this member has subscribers, because drift is not replicated.
-    pub(super) async fn leader_drift_loop(&self) {
-        let sender = &self.inner.leader_drift;
-        loop {
-            sleep(DRIFT_POLL_INTERVAL).await;
-            let mut counts = DriftCounts::new();
-            if sender.receiver_count() > 0
-                && let Ok(response) = self.group().call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await
-            {
-                counts = serde_json::from_str(&response).unwrap_or_default();
-            }
-            sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
+/// Polls the leader for its drift counts while this member has subscribers, because drift is not replicated.
+pub(super) async fn leader_drift_loop(group: &dyn Group, sender: &watch::Sender<DriftCounts>) {
+    loop {
+        sleep(DRIFT_POLL_INTERVAL).await;
+        let mut counts = DriftCounts::new();
+        if sender.receiver_count() > 0
+            && let Ok(response) = group.call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await
+        {
+            counts = serde_json::from_str(&response).unwrap_or_default();
         }
+        sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
     }
 }
 

@@ -80,7 +80,7 @@ impl From<GroupError> for ControlError {
         match error {
             GroupError::NotFound(member) => Rejection::not_found("member", &member).into(),
             GroupError::Refused(reason) => Rejection::conflict(reason).into(),
-            // Only a forced removal can be pending, and `remove_member` handles that case.
+            // Only a forced removal can be pending, and `MemberAdmin::remove` handles that case.
             GroupError::Pending(_) => Self::Timeout,
             GroupError::Raft(error) => error.into(),
         }
@@ -90,7 +90,7 @@ impl From<GroupError> for ControlError {
 impl Controller {
     /// Lists members by ascending id. Uses the leader's view, or the local view if there is no leader.
     pub async fn members(&self) -> Vec<Member> {
-        let invited = self.invited();
+        let invited = self.member_admin().invited();
         let known = self.group().members().await;
         // Like `status`, do not report a leader that has been out of contact for too long.
         let has_leader = self.status().leader.is_some();
@@ -122,13 +122,26 @@ impl Controller {
         members
     }
 
+    /// Returns the handle that changes the group's members and its leader.
+    #[must_use]
+    pub const fn member_admin(&self) -> MemberAdmin<'_> {
+        MemberAdmin { controller: self }
+    }
+}
+
+/// Changes the members and the leader of the Raft group.
+pub struct MemberAdmin<'a> {
+    controller: &'a Controller,
+}
+
+impl MemberAdmin<'_> {
     /// Allocates an id and a join token for a new member.
     ///
     /// # Errors
     /// Fails if the address is in use. A retry with the same idempotency key fails, because the token is not stored.
-    pub async fn add_member(&self, caller: &Caller, address: &str) -> Result<Invitation, ControlError> {
-        self.linearize().await?;
-        let members = self.group().members().await;
+    pub async fn add(&self, caller: &Caller, address: &str) -> Result<Invitation, ControlError> {
+        self.controller.linearize().await?;
+        let members = self.controller.group().members().await;
         if let Some(member) = members.iter().find(|member| member.address.eq_ignore_ascii_case(address)) {
             return Err(Rejection::conflict(format!("member {} already uses the address {address}", member.id)).into());
         }
@@ -140,10 +153,10 @@ impl Controller {
             return Err(Rejection::conflict(reason).into());
         }
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();
-        let token = TokenId::new(&format!("join{}", ids::token_id(&self.random())))
+        let token = TokenId::new(&format!("join{}", ids::token_id(&self.controller.random())))
             .expect("a generated id has only valid characters");
-        let secret = ids::secret(&self.random());
-        let expires_at = self.now().plus_ms(JOIN_TOKEN_TTL_MS);
+        let secret = ids::secret(&self.controller.random());
+        let expires_at = self.controller.now().plus_ms(JOIN_TOKEN_TTL_MS);
         let change = MemberChange::Add {
             address: address.to_owned(),
             above,
@@ -151,7 +164,7 @@ impl Controller {
             secret_sha256: tokens::sha256(&secret),
             expires_at,
         };
-        let receipt = self.submit(caller, Op::Member { change }).await?;
+        let receipt = self.controller.submit(caller, Op::Member { change }).await?;
         let member = receipt.member.unwrap_or_default();
         if receipt.repeated {
             let reason = format!(
@@ -168,30 +181,31 @@ impl Controller {
     /// # Errors
     /// Fails if the token has no pending invitation or the group is unavailable.
     pub async fn join(&self, by: &Principal) -> Result<Joined, ControlError> {
-        self.linearize_for(by).await?;
+        self.controller.linearize_for(by).await?;
         let invited = self.invited().into_iter().find(|(_, invited)| by.token.as_ref() == Some(&invited.token));
         let Some((id, Invited { address, .. })) = invited else {
             return Err(
                 Rejection::conflict("this token has no pending invitation: run `member add` for a new one").into()
             );
         };
-        self.group().change_group(GroupChange::AddLearner { id, address: address.clone() }).await?;
-        let members = self.group().members().await.into_iter().map(|member| (member.id, member.address)).collect();
-        Ok(Joined { group_id: self.status().group_id, member: id, address, members })
+        self.controller.group().change_group(GroupChange::AddLearner { id, address: address.clone() }).await?;
+        let members =
+            self.controller.group().members().await.into_iter().map(|member| (member.id, member.address)).collect();
+        Ok(Joined { group_id: self.controller.status().group_id, member: id, address, members })
     }
 
     /// Promotes a learner to voter.
     ///
     /// # Errors
     /// Fails if the member is unknown or has not caught up, or if the group is unavailable.
-    pub async fn promote_member(&self, caller: &Caller, member: MemberId) -> Result<(), ControlError> {
+    pub async fn promote(&self, caller: &Caller, member: MemberId) -> Result<(), ControlError> {
         // Fail fast without a leader. The membership change itself would retry past the client's timeout.
-        self.linearize_for(&caller.principal).await?;
-        self.group().change_group(GroupChange::Promote { id: member }).await?;
+        self.controller.linearize_for(&caller.principal).await?;
+        self.controller.group().change_group(GroupChange::Promote { id: member }).await?;
         let invited = self.invited().contains_key(&member);
         if invited {
             let change = MemberChange::Promote { member };
-            self.submit(caller, Op::Member { change }).await?;
+            self.controller.submit(caller, Op::Member { change }).await?;
         }
         Ok(())
     }
@@ -200,8 +214,8 @@ impl Controller {
     ///
     /// # Errors
     /// Fails if the member is unknown, the removal is unsafe, or the group is unavailable.
-    pub async fn remove_member(&self, caller: &Caller, member: MemberId, force: bool) -> Result<Removal, ControlError> {
-        self.linearize().await?;
+    pub async fn remove(&self, caller: &Caller, member: MemberId, force: bool) -> Result<Removal, ControlError> {
+        self.controller.linearize().await?;
         let remove = |dry_run| GroupChange::Remove { id: member, force, dry_run };
         // Once the state machine has recorded the removal, the leader retries it until it succeeds. If Raft refuses the
         // change after that point, return `Unavailable`, because `Rejected` would imply that nothing changed.
@@ -211,16 +225,16 @@ impl Controller {
             )),
             error => error.into(),
         };
-        let in_raft_config = match self.group().change_group(remove(true)).await {
+        let in_raft_config = match self.controller.group().change_group(remove(true)).await {
             Ok(()) => true,
             Err(GroupError::NotFound(_)) if self.invited().contains_key(&member) || self.was_removed(member) => false,
             Err(error) => return Err(convert_error(error)),
         };
         // Record the removal first, so that the member learns of it while it still receives the log.
         let change = MemberChange::Remove { member, forced: force };
-        self.submit(caller, Op::Member { change }).await?;
+        self.controller.submit(caller, Op::Member { change }).await?;
         if in_raft_config {
-            match self.group().change_group(remove(false)).await {
+            match self.controller.group().change_group(remove(false)).await {
                 // `NotFound` means that the member has already been removed.
                 Ok(()) | Err(GroupError::NotFound(_)) => {}
                 Err(GroupError::Pending(reason)) => {
@@ -237,21 +251,23 @@ impl Controller {
     ///
     /// # Errors
     /// Fails if the member has not joined or is unreachable at the address, or if the group is unavailable.
-    pub async fn move_member(&self, caller: &Caller, member: MemberId, address: &str) -> Result<(), ControlError> {
-        self.linearize().await?;
+    pub async fn set_address(&self, caller: &Caller, member: MemberId, address: &str) -> Result<(), ControlError> {
+        self.controller.linearize().await?;
         let change = |dry_run| GroupChange::Move { id: member, address: address.to_owned(), dry_run };
-        match self.group().change_group(change(true)).await {
+        match self.controller.group().change_group(change(true)).await {
             Err(GroupError::NotFound(_)) if self.invited().contains_key(&member) => {
                 let reason = format!("member {member} has not joined yet: remove it, and add one with the new address");
                 return Err(Rejection::conflict(reason).into());
             }
             checked => checked?,
         }
-        let known = self.group().members().await;
+        let known = self.controller.group().members().await;
         if known.iter().all(|known| known.id != member || known.address != address) {
-            self.submit(caller, Op::Note { what: AuditOnlyOp::Move { member, address: address.to_owned() } }).await?;
+            self.controller
+                .submit(caller, Op::Note { what: AuditOnlyOp::Move { member, address: address.to_owned() } })
+                .await?;
         }
-        Ok(self.group().change_group(change(false)).await?)
+        Ok(self.controller.group().change_group(change(false)).await?)
     }
 
     /// Transfers leadership to a voter. The request is audited before it is attempted.
@@ -259,17 +275,17 @@ impl Controller {
     /// # Errors
     /// Fails if the member is not a voter or does not become the leader.
     pub async fn transfer_leadership(&self, caller: &Caller, to: MemberId) -> Result<(), ControlError> {
-        self.linearize().await?;
-        let members = self.members().await;
+        self.controller.linearize().await?;
+        let members = self.controller.members().await;
         let Some(member) = members.iter().find(|member| member.id == to) else {
             return Err(Rejection::not_found("member", &to).into());
         };
         if member.standing == Membership::Voter && !member.leader {
-            self.submit(caller, Op::Note { what: AuditOnlyOp::Transfer { member: to } }).await?;
+            self.controller.submit(caller, Op::Note { what: AuditOnlyOp::Transfer { member: to } }).await?;
         }
-        match self.group().change_group(GroupChange::Transfer { to, or_another: false }).await {
+        match self.controller.group().change_group(GroupChange::Transfer { to, or_another: false }).await {
             // The transfer may have succeeded despite the error.
-            Err(GroupError::Raft(error)) => match self.status().leader {
+            Err(GroupError::Raft(error)) => match self.controller.status().leader {
                 Some(leader) if leader == to => Ok(()),
                 Some(leader) => Err(ControlError::Unavailable(format!(
                     "member {to} did not become the leader: the leader is member {leader}"
@@ -282,15 +298,15 @@ impl Controller {
 
     /// Transfers leadership to any eligible member. Called before shutdown.
     pub async fn hand_over(&self) {
-        self.group().hand_over().await;
+        self.controller.group().hand_over().await;
     }
 
     fn invited(&self) -> BTreeMap<MemberId, Invited> {
-        self.read(|state| state.members.invited.clone())
+        self.controller.read(|state| state.members.invited.clone())
     }
 
     fn was_removed(&self, member: MemberId) -> bool {
-        self.read(|state| state.members.removed.contains(&member))
+        self.controller.read(|state| state.members.removed.contains(&member))
     }
 }
 
@@ -325,44 +341,41 @@ fn find_pending(
     removed.map(PendingChange::Remove).or_else(|| unrecorded().map(PendingChange::RecordPromotion))
 }
 
-impl Controller {
-    /// Finishes interrupted membership changes while this member is the leader.
-    pub(super) async fn finish_member_changes(&self) {
-        let leading = self.leading();
-        let mut tracked: Option<(PendingChange, time::Instant)> = None;
-        loop {
-            sleep(PENDING_CHECK_INTERVAL).await;
-            let is_leader = leading.borrow().is_some();
-            let found = if is_leader { self.pending_member_change() } else { None };
-            tracked = found.map(|pending| {
-                tracked.filter(|(before, _)| *before == pending).unwrap_or((pending, time::Instant::now()))
-            });
-            let Some((pending, _)) = tracked.filter(|(_, since)| since.elapsed() >= PENDING_GRACE_PERIOD) else {
-                continue;
-            };
-            tracked = None;
-            match self.finish_member_change(pending).await {
-                Ok(()) => info!(?pending, "finished an interrupted membership change"),
-                Err(error) => warn!(?pending, %error, "could not finish an interrupted membership change; retrying"),
-            }
+/// Finishes interrupted membership changes while this member is the leader.
+pub(super) async fn finish_member_changes(controller: &Controller) {
+    let leading = controller.leading();
+    let mut tracked: Option<(PendingChange, time::Instant)> = None;
+    loop {
+        sleep(PENDING_CHECK_INTERVAL).await;
+        let is_leader = leading.borrow().is_some();
+        let found = if is_leader { pending_member_change(controller) } else { None };
+        tracked = found
+            .map(|pending| tracked.filter(|(before, _)| *before == pending).unwrap_or((pending, time::Instant::now())));
+        let Some((pending, _)) = tracked.filter(|(_, since)| since.elapsed() >= PENDING_GRACE_PERIOD) else {
+            continue;
+        };
+        tracked = None;
+        match finish_member_change(controller, pending).await {
+            Ok(()) => info!(?pending, "finished an interrupted membership change"),
+            Err(error) => warn!(?pending, %error, "could not finish an interrupted membership change; retrying"),
         }
     }
+}
 
-    fn pending_member_change(&self) -> Option<PendingChange> {
-        let status = self.status();
-        self.read(|state| find_pending(&status.members, &status.voters, &state.members))
-    }
+fn pending_member_change(controller: &Controller) -> Option<PendingChange> {
+    let status = controller.status();
+    controller.read(|state| find_pending(&status.members, &status.voters, &state.members))
+}
 
-    async fn finish_member_change(&self, pending: PendingChange) -> Result<(), ControlError> {
-        match pending {
-            PendingChange::Remove(id) => {
-                let change = GroupChange::Remove { id, force: false, dry_run: false };
-                Ok(self.group().change_group(change).await?)
-            }
-            PendingChange::RecordPromotion(member) => {
-                let change = MemberChange::Promote { member };
-                self.submit(&Caller::system("members"), Op::Member { change }).await.map(drop)
-            }
+async fn finish_member_change(controller: &Controller, pending: PendingChange) -> Result<(), ControlError> {
+    match pending {
+        PendingChange::Remove(id) => {
+            let change = GroupChange::Remove { id, force: false, dry_run: false };
+            Ok(controller.group().change_group(change).await?)
+        }
+        PendingChange::RecordPromotion(member) => {
+            let change = MemberChange::Promote { member };
+            controller.submit(&Caller::system("members"), Op::Member { change }).await.map(drop)
         }
     }
 }

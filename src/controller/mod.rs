@@ -16,8 +16,7 @@ mod telemetry;
 mod testing;
 mod tokens;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use slotkeeper_core::domain::{
@@ -33,8 +32,9 @@ pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{Event, EventKind};
 pub use self::health::HealthChecker;
-pub use self::members::{Invitation, Joined, Member, Membership, Removal};
+pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
+pub use self::nodes::monitor::ObservedDrift;
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::explain::Subject;
@@ -68,8 +68,7 @@ struct Inner {
     leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
     counters: Counters,
-    /// The drift that the leader last observed in each cluster.
-    observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
+    observed: ObservedDrift,
     /// Held while the leader removes servers from a Redis cluster because the plan that added them was discarded.
     departures: tokio::sync::Mutex<()>,
 }
@@ -157,13 +156,7 @@ impl Controller {
     /// Creates a controller that uses the system clock.
     #[must_use]
     pub fn new(group: impl Group + 'static) -> Self {
-        Self::with_clock(group, wall_clock)
-    }
-
-    /// Creates a controller with a custom clock.
-    #[must_use]
-    pub fn with_clock(group: impl Group + 'static, clock: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
-        Self::with_sources(group, clock, rand::random)
+        Self::with_sources(group, wall_clock, rand::random)
     }
 
     /// Creates a controller with a custom clock and random source, for deterministic simulation.
@@ -188,7 +181,7 @@ impl Controller {
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
                 counters: Counters::default(),
-                observed: Mutex::default(),
+                observed: ObservedDrift::default(),
                 departures: tokio::sync::Mutex::default(),
             }),
         }
@@ -374,14 +367,6 @@ impl Controller {
             precondition: caller.precondition.clone(),
             op,
         }
-    }
-
-    /// Returns unused default ids for a new node and its shard.
-    ///
-    /// # Errors
-    /// Returns [`Rejection::NotFound`] if the cluster does not exist.
-    pub fn fresh_names(&self, cluster: &ClusterName) -> Result<(NodeId, ShardId), ControlError> {
-        Ok(self.fresh_names_for(cluster, 1, &[])?.remove(0))
     }
 
     /// Returns `count` pairs of unused default ids, avoiding the names in `taken`.

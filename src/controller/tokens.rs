@@ -54,15 +54,10 @@ impl Controller {
         self.read(|state| state.tokens.get(id).cloned())
     }
 
-    /// Returns the principal of a bearer token, or `None` if it is malformed, unknown, revoked or expired.
+    /// Returns the principal of a token, or `None` if it is unknown, revoked or expired. Compares the secret's hash in
+    /// constant time.
     #[must_use]
-    pub fn authenticate(&self, bearer: &str) -> Option<Principal> {
-        self.principal(&Bearer::read(bearer)?)
-    }
-
-    /// Like [`Self::authenticate`], for a parsed token. Compares the secret's hash in constant time.
-    #[must_use]
-    pub fn principal(&self, bearer: &Bearer) -> Option<Principal> {
+    pub fn authenticate(&self, bearer: &Bearer) -> Option<Principal> {
         self.read(|state| {
             let token = state.tokens.get(&bearer.id);
             let known = token.map_or("", |token| &token.secret_sha256);
@@ -145,36 +140,13 @@ impl Controller {
         }
     }
 
-    /// Wakes the callers of [`Self::wait_until_token_invalid`] if the set of tokens has changed.
-    pub(super) fn notify_token_watchers(&self) {
-        self.inner.tokens.send_if_modified(|known| {
-            let same = self.read(|state| state.tokens.keys().eq(known.iter()));
-            if !same {
-                *known = self.read(|state| state.tokens.keys().cloned().collect());
-            }
-            !same
-        });
-    }
-
-    /// Creates a token for all clusters and returns it as `sk_<id>_<secret>`. Only the hash of the secret is stored.
+    /// Creates a token that may access only `clusters`, and returns it as `sk_<id>_<secret>`. Only the hash of the
+    /// secret is stored.
     ///
     /// # Errors
-    /// Fails like [`Self::submit`]. A retry with the same idempotency key fails, because the secret is not stored.
+    /// Fails like [`Self::submit`], and if `clusters` is empty. A retry with the same idempotency key fails, because
+    /// the secret is not stored.
     pub async fn create_token(
-        &self,
-        caller: &Caller,
-        name: PrincipalName,
-        role: Role,
-        expires_at: Option<Instant>,
-    ) -> Result<(Receipt, String), ControlError> {
-        self.create_scoped_token(caller, name, role, ClusterScope::ALL, expires_at).await
-    }
-
-    /// Creates a token that may access only `clusters`.
-    ///
-    /// # Errors
-    /// Fails like [`Self::create_token`], and if `clusters` is empty.
-    pub async fn create_scoped_token(
         &self,
         caller: &Caller,
         name: PrincipalName,
@@ -182,7 +154,8 @@ impl Controller {
         clusters: ClusterScope,
         expires_at: Option<Instant>,
     ) -> Result<(Receipt, String), ControlError> {
-        let (op, bearer) = self.new_token(ids::token_id(&self.random()), name, role, clusters, expires_at);
+        let id = ids::token_id(&self.random());
+        let (op, bearer) = new_token(&self.random(), id, name, role, clusters, expires_at);
         let receipt = self.submit(caller, op).await?;
         if receipt.repeated {
             let id = receipt.token.map_or_else(String::new, |id| format!(" {id}"));
@@ -194,20 +167,31 @@ impl Controller {
         }
         Ok((receipt, bearer))
     }
+}
 
-    /// Returns the operation that creates a token, and the bearer string.
-    pub(super) fn new_token(
-        &self,
-        id: TokenId,
-        name: PrincipalName,
-        role: Role,
-        clusters: ClusterScope,
-        expires_at: Option<Instant>,
-    ) -> (Op, String) {
-        let secret = ids::secret(&self.random());
-        let bearer = format!("sk_{id}_{secret}");
-        (Op::CreateToken { id, name, role, clusters, secret_sha256: sha256(&secret), expires_at }, bearer)
-    }
+/// Wakes the callers of [`Controller::wait_until_token_invalid`] if the set of tokens has changed.
+pub(super) fn notify_token_watchers(controller: &Controller) {
+    controller.inner.tokens.send_if_modified(|known| {
+        let same = controller.read(|state| state.tokens.keys().eq(known.iter()));
+        if !same {
+            *known = controller.read(|state| state.tokens.keys().cloned().collect());
+        }
+        !same
+    });
+}
+
+/// Returns the operation that creates a token, and the bearer string.
+pub(super) fn new_token(
+    random: &ids::Bits,
+    id: TokenId,
+    name: PrincipalName,
+    role: Role,
+    clusters: ClusterScope,
+    expires_at: Option<Instant>,
+) -> (Op, String) {
+    let secret = ids::secret(random);
+    let bearer = format!("sk_{id}_{secret}");
+    (Op::CreateToken { id, name, role, clusters, secret_sha256: sha256(&secret), expires_at }, bearer)
 }
 
 pub(super) fn sha256(text: &str) -> String {

@@ -39,7 +39,7 @@ async fn run(controller: Controller, interval: Duration) {
     run_while_leader(
         &controller,
         |term| run_term(&controller, interval, term),
-        || controller.forget_observed(|_| false),
+        || controller.observed().retain(|_| false),
     )
     .await;
 }
@@ -54,7 +54,7 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
         let now = Instant::now();
         let clusters: BTreeMap<ClusterName, usize> =
             controller.clusters().iter().map(|cluster| (cluster.name.clone(), cluster.nodes.len())).collect();
-        controller.forget_observed(|cluster| clusters.contains_key(cluster));
+        controller.observed().retain(|cluster| clusters.contains_key(cluster));
         due.retain(|name, _| clusters.contains_key(name));
         let mut waiting: Vec<(Instant, &ClusterName, usize)> = clusters
             .iter()

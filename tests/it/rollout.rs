@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use slotkeeper::controller::{
-    BootstrapConfig, Caller, Change, Choice, Cluster, ControlError, Controller, Op, Place, PlanRecord, Propose,
+    Bearer, BootstrapConfig, Caller, Change, Choice, Cluster, ControlError, Controller, Op, Place, PlanRecord, Propose,
 };
 use slotkeeper::executor;
 use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
@@ -164,7 +164,10 @@ async fn rollout_continues_after_the_leader_stops() {
         timeout(DEADLINE, start).await.expect("bootstrap finishes in time").unwrap();
     }
     let tokens = tokens.lock().unwrap().clone();
-    let works = |bearer: &String| members.iter().all(|member| member.controller.authenticate(bearer).is_some());
+    let works = |text: &String| {
+        let bearer = Bearer::read(text).unwrap();
+        members.iter().all(|member| member.controller.authenticate(&bearer).is_some())
+    };
     until("the first token works everywhere", || tokens.iter().filter(|bearer| works(bearer)).count() == 1).await;
 
     let is_leader = |member: &Member| member.raft.leading().borrow().is_some();

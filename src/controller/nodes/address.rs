@@ -13,87 +13,90 @@ use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op};
 use crate::raft::off_thread;
 use crate::state::ObservedAddress;
 
-impl Controller {
-    /// Commits the new address of each node that has moved according to `survey`, the nodes' latest reports. Queries
-    /// each such node at its new address first, to confirm the move.
-    pub(super) async fn follow_addresses(
-        &self,
-        term: u64,
-        nodes: &dyn NodeAdmin,
-        cluster: &Cluster,
-        survey: Survey,
-    ) -> Result<(), ControlError> {
-        let topology = Arc::new(cluster.topology());
-        let recorded = Arc::clone(&topology);
-        let compared = off_thread(move || (drift::relocate(&recorded, &survey), survey));
-        // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
-        let Ok((relocated, mut survey)) = compared.await else { return Ok(()) };
-        if let Some(relocated) = relocated {
-            survey = nodes.survey(&relocated, Depth::Views).await;
-        }
-        let updates = off_thread(move || drift::address_updates(&topology, &survey)).await.unwrap_or_default();
-        if updates.is_empty() {
-            return Ok(());
-        }
-        let observed = |node: &Node| ObservedAddress {
-            node: node.id.clone(),
-            revision: cluster.nodes[&node.id].revision,
-            address: node.into(),
-            announced: node.announced.clone(),
-        };
-        let op =
-            Op::ObserveAddresses { cluster: cluster.name.clone(), addresses: updates.iter().map(observed).collect() };
-        self.submit_in(term, &Caller::system("observer"), Op::InTerm { term, what: Box::new(op) }).await?;
-        for node in updates {
-            let published = node.client_address();
-            info!(cluster = %cluster.name, node = %node.id, address = %node, %published, "recorded address change");
-        }
-        Ok(())
+/// Commits the new address of each node that has moved according to `survey`, the nodes' latest reports. Queries
+/// each such node at its new address first, to confirm the move.
+pub(super) async fn follow_addresses(
+    controller: &Controller,
+    term: u64,
+    nodes: &dyn NodeAdmin,
+    cluster: &Cluster,
+    survey: Survey,
+) -> Result<(), ControlError> {
+    let topology = Arc::new(cluster.topology());
+    let recorded = Arc::clone(&topology);
+    let compared = off_thread(move || (drift::relocate(&recorded, &survey), survey));
+    // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
+    let Ok((relocated, mut survey)) = compared.await else { return Ok(()) };
+    if let Some(relocated) = relocated {
+        survey = nodes.survey(&relocated, Depth::Views).await;
     }
-
-    /// During a rollout, reconnects each node to the peers that no longer know its address. A repair plan normally does
-    /// this, but no plan can start during a rollout, and the rollout cannot end while its nodes are disconnected.
-    pub(super) async fn reconnect_during_rollout(
-        &self,
-        term: u64,
-        inspector: &NodeInspector,
-        cluster: &Cluster,
-        survey: &Survey,
-    ) -> Result<(), ControlError> {
-        if cluster.active_plan().and_then(|record| record.rollout.as_ref()).is_none_or(|rollout| rollout.restored) {
-            return Ok(());
-        }
-        let topology = cluster.topology();
-        let guard = LeaseGuard { cluster: cluster.name.clone(), lease: self.lease(term) };
-        guard.confirm().await?;
-        inspector.fence(&guard, &topology).await?;
-        for (node, peers) in drift::misaddressed(&topology, survey) {
-            inspector.nodes().introduce(&guard, survey, node, &peers).await?;
-            info!(cluster = %cluster.name, %node, peers = peers.len(), "sent a node's current address to its peers");
-        }
-        Ok(())
+    let updates = off_thread(move || drift::address_updates(&topology, &survey)).await.unwrap_or_default();
+    if updates.is_empty() {
+        return Ok(());
     }
+    let observed = |node: &Node| ObservedAddress {
+        node: node.id.clone(),
+        revision: cluster.nodes[&node.id].revision,
+        address: node.into(),
+        announced: node.announced.clone(),
+    };
+    let op = Op::ObserveAddresses { cluster: cluster.name.clone(), addresses: updates.iter().map(observed).collect() };
+    controller.submit_in(term, &Caller::system("observer"), Op::InTerm { term, what: Box::new(op) }).await?;
+    for node in updates {
+        let published = node.client_address();
+        info!(cluster = %cluster.name, node = %node.id, address = %node, %published, "recorded address change");
+    }
+    Ok(())
+}
 
-    /// Marks an address change as verified if the driver finds the same server at the new address. The state machine
-    /// decides whether to accept an unverified change.
-    pub(in crate::controller) async fn verify_address(&self, caller: &Caller, name: &ClusterName, change: &mut Change) {
-        let changes_address = matches!(change, Change::SetNode { host, port, .. } if host.is_some() || port.is_some());
-        let is_exempt = || caller.principal.role.may(Permission::Administer) && self.scope(&caller.principal).is_all();
-        if !changes_address || is_exempt() || self.linearize().await.is_err() {
-            return;
-        }
-        if let Ok(before) = self.cluster(name)
-            && let Some(inspector) = self.inspector(before.driver)
-            && let Ok(after) = before.with_changes(std::slice::from_ref(change))
-            && let Change::SetNode { node, host, port, verified, .. } = change
-        {
-            let moved = &after.nodes[&*node].value;
-            *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
-            // Set both host and port, so that the verified address is committed even if a concurrent request changes
-            // one of them.
-            *host = Some(moved.host.clone());
-            *port = Some(moved.port);
-        }
+/// During a rollout, reconnects each node to the peers that no longer know its address. A repair plan normally does
+/// this, but no plan can start during a rollout, and the rollout cannot end while its nodes are disconnected.
+pub(super) async fn reconnect_during_rollout(
+    controller: &Controller,
+    term: u64,
+    inspector: &NodeInspector,
+    cluster: &Cluster,
+    survey: &Survey,
+) -> Result<(), ControlError> {
+    if cluster.active_plan().and_then(|record| record.rollout.as_ref()).is_none_or(|rollout| rollout.restored) {
+        return Ok(());
+    }
+    let topology = cluster.topology();
+    let guard = LeaseGuard { cluster: cluster.name.clone(), lease: controller.lease(term) };
+    guard.confirm().await?;
+    inspector.fence(&guard, &topology).await?;
+    for (node, peers) in drift::misaddressed(&topology, survey) {
+        inspector.nodes().introduce(&guard, survey, node, &peers).await?;
+        info!(cluster = %cluster.name, %node, peers = peers.len(), "sent a node's current address to its peers");
+    }
+    Ok(())
+}
+
+/// Marks an address change as verified if the driver finds the same server at the new address. The state machine
+/// decides whether to accept an unverified change.
+pub(in crate::controller) async fn verify_address(
+    controller: &Controller,
+    caller: &Caller,
+    name: &ClusterName,
+    change: &mut Change,
+) {
+    let changes_address = matches!(change, Change::SetNode { host, port, .. } if host.is_some() || port.is_some());
+    let is_exempt =
+        || caller.principal.role.may(Permission::Administer) && controller.scope(&caller.principal).is_all();
+    if !changes_address || is_exempt() || controller.linearize().await.is_err() {
+        return;
+    }
+    if let Ok(before) = controller.cluster(name)
+        && let Some(inspector) = controller.inspector(before.driver)
+        && let Ok(after) = before.with_changes(std::slice::from_ref(change))
+        && let Change::SetNode { node, host, port, verified, .. } = change
+    {
+        let moved = &after.nodes[&*node].value;
+        *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
+        // Set both host and port, so that the verified address is committed even if a concurrent request changes
+        // one of them.
+        *host = Some(moved.host.clone());
+        *port = Some(moved.port);
     }
 }
 

@@ -17,64 +17,66 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-impl Controller {
-    /// While this member is the leader, removes the servers in each `Cluster::leaving` list from their Redis cluster.
-    pub(in crate::controller) async fn departure_loop(&self) {
-        let mut delay = POLL_INTERVAL;
-        loop {
-            sleep(delay).await;
-            delay = POLL_INTERVAL;
-            let Some(term) = *self.leading().borrow() else { continue };
-            for cluster in self.clusters() {
-                if !cluster.leaving.is_empty()
-                    && cluster.active.is_none()
-                    && let Err(error) = self.remove_leaving(term, &cluster.name).await
-                {
-                    warn!(cluster = %cluster.name, %error, "could not remove server added by discarded plan; retrying");
-                    delay = RETRY_DELAY;
-                }
+/// While this member is the leader, removes the servers in each `Cluster::leaving` list from their Redis cluster.
+pub(in crate::controller) async fn departure_loop(controller: &Controller) {
+    let mut delay = POLL_INTERVAL;
+    loop {
+        sleep(delay).await;
+        delay = POLL_INTERVAL;
+        let Some(term) = *controller.leading().borrow() else { continue };
+        for cluster in controller.clusters() {
+            if !cluster.leaving.is_empty()
+                && cluster.active.is_none()
+                && let Err(error) = remove_leaving(controller, term, &cluster.name).await
+            {
+                warn!(cluster = %cluster.name, %error, "could not remove server added by discarded plan; retrying");
+                delay = RETRY_DELAY;
             }
         }
     }
+}
 
-    /// Tries to remove every server in `Cluster::leaving` from the Redis cluster. Returns the first error, if any.
-    pub(super) async fn remove_leaving(&self, term: u64, name: &ClusterName) -> Result<(), ControlError> {
-        // Without the lock, a second attempt could reset a server that has left and was added again.
-        let _lock = self.inner.departures.lock().await;
-        self.linearize().await?;
-        let mut result = Ok(());
-        for node in &self.cluster(name)?.leaving {
-            result = result.and(self.remove_server(term, name, node).await);
-        }
-        result
+/// Tries to remove every server in `Cluster::leaving` from the Redis cluster. Returns the first error, if any.
+pub(super) async fn remove_leaving(controller: &Controller, term: u64, name: &ClusterName) -> Result<(), ControlError> {
+    // Without the lock, a second attempt could reset a server that has left and was added again.
+    let _lock = controller.inner.departures.lock().await;
+    controller.linearize().await?;
+    let mut result = Ok(());
+    for node in &controller.cluster(name)?.leaving {
+        result = result.and(remove_server(controller, term, name, node).await);
     }
+    result
+}
 
-    async fn remove_server(&self, term: u64, name: &ClusterName, node: &Node) -> Result<(), ControlError> {
-        let cluster = self.cluster(name)?;
-        if cluster.active.is_some() || !cluster.leaving.contains(node) {
-            return Ok(());
-        }
-        let inspector = self.require_inspector(&cluster)?;
-        let topology = with_leaving(&cluster, node);
-        let guard = LeaseGuard { cluster: name.clone(), lease: self.lease(term) };
-        guard.confirm().await?;
-        inspector.fence(&guard, &topology).await?;
-        let survey = inspector.nodes().survey(&topology, Depth::Full).await;
-        let report = survey.report(&node.id).filter(|report| report.view.myself().is_some_and(|me| me.id == node.id));
-        // Refuse to remove a primary that holds keys. A replica may hold keys, because they are copies. The driver
-        // checks that they are not the last copies.
-        if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
-            let keys = report.facts.keys;
-            let reason =
-                format!("{node} cannot leave the cluster: it holds {}; run `cluster check`", plural(keys, "key"));
-            return Err(Rejection::conflict(reason).into());
-        }
-        let notes = inspector.nodes().forget(&guard, &topology, &node.id).await?.notes;
-        let op = Op::NodeLeft { cluster: name.clone(), node: node.id.clone() };
-        self.submit_in(term, &Caller::system("cleanup"), op).await?;
-        info!(cluster = %name, address = %node, ?notes, "removed a server that a discarded plan had added");
-        Ok(())
+async fn remove_server(
+    controller: &Controller,
+    term: u64,
+    name: &ClusterName,
+    node: &Node,
+) -> Result<(), ControlError> {
+    let cluster = controller.cluster(name)?;
+    if cluster.active.is_some() || !cluster.leaving.contains(node) {
+        return Ok(());
     }
+    let inspector = controller.require_inspector(&cluster)?;
+    let topology = with_leaving(&cluster, node);
+    let guard = LeaseGuard { cluster: name.clone(), lease: controller.lease(term) };
+    guard.confirm().await?;
+    inspector.fence(&guard, &topology).await?;
+    let survey = inspector.nodes().survey(&topology, Depth::Full).await;
+    let report = survey.report(&node.id).filter(|report| report.view.myself().is_some_and(|me| me.id == node.id));
+    // Refuse to remove a primary that holds keys. A replica may hold keys, because they are copies. The driver
+    // checks that they are not the last copies.
+    if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
+        let keys = report.facts.keys;
+        let reason = format!("{node} cannot leave the cluster: it holds {}; run `cluster check`", plural(keys, "key"));
+        return Err(Rejection::conflict(reason).into());
+    }
+    let notes = inspector.nodes().forget(&guard, &topology, &node.id).await?.notes;
+    let op = Op::NodeLeft { cluster: name.clone(), node: node.id.clone() };
+    controller.submit_in(term, &Caller::system("cleanup"), op).await?;
+    info!(cluster = %name, address = %node, ?notes, "removed a server that a discarded plan had added");
+    Ok(())
 }
 
 /// Returns the topology with an empty shard for each leaving node. The leaving nodes other than `next` are marked as

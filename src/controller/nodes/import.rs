@@ -49,7 +49,7 @@ impl Controller {
     ) -> Result<ImportResult, ControlError> {
         let mut replaced = None;
         if options.replace {
-            if let Some(before) = self.previous_import(caller, cluster).await? {
+            if let Some(before) = previous_import(self, caller, cluster).await? {
                 return Ok(before);
             }
             replaced = Some(self.cluster(cluster)?);
@@ -60,7 +60,7 @@ impl Controller {
                 Rejection::conflict(format!("{error}; run `cluster import --seed HOST:PORT` instead"))
             }
         })?;
-        self.adopt(caller, cluster, imported, options, replaced).await
+        adopt(self, caller, cluster, imported, options, replaced).await
     }
 
     /// Imports the Redis cluster that `seed` belongs to, even if its nodes do not fully agree. If the destination
@@ -76,7 +76,7 @@ impl Controller {
         seed: &Address,
         options: &ImportOptions,
     ) -> Result<ImportResult, ControlError> {
-        if let Some(before) = self.previous_import(caller, cluster).await? {
+        if let Some(before) = previous_import(self, caller, cluster).await? {
             return Ok(before);
         }
         // Reject a scoped token before contacting the seed. The state machine would reject it too, but a discovery
@@ -120,90 +120,88 @@ impl Controller {
             self.submit(&caller, switch_to_redis(&before)).await?;
         }
         let replaced = options.replace.then_some(before);
-        self.adopt(&caller, cluster, imported, options, replaced).await
+        adopt(self, &caller, cluster, imported, options, replaced).await
     }
+}
 
-    /// Returns the result of an earlier request with the same idempotency key.
-    async fn previous_import(
-        &self,
-        caller: &Caller,
-        cluster: &ClusterName,
-    ) -> Result<Option<ImportResult>, ControlError> {
-        self.linearize().await?;
-        let Some(receipt) = self.previous_receipt(caller)? else { return Ok(None) };
-        Ok(Some(ImportResult { receipt, cluster: self.cluster(cluster)?, notes: Vec::new() }))
-    }
+/// Returns the result of an earlier request with the same idempotency key.
+async fn previous_import(
+    controller: &Controller,
+    caller: &Caller,
+    cluster: &ClusterName,
+) -> Result<Option<ImportResult>, ControlError> {
+    controller.linearize().await?;
+    let Some(receipt) = controller.previous_receipt(caller)? else { return Ok(None) };
+    Ok(Some(ImportResult { receipt, cluster: controller.cluster(cluster)?, notes: Vec::new() }))
+}
 
-    async fn adopt(
-        &self,
-        caller: &Caller,
-        cluster: &ClusterName,
-        imported: ImportedCluster,
-        options: &ImportOptions,
-        before: Option<Arc<Cluster>>,
-    ) -> Result<ImportResult, ControlError> {
-        let ImportedCluster { mut nodes, names, mut shards, table, mut notes } = imported;
-        // A cluster without shards has nothing to compare or preserve, so it accepts any import.
-        let before = before.filter(|before| !before.shards.is_empty());
-        if let Some(before) = &before {
-            self.check_same_cluster(caller, before, &nodes, &shards, &table)?;
-        }
-        notes.extend(options.zones.assign(&mut nodes, &names));
-        notes.extend(self.overlap_warnings(caller, cluster, &nodes));
-        if before.is_some() {
-            // Copy the settings from the latest state instead of `before`. A shard's `min_slots` and `max_slots` may
-            // have changed since, and the version check on commit would not detect that.
-            notes.extend(preserve_settings(&*self.cluster(cluster)?, &mut nodes, &mut shards));
-        }
-        let replaces = before.map(|before| before.version());
-        let change = Change::Import { nodes, shards, table, replaces };
-        let changed = self.change(caller, cluster, vec![change], None, false).await?;
-        let receipt = changed.receipt.expect("only a dry run has no receipt");
-        Ok(ImportResult { receipt, cluster: changed.cluster, notes })
+async fn adopt(
+    controller: &Controller,
+    caller: &Caller,
+    cluster: &ClusterName,
+    imported: ImportedCluster,
+    options: &ImportOptions,
+    before: Option<Arc<Cluster>>,
+) -> Result<ImportResult, ControlError> {
+    let ImportedCluster { mut nodes, names, mut shards, table, mut notes } = imported;
+    // A cluster without shards has nothing to compare or preserve, so it accepts any import.
+    let before = before.filter(|before| !before.shards.is_empty());
+    let others = controller.clusters_in(&controller.scope(&caller.principal));
+    if let Some(before) = &before {
+        check_same_cluster(&others, before, &nodes, &shards, &table)?;
     }
+    notes.extend(options.zones.assign(&mut nodes, &names));
+    notes.extend(overlap_warnings(&others, cluster, &nodes));
+    if before.is_some() {
+        // Copy the settings from the latest state instead of `before`. A shard's `min_slots` and `max_slots` may
+        // have changed since, and the version check on commit would not detect that.
+        notes.extend(preserve_settings(&*controller.cluster(cluster)?, &mut nodes, &mut shards));
+    }
+    let replaces = before.map(|before| before.version());
+    let change = Change::Import { nodes, shards, table, replaces };
+    let changed = controller.change(caller, cluster, vec![change], None, false).await?;
+    let receipt = changed.receipt.expect("only a dry run has no receipt");
+    Ok(ImportResult { receipt, cluster: changed.cluster, notes })
+}
 
-    /// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers.
-    fn check_same_cluster(
-        &self,
-        caller: &Caller,
-        before: &Cluster,
-        nodes: &[Node],
-        shards: &[Shard],
-        table: &SlotTable,
-    ) -> Result<(), Rejection> {
-        let known = |to: &Cluster| shards.iter().filter(|shard| to.nodes.contains_key(&shard.primary)).count();
-        let others = self.clusters_in(&self.scope(&caller.principal));
-        let other = others.iter().find(|other| other.name != before.name && known(other) > known(before));
-        if other.is_none() && is_same_cluster(before, nodes, shards, table) {
-            return Ok(());
-        }
-        let origin = other.map_or_else(|| "another cluster".to_owned(), |other| format!("cluster {}", other.name));
-        let imported = nodes.iter().filter(|node| shards.iter().any(|shard| shard.primary == node.id));
-        let current = before.shards.values().map(|shard| &before.nodes[&shard.value.primary].value);
-        Err(Rejection::conflict(format!(
-            "these nodes belong to {origin}, with primaries such as {}; cluster {} has {}: use a node of the same \
-             cluster, or, if most primaries were replaced, run `cluster delete`, `cluster create` and `cluster \
-             import`",
-            sample_addresses(imported),
-            before.name,
-            sample_addresses(current)
-        )))
+/// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers.
+fn check_same_cluster(
+    others: &[Arc<Cluster>],
+    before: &Cluster,
+    nodes: &[Node],
+    shards: &[Shard],
+    table: &SlotTable,
+) -> Result<(), Rejection> {
+    let known = |to: &Cluster| shards.iter().filter(|shard| to.nodes.contains_key(&shard.primary)).count();
+    let other = others.iter().find(|other| other.name != before.name && known(other) > known(before));
+    if other.is_none() && is_same_cluster(before, nodes, shards, table) {
+        return Ok(());
     }
+    let origin = other.map_or_else(|| "another cluster".to_owned(), |other| format!("cluster {}", other.name));
+    let imported = nodes.iter().filter(|node| shards.iter().any(|shard| shard.primary == node.id));
+    let current = before.shards.values().map(|shard| &before.nodes[&shard.value.primary].value);
+    Err(Rejection::conflict(format!(
+        "these nodes belong to {origin}, with primaries such as {}; cluster {} has {}: use a node of the same \
+         cluster, or, if most primaries were replaced, run `cluster delete`, `cluster create` and `cluster \
+         import`",
+        sample_addresses(imported),
+        before.name,
+        sample_addresses(current)
+    )))
+}
 
-    /// Warns about other clusters that manage any of these nodes.
-    fn overlap_warnings(&self, caller: &Caller, cluster: &ClusterName, nodes: &[Node]) -> Vec<String> {
-        let overlaps = |other: &Cluster| nodes.iter().any(|node| other.nodes.contains_key(&node.id));
-        let others = self.clusters_in(&self.scope(&caller.principal));
-        let others = others.iter().filter(|other| other.name != *cluster && overlaps(other));
-        others
-            .map(|other| {
-                format!(
-                    "cluster {} has the same nodes: delete one of the two clusters, or their rollouts will conflict",
-                    other.name
-                )
-            })
-            .collect()
-    }
+/// Warns about other clusters that manage any of these nodes.
+fn overlap_warnings(others: &[Arc<Cluster>], cluster: &ClusterName, nodes: &[Node]) -> Vec<String> {
+    let overlaps = |other: &Cluster| nodes.iter().any(|node| other.nodes.contains_key(&node.id));
+    let others = others.iter().filter(|other| other.name != *cluster && overlaps(other));
+    others
+        .map(|other| {
+            format!(
+                "cluster {} has the same nodes: delete one of the two clusters, or their rollouts will conflict",
+                other.name
+            )
+        })
+        .collect()
 }
 
 /// Returns whether at least half of the old slot owners are among the new nodes, or at least half of the new slot

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::survey::NodeInspector;
+use super::{departure, monitor};
 use crate::controller::events::DRIFT_CALL;
 use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place, Propose};
 use crate::raft::LeaderCallFn;
@@ -110,7 +111,7 @@ impl Controller {
         // First remove the servers that are still leaving the cluster. The new server would otherwise learn of them
         // through gossip, and it may itself be one of them.
         if !current.leaving.is_empty()
-            && let Err(error) = self.call_leader(caller, cluster, NodeOp::RemoveLeaving).await
+            && let Err(error) = call_leader(self, caller, cluster, NodeOp::RemoveLeaving).await
             && current.leaving.iter().any(|node| Address::from(node) == *address)
         {
             return Err(error);
@@ -150,20 +151,12 @@ impl Controller {
         }
         self.validate_change(caller, &current, &changes, propose.clone()).await?;
         let op = NodeOp::Admit { changes: changes.clone(), candidates: candidates.to_vec() };
-        self.call_leader(caller, cluster, op).await?;
+        call_leader(self, caller, cluster, op).await?;
         let result = self.change(caller, cluster, changes, propose, false).await;
         if let Err(ControlError::Rejected(_) | ControlError::Planning(_) | ControlError::PlanDefect(_)) = result {
-            self.cancel_join(cluster, &nodes).await;
+            cancel_join(self, cluster, &nodes).await;
         }
         result
-    }
-
-    /// Schedules servers to leave in the reverse order of joining, so that replicas leave before their primaries.
-    async fn cancel_join(&self, cluster: &ClusterName, joined: &[Node]) {
-        let op = Op::CancelJoin { cluster: cluster.clone(), nodes: joined.iter().rev().cloned().collect() };
-        if let Err(error) = self.submit(&Caller::system("cleanup"), op).await {
-            tracing::warn!(%cluster, %error, "could not remove the servers of a failed request; run `cluster check`");
-        }
     }
 
     /// Removes a node that serves no slots, after making the other nodes forget it if the driver supports that. Also
@@ -186,23 +179,9 @@ impl Controller {
         if self.inspector(self.cluster(cluster)?.driver).is_some() && self.previous_receipt(caller)?.is_none() {
             let op = Op::Change { cluster: cluster.clone(), changes: vec![change.clone()], plan: None };
             self.dry_run_op(caller, op)?;
-            notes = self.call_leader(caller, cluster, NodeOp::Forget { node: node.clone(), if_match }).await?;
+            notes = call_leader(self, caller, cluster, NodeOp::Forget { node: node.clone(), if_match }).await?;
         }
         Ok((self.change(caller, cluster, vec![change], None, false).await?, notes))
-    }
-
-    async fn call_leader(
-        &self,
-        caller: &Caller,
-        cluster: &ClusterName,
-        op: NodeOp,
-    ) -> Result<Vec<String>, ControlError> {
-        let request = NodeRequest { by: caller.principal.clone(), cluster: cluster.clone(), op };
-        let text = serde_json::to_string(&request).expect("a node request is serializable");
-        let response = self.inner.group.call_leader(text, LEADER_CALL_TIMEOUT).await?;
-        let outcome: Outcome = serde_json::from_str(&response)
-            .map_err(|error| ControlError::Unavailable(format!("could not parse the leader's response: {error}")))?;
-        Ok(outcome?)
     }
 
     /// Registers the handler for node requests. It runs on the current runtime, to keep work off the Raft thread.
@@ -217,70 +196,96 @@ impl Controller {
                 let controller = Self { inner: inner.upgrade()? };
                 // The `JoinSet` cancels the task if the caller is dropped.
                 let mut task = JoinSet::new();
-                task.spawn_on(async move { controller.handle_leader_call(&text).await }, &runtime);
+                task.spawn_on(async move { handle_leader_call(&controller, &text).await }, &runtime);
                 task.join_next().await?.ok()?
             })
         });
         self.inner.group.set_leader_call_handler(handler);
     }
+}
 
-    /// Handles a JSON request forwarded to the leader and returns the JSON response. Returns `None` if this member is
-    /// not the leader or loses leadership, which cancels the request.
-    async fn handle_leader_call(&self, text: &str) -> Option<String> {
-        let mut leading = self.leading();
-        let term = (*leading.borrow_and_update())?;
-        if text == DRIFT_CALL {
-            return serde_json::to_string(&self.drift_counts()).ok();
-        }
-        let outcome: Outcome = match serde_json::from_str(text) {
-            Ok(request) => tokio::select! {
-                biased;
-                _ = leading.wait_for(|current| *current != Some(term)) => return None,
-                outcome = self.execute_node_request(term, request) => outcome.map_err(Failure::from),
-            },
-            Err(error) => Err(Failure::Unavailable(format!("the leader could not parse the node request: {error}"))),
-        };
-        Some(serde_json::to_string(&outcome).expect("an outcome is serializable"))
+/// Schedules servers to leave in the reverse order of joining, so that replicas leave before their primaries.
+async fn cancel_join(controller: &Controller, cluster: &ClusterName, joined: &[Node]) {
+    let op = Op::CancelJoin { cluster: cluster.clone(), nodes: joined.iter().rev().cloned().collect() };
+    if let Err(error) = controller.submit(&Caller::system("cleanup"), op).await {
+        tracing::warn!(%cluster, %error, "could not remove the servers of a failed request; run `cluster check`");
     }
+}
 
-    async fn execute_node_request(&self, term: u64, request: NodeRequest) -> Result<Vec<String>, ControlError> {
-        let NodeRequest { by, cluster, op } = request;
-        self.linearize().await?;
-        let current = self.cluster(&cluster)?;
-        let inspector = self.require_inspector(&current)?;
-        let caller = Caller { principal: by, reason: None, idempotency: None, precondition: None };
-        let guard = LeaseGuard { cluster: cluster.clone(), lease: self.lease(term) };
-        let changes = match &op {
-            NodeOp::Admit { changes, .. } => changes.clone(),
-            NodeOp::Forget { node, if_match } => vec![Change::RemoveNode { node: node.clone(), if_match: *if_match }],
-            NodeOp::RemoveLeaving => return self.remove_leaving(term, &cluster).await.map(|()| Vec::new()),
-        };
-        self.dry_run_op(&caller, Op::Change { cluster, changes, plan: None })?;
-        guard.confirm().await?;
-        inspector.fence(&guard, &current.topology()).await?;
-        match op {
-            NodeOp::Admit { changes, candidates } => {
-                let after = current.with_changes(&changes)?;
-                for (done, candidate) in candidates.iter().enumerate() {
-                    // Each candidate also meets those that joined before it.
-                    let topology = without_candidates(after.topology(), &candidates[done..]);
-                    let primary = primary_of(&after, &changes, candidate);
-                    let result = inspector.nodes().admit(&guard, &topology, candidate, primary).await;
-                    if done > 0 && matches!(result, Err(NodesError::Refused(_) | NodesError::Denied(_))) {
-                        let mut joined = added_nodes(&changes);
-                        joined.retain(|node| candidates[..done].iter().any(|candidate| candidate.id == node.id));
-                        self.cancel_join(&guard.cluster, &joined).await;
-                    }
-                    result?;
-                }
-                inspector.nodes().wait_until_serving(&current.topology(), &candidates).await?;
-                Ok(Vec::new())
-            }
-            NodeOp::Forget { node, .. } => {
-                Ok(inspector.nodes().forget(&guard, &current.topology(), &node).await?.notes)
-            }
-            NodeOp::RemoveLeaving => unreachable!("`RemoveLeaving` returns from the previous match"),
+async fn call_leader(
+    controller: &Controller,
+    caller: &Caller,
+    cluster: &ClusterName,
+    op: NodeOp,
+) -> Result<Vec<String>, ControlError> {
+    let request = NodeRequest { by: caller.principal.clone(), cluster: cluster.clone(), op };
+    let text = serde_json::to_string(&request).expect("a node request is serializable");
+    let response = controller.inner.group.call_leader(text, LEADER_CALL_TIMEOUT).await?;
+    let outcome: Outcome = serde_json::from_str(&response)
+        .map_err(|error| ControlError::Unavailable(format!("could not parse the leader's response: {error}")))?;
+    Ok(outcome?)
+}
+
+/// Handles a JSON request forwarded to the leader and returns the JSON response. Returns `None` if this member is
+/// not the leader or loses leadership, which cancels the request.
+async fn handle_leader_call(controller: &Controller, text: &str) -> Option<String> {
+    let mut leading = controller.leading();
+    let term = (*leading.borrow_and_update())?;
+    if text == DRIFT_CALL {
+        return serde_json::to_string(&monitor::drift_counts(controller)).ok();
+    }
+    let outcome: Outcome = match serde_json::from_str(text) {
+        Ok(request) => tokio::select! {
+            biased;
+            _ = leading.wait_for(|current| *current != Some(term)) => return None,
+            outcome = execute_node_request(controller, term, request) => outcome.map_err(Failure::from),
+        },
+        Err(error) => Err(Failure::Unavailable(format!("the leader could not parse the node request: {error}"))),
+    };
+    Some(serde_json::to_string(&outcome).expect("an outcome is serializable"))
+}
+
+async fn execute_node_request(
+    controller: &Controller,
+    term: u64,
+    request: NodeRequest,
+) -> Result<Vec<String>, ControlError> {
+    let NodeRequest { by, cluster, op } = request;
+    controller.linearize().await?;
+    let current = controller.cluster(&cluster)?;
+    let inspector = controller.require_inspector(&current)?;
+    let caller = Caller { principal: by, reason: None, idempotency: None, precondition: None };
+    let guard = LeaseGuard { cluster: cluster.clone(), lease: controller.lease(term) };
+    let changes = match &op {
+        NodeOp::Admit { changes, .. } => changes.clone(),
+        NodeOp::Forget { node, if_match } => vec![Change::RemoveNode { node: node.clone(), if_match: *if_match }],
+        NodeOp::RemoveLeaving => {
+            return departure::remove_leaving(controller, term, &cluster).await.map(|()| Vec::new());
         }
+    };
+    controller.dry_run_op(&caller, Op::Change { cluster, changes, plan: None })?;
+    guard.confirm().await?;
+    inspector.fence(&guard, &current.topology()).await?;
+    match op {
+        NodeOp::Admit { changes, candidates } => {
+            let after = current.with_changes(&changes)?;
+            for (done, candidate) in candidates.iter().enumerate() {
+                // Each candidate also meets those that joined before it.
+                let topology = without_candidates(after.topology(), &candidates[done..]);
+                let primary = primary_of(&after, &changes, candidate);
+                let result = inspector.nodes().admit(&guard, &topology, candidate, primary).await;
+                if done > 0 && matches!(result, Err(NodesError::Refused(_) | NodesError::Denied(_))) {
+                    let mut joined = added_nodes(&changes);
+                    joined.retain(|node| candidates[..done].iter().any(|candidate| candidate.id == node.id));
+                    cancel_join(controller, &guard.cluster, &joined).await;
+                }
+                result?;
+            }
+            inspector.nodes().wait_until_serving(&current.topology(), &candidates).await?;
+            Ok(Vec::new())
+        }
+        NodeOp::Forget { node, .. } => Ok(inspector.nodes().forget(&guard, &current.topology(), &node).await?.notes),
+        NodeOp::RemoveLeaving => unreachable!("`RemoveLeaving` returns from the previous match"),
     }
 }
 

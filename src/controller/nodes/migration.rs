@@ -23,38 +23,35 @@ impl Controller {
             // Query the nodes only for a new, valid request. For a retry or an invalid request, `submit` returns the
             // earlier result or the rejection.
             let is_new = self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
-            if is_new && let Some(reason) = self.rollback_error(&cluster).await {
+            if is_new && let Some(reason) = rollback_error(self, &cluster).await {
                 let hint = "let the rollout finish, or run `rollout abort` to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
             }
         }
         self.submit(caller, op).await
     }
+}
 
-    async fn rollback_error(&self, cluster: &Cluster) -> Option<RouteError> {
-        let inspector = self.inspector(cluster.driver)?;
-        let record = cluster.active_plan()?;
-        let rollout = record.rollout.as_ref()?;
-        // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
-        let is_running = rollout.state == RolloutState::Running;
-        let mut routes = BTreeSet::new();
-        for action in &record.plan.body.actions {
-            let may_have_moved = rollout
-                .state_of(action.id)
-                .map_or(is_running, |state| !matches!(state, ActionState::Failed | ActionState::Reverted));
-            if may_have_moved && let ActionKind::MoveSlots { from, to, .. } = &action.kind {
-                routes.insert((to.clone(), from.clone()));
-            }
+async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<RouteError> {
+    let inspector = controller.inspector(cluster.driver)?;
+    let record = cluster.active_plan()?;
+    let rollout = record.rollout.as_ref()?;
+    // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
+    let is_running = rollout.state == RolloutState::Running;
+    let mut routes = BTreeSet::new();
+    for action in &record.plan.body.actions {
+        let may_have_moved = rollout
+            .state_of(action.id)
+            .map_or(is_running, |state| !matches!(state, ActionState::Failed | ActionState::Reverted));
+        if may_have_moved && let ActionKind::MoveSlots { from, to, .. } = &action.kind {
+            routes.insert((to.clone(), from.clone()));
         }
-        let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
-        // A migration that is known to be unsupported always prevents the rollback. A failure to query the nodes
-        // prevents it only if the plan already warned that it cannot be rolled back.
-        let one_way = record.plan.checks.iter().any(|check| check.name == NO_ROLLBACK_CHECK);
-        methods
-            .into_values()
-            .filter_map(Result::err)
-            .find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
     }
+    let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
+    // A migration that is known to be unsupported always prevents the rollback. A failure to query the nodes
+    // prevents it only if the plan already warned that it cannot be rolled back.
+    let one_way = record.plan.checks.iter().any(|check| check.name == NO_ROLLBACK_CHECK);
+    methods.into_values().filter_map(Result::err).find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
 }
 
 /// Asks the nodes whether the plan's slot moves (in both directions) and slot repairs can run. Stores the answers in

@@ -1,7 +1,7 @@
 //! Operations that query or change the data nodes.
 
-mod address;
-mod departure;
+pub(super) mod address;
+pub(super) mod departure;
 pub(super) mod import;
 mod lifecycle;
 mod migration;

@@ -113,7 +113,7 @@ async fn expired_tokens_are_purged_by_age_and_count() {
     let (hour_ms, day_ms) = (3600 * 1000, 24 * 3600 * 1000);
     let create = async |end_ms: u64| {
         let end = Some(Instant(START_MS + end_ms));
-        let created = fixture.controller.create_token(&admin(), id("ci"), Role::Operator, end).await;
+        let created = fixture.controller.create_token(&admin(), id("ci"), Role::Operator, ClusterScope::ALL, end).await;
         created.unwrap().0.token.unwrap()
     };
     let removed = async |token: &TokenId| {

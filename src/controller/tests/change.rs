@@ -430,7 +430,7 @@ async fn invalid_limits_unknown_cluster_and_no_leader_fail() {
 #[tokio::test]
 async fn default_names_skip_used_names() {
     let fixture = Fixture::of(DriverKind::Flip, &[("shard-1", "0-16383"), ("b", "")]).await;
-    assert_eq!(fixture.controller.fresh_names(&main()).unwrap(), (id("node-2"), id("shard-2")));
+    assert_eq!(fixture.controller.fresh_names_for(&main(), 1, &[]).unwrap(), [(id("node-2"), id("shard-2"))]);
     let names = fixture.controller.fresh_names_for(&main(), 2, &["node-2", "shard-4"]).unwrap();
     assert_eq!(names, [(id("node-3"), id("shard-3")), (id("node-5"), id("shard-5"))]);
 }

@@ -30,7 +30,8 @@ impl Fixture {
         let group = InMemoryGroup::new();
         let clock_ms = Arc::new(AtomicU64::new(START_MS));
         let clock = Arc::clone(&clock_ms);
-        let controller = Controller::with_clock(group.clone(), move || Instant(clock.load(Ordering::Relaxed)));
+        let controller =
+            Controller::with_sources(group.clone(), move || Instant(clock.load(Ordering::Relaxed)), rand::random);
         Self { group, controller, clock_ms }
     }
 

@@ -1,5 +1,6 @@
 //! Surveys and preflight checks when nodes are unreachable or disagree.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -115,12 +116,12 @@ async fn drift_is_cleared_when_the_driver_changes() {
     for _ in 0..2 {
         fixture.controller.observe(1, &main()).await.unwrap();
     }
-    let observed = fixture.controller.observed();
+    let observed = fixture.controller.observed().counts();
     assert!(observed.contains_key(&(main(), "unreachable")), "{observed:?}");
     let driver = Some(DriverKind::Flip);
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observe(1, &main()).await.unwrap();
-    assert_eq!(fixture.controller.observed(), BTreeMap::new());
+    assert_eq!(fixture.controller.observed().counts(), BTreeMap::new());
 }
 
 #[tokio::test(start_paused = true)]

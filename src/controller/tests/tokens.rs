@@ -10,27 +10,34 @@ use tokio::time;
 use super::*;
 use crate::state::fixture::command;
 
+fn authenticate(controller: &Controller, text: &str) -> Option<Principal> {
+    controller.authenticate(&Bearer::read(text)?)
+}
+
 #[tokio::test]
 async fn a_token_works_until_it_expires_or_is_revoked() {
     let fixture = Fixture::empty();
     let (controller, name) = (&fixture.controller, PrincipalName::new("ops-1").unwrap());
     let end = Instant(START_MS + 1000);
-    let (_, short) = controller.create_token(&admin(), name.clone(), Role::Operator, Some(end)).await.unwrap();
-    let (receipt, long) = controller.create_token(&admin(), name.clone(), Role::Viewer, None).await.unwrap();
-    let known = controller.authenticate(&short).unwrap();
+    let (_, short) =
+        controller.create_token(&admin(), name.clone(), Role::Operator, ClusterScope::ALL, Some(end)).await.unwrap();
+    let (receipt, long) =
+        controller.create_token(&admin(), name.clone(), Role::Viewer, ClusterScope::ALL, None).await.unwrap();
+    let known = authenticate(controller, &short).unwrap();
     assert_eq!((known.name.as_str(), known.role), ("ops-1", Role::Operator));
-    assert_eq!(controller.authenticate(&long).unwrap().token, receipt.token);
+    assert_eq!(authenticate(controller, &long).unwrap().token, receipt.token);
     fixture.advance_ms(1000);
-    assert_eq!(controller.authenticate(&short), None, "expired");
+    assert_eq!(authenticate(controller, &short), None, "expired");
     fixture.submit(Op::RevokeToken { id: receipt.token.unwrap(), may_be_last: false }).await.unwrap();
-    assert_eq!(controller.authenticate(&long), None, "revoked");
+    assert_eq!(authenticate(controller, &long), None, "revoked");
 }
 
 #[tokio::test]
 async fn malformed_or_altered_token_is_rejected() {
     let fixture = Fixture::empty();
     let name = PrincipalName::new("ops-1").unwrap();
-    let (_, bearer) = fixture.controller.create_token(&admin(), name, Role::Admin, None).await.unwrap();
+    let (_, bearer) =
+        fixture.controller.create_token(&admin(), name, Role::Admin, ClusterScope::ALL, None).await.unwrap();
     let (head, secret) = bearer.rsplit_once('_').unwrap();
     assert_eq!(secret.len(), 64, "256 bits as hex");
     let stored = fixture.controller.tokens().remove(0).secret_sha256;
@@ -49,9 +56,9 @@ async fn malformed_or_altered_token_is_rejected() {
         &format!("sk_unknown_{secret}"),
         &format!(" {bearer}"),
     ] {
-        assert_eq!(fixture.controller.authenticate(wrong), None, "{wrong:?}");
+        assert_eq!(authenticate(&fixture.controller, wrong), None, "{wrong:?}");
     }
-    assert!(fixture.controller.authenticate(&bearer).is_some());
+    assert!(authenticate(&fixture.controller, &bearer).is_some());
     let log = format!("{:?}{}", fixture.group.log(), fixture.controller.state_hash().1);
     assert!(!log.contains(secret), "the secret is nowhere in the log");
 }
@@ -61,7 +68,7 @@ async fn a_secret_is_not_shown_again() {
     let fixture = Fixture::empty();
     let idempotency = Some(Idempotency { key: "k".to_owned(), request: "r".to_owned() });
     let caller = Caller { idempotency, ..admin() };
-    let create = || fixture.controller.create_token(&caller, id("ops"), Role::Viewer, None);
+    let create = || fixture.controller.create_token(&caller, id("ops"), Role::Viewer, ClusterScope::ALL, None);
     create().await.unwrap();
     let again = create().await.unwrap_err();
     assert!(matches!(again, ControlError::Rejected(Rejection::Conflict { .. })), "{again}");
@@ -70,7 +77,7 @@ async fn a_secret_is_not_shown_again() {
 
 /// Returns a caller whose token is revoked by a committed command that this member has not applied yet.
 fn revoked_caller(fixture: &Fixture, bearer: &str) -> Caller {
-    let principal = fixture.controller.authenticate(bearer).unwrap();
+    let principal = authenticate(&fixture.controller, bearer).unwrap();
     let revoke = Op::RevokeToken { id: principal.token.clone().unwrap(), may_be_last: true };
     fixture.group.commit_without_applying(command(0, revoke));
     Caller { principal, ..admin() }
@@ -81,13 +88,14 @@ fn revoked_caller(fixture: &Fixture, bearer: &str) -> Caller {
 #[tokio::test]
 async fn revoked_token_cannot_change_membership() {
     let fixture = Fixture::empty();
-    let (_, bearer) = fixture.controller.create_token(&admin(), id("ops"), Role::Admin, None).await.unwrap();
-    let invitation = fixture.controller.add_member(&admin(), "10.0.0.2:7474").await.unwrap();
+    let (_, bearer) =
+        fixture.controller.create_token(&admin(), id("ops"), Role::Admin, ClusterScope::ALL, None).await.unwrap();
+    let invitation = fixture.controller.member_admin().add(&admin(), "10.0.0.2:7474").await.unwrap();
     let promoter = revoked_caller(&fixture, &bearer);
-    let error = fixture.controller.promote_member(&promoter, 2).await.unwrap_err();
+    let error = fixture.controller.member_admin().promote(&promoter, 2).await.unwrap_err();
     assert!(matches!(error, ControlError::Rejected(Rejection::Forbidden { .. })), "{error}");
     let joiner = revoked_caller(&fixture, &invitation.token);
-    let error = fixture.controller.join(&joiner.principal).await.unwrap_err();
+    let error = fixture.controller.member_admin().join(&joiner.principal).await.unwrap_err();
     assert!(matches!(error, ControlError::Rejected(Rejection::Forbidden { .. })), "{error}");
 }
 
@@ -96,7 +104,11 @@ async fn revoked_token_cannot_change_membership() {
 async fn revoked_token_cannot_request_a_plan() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
     for propose in [Some(balance()), None] {
-        let (_, bearer) = fixture.controller.create_token(&admin(), id("ops"), Role::Operator, None).await.unwrap();
+        let (_, bearer) = fixture
+            .controller
+            .create_token(&admin(), id("ops"), Role::Operator, ClusterScope::ALL, None)
+            .await
+            .unwrap();
         let caller = revoked_caller(&fixture, &bearer);
         let error = fixture.controller.change(&caller, &main(), Vec::new(), propose, false).await.unwrap_err();
         assert!(matches!(error, ControlError::Rejected(Rejection::Forbidden { .. })), "{error}");
@@ -107,7 +119,8 @@ async fn revoked_token_cannot_request_a_plan() {
 async fn unknown_token_lookups_are_batched_per_100_ms() {
     let started = time::Instant::now();
     let elapsed_ms = move || u64::try_from(started.elapsed().as_millis()).unwrap();
-    let controller = Controller::with_clock(InMemoryGroup::new(), move || Instant(START_MS + elapsed_ms()));
+    let controller =
+        Controller::with_sources(InMemoryGroup::new(), move || Instant(START_MS + elapsed_ms()), rand::random);
     let requests = [1, 30, 99, 101].map(|arrival_ms| {
         let controller = controller.clone();
         async move {
@@ -132,7 +145,7 @@ async fn bootstrap_creates_one_token_and_one_cluster() {
     fixture.controller.bootstrap(&bootstrap_config(), announce).await.unwrap();
     let announced = announced.into_inner().unwrap();
     assert_eq!(announced.len(), 1);
-    assert_eq!(fixture.controller.authenticate(&announced[0]).unwrap().role, Role::Admin);
+    assert_eq!(authenticate(&fixture.controller, &announced[0]).unwrap().role, Role::Admin);
     let names: Vec<_> = fixture.controller.clusters().iter().map(|cluster| cluster.name.to_string()).collect();
     assert_eq!(names, ["default"]);
 }
@@ -142,13 +155,19 @@ async fn interrupted_bootstrap_replaces_the_token() {
     let fixture = Fixture::empty();
     let (caller, id) = (Caller::system("first-start"), TokenId::new("first").unwrap());
     let name = PrincipalName::new("admin").unwrap();
-    let (token, old) =
-        fixture.controller.new_token(id, name, Role::Admin, slotkeeper_core::domain::ClusterScope::ALL, None);
+    let (token, old) = crate::controller::tokens::new_token(
+        &fixture.controller.random(),
+        id,
+        name,
+        Role::Admin,
+        ClusterScope::ALL,
+        None,
+    );
     fixture.controller.submit(&caller, token).await.unwrap();
     let mut announced = String::new();
     fixture.controller.bootstrap(&bootstrap_config(), |bearer| announced = bearer.to_owned()).await.unwrap();
-    assert!(fixture.controller.authenticate(&announced).is_some());
-    assert_eq!(fixture.controller.authenticate(&old), None);
+    assert!(authenticate(&fixture.controller, &announced).is_some());
+    assert_eq!(authenticate(&fixture.controller, &old), None);
 }
 
 #[tokio::test]

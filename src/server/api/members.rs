@@ -31,7 +31,7 @@ pub async fn status(
     let leader = status.leader;
     let (state_hash_index, state_hash) = app.controller.state_hash_off_thread().await;
     let size = |cluster: &ClusterName| Some(app.controller.cluster(cluster).ok()?.nodes.len());
-    let mut drift = app.controller.observed();
+    let mut drift = app.controller.observed().counts();
     drift.retain(|(cluster, _), _| scope.allows(cluster));
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -107,7 +107,7 @@ pub async fn add_member(State(app): State<Shared>, input: WriteRequest<Body<Memb
     let Body(add) = &input.body;
     check_address(&add.peer_address)?;
     let caller = input.caller(add.reason.as_ref());
-    let invitation = app.controller.add_member(&caller, &add.peer_address).await?;
+    let invitation = app.controller.member_admin().add(&caller, &add.peer_address).await?;
     let body = MemberAdded {
         member_id: invitation.member,
         group_id: app.controller.status().group_id,
@@ -134,7 +134,10 @@ pub async fn change_member(
 ) -> Members {
     let Body(change) = &input.body;
     check_address(&change.peer_address)?;
-    app.controller.move_member(&input.caller(change.reason.as_ref()), path.member, &change.peer_address).await?;
+    app.controller
+        .member_admin()
+        .set_address(&input.caller(change.reason.as_ref()), path.member, &change.peer_address)
+        .await?;
     members(&app).await
 }
 
@@ -153,7 +156,7 @@ pub async fn remove_member(
     input: WriteRequest<NoBody, MemberRemovalQuery>,
 ) -> Result<Response, ApiError> {
     let caller = input.caller(input.query.reason.as_ref());
-    let status = match app.controller.remove_member(&caller, path.member, input.query.force).await? {
+    let status = match app.controller.member_admin().remove(&caller, path.member, input.query.force).await? {
         Removal::Done => StatusCode::OK,
         Removal::Pending => StatusCode::ACCEPTED,
     };
@@ -170,7 +173,7 @@ pub async fn promote_member(
     input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Members {
     let caller = input.caller(input.body.0.reason.as_ref());
-    app.controller.promote_member(&caller, path.member).await?;
+    app.controller.member_admin().promote(&caller, path.member).await?;
     members(&app).await
 }
 
@@ -184,7 +187,7 @@ pub async fn transfer_leadership(
     input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Members {
     let caller = input.caller(input.body.0.reason.as_ref());
-    app.controller.transfer_leadership(&caller, path.member).await?;
+    app.controller.member_admin().transfer_leadership(&caller, path.member).await?;
     members(&app).await
 }
 
@@ -198,7 +201,7 @@ pub async fn join(
     State(app): State<Shared>,
     input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Result<Json<JoinResponse>, ApiError> {
-    let joined = app.controller.join(&input.caller(None).principal).await?;
+    let joined = app.controller.member_admin().join(&input.caller(None).principal).await?;
     let peer = |(id, peer_address)| PeerView { id, peer_address };
     Ok(Json(JoinResponse {
         group_id: joined.group_id,

@@ -55,7 +55,7 @@ pub async fn create_token(
     let caller = input.caller(create.reason.as_ref());
     let name = create.name.clone();
     let clusters = create.clusters.clone();
-    let created = app.controller.create_scoped_token(&caller, name, create.role, clusters, expires_at).await;
+    let created = app.controller.create_token(&caller, name, create.role, clusters, expires_at).await;
     let (receipt, secret) = created?;
     let id = receipt.token.ok_or_else(|| ApiError::internal("a token was created without an id"))?;
     let token = app.controller.token(&id).ok_or_else(|| Rejection::not_found("token", &id))?;

@@ -46,7 +46,7 @@ impl ClusterCollector {
         let unassigned = self.series(|c| c.table.unassigned().len() as u64);
         gauges(encoder, "cluster_unassigned_slots", "Slots without an owner", unassigned)?;
 
-        let observed = self.controller.observed();
+        let observed = self.controller.observed().counts();
         let drift = self.series_by("kind", |cluster| {
             let items = observed.iter().filter(|((name, _), _)| *name == cluster.name);
             items.map(|((_, kind), count)| (*kind, *count)).collect::<Vec<_>>()

@@ -85,7 +85,7 @@ fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
         (Some(_), Some(_)) => reject("duplicate Authorization header"),
         (Some(value), None) => {
             let bearer = cached_bearer(request, value);
-            if let Some(principal) = bearer.as_ref().and_then(|bearer| app.controller.principal(bearer)) {
+            if let Some(principal) = bearer.as_ref().and_then(|bearer| app.controller.authenticate(bearer)) {
                 return Ok(principal);
             }
             // A member that is still catching up may not have the token yet. Return 503 instead of 401, so that the

@@ -1,6 +1,6 @@
 //! Authentication, and authorization of every route for every role.
 
-use slotkeeper_core::domain::{DriverKind, PrincipalName, Role};
+use slotkeeper_core::domain::{ClusterScope, DriverKind, PrincipalName, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -95,8 +95,10 @@ async fn new_token_works_on_a_lagging_member() {
     let server = Server::start().await;
     let other_group = InMemoryGroup::new();
     let (caller, name) = (Caller::system("test"), PrincipalName::new("new").unwrap());
-    let (_, secret) =
-        Controller::new(other_group.clone()).create_token(&caller, name, Role::Viewer, None).await.unwrap();
+    let (_, secret) = Controller::new(other_group.clone())
+        .create_token(&caller, name, Role::Viewer, ClusterScope::ALL, None)
+        .await
+        .unwrap();
     let whoami =
         format!("GET /v1/whoami HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {secret}\r\n\r\n");
     server.group.commit_without_applying(other_group.log().remove(0));
@@ -242,7 +244,8 @@ async fn long_poll_ends_when_its_token_expires() {
     let (generation, epoch) = server.import_published().await;
     let (caller, name) = (Caller::system("test"), PrincipalName::new("short").unwrap());
     let end = Some(server.controller.now().plus_ms(1500));
-    let (_, secret) = server.controller.create_token(&caller, name, Role::Client, end).await.unwrap();
+    let (_, secret) =
+        server.controller.create_token(&caller, name, Role::Client, ClusterScope::ALL, end).await.unwrap();
     let poll = format!(
         "GET /v1/clusters/default/topology?after={generation}.{epoch}&wait=50s HTTP/1.1\r\nhost: {}\r\n\
          connection: close\r\nauthorization: Bearer {secret}\r\n\r\n",
@@ -307,7 +310,8 @@ async fn token_is_revalidated_on_keep_alive_connections() {
     server.import_published().await;
     let caller = Caller::system("test");
     let name = PrincipalName::new("short").unwrap();
-    let (receipt, bearer) = server.controller.create_token(&caller, name, Role::Client, None).await.unwrap();
+    let (receipt, bearer) =
+        server.controller.create_token(&caller, name, Role::Client, ClusterScope::ALL, None).await.unwrap();
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     for expected in [200, 200] {
         assert_eq!(expected, topology_status(&mut stream, &bearer).await);

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
-use slotkeeper_core::domain::{DriverKind, Policy, PrincipalName, Role};
+use slotkeeper_core::domain::{ClusterScope, DriverKind, Policy, PrincipalName, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
@@ -92,7 +92,7 @@ impl Server {
         let mut tokens = BTreeMap::new();
         for role in Role::OF_TOKENS {
             let name = PrincipalName::new(role.as_str()).unwrap();
-            let (_, secret) = controller.create_token(&caller, name, role, None).await.unwrap();
+            let (_, secret) = controller.create_token(&caller, name, role, ClusterScope::ALL, None).await.unwrap();
             tokens.insert(role, secret);
         }
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();

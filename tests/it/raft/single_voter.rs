@@ -56,7 +56,7 @@ async fn unreachable_learner_does_not_block_the_only_voter() {
     raft.submit(create("after")).await.unwrap().applied.outcome.unwrap();
 
     let controller = Controller::new(raft.clone());
-    let removed = controller.remove_member(&Caller::system("test"), 2, false).await.unwrap();
+    let removed = controller.member_admin().remove(&Caller::system("test"), 2, false).await.unwrap();
     assert_eq!((removed, raft.status().members), (Removal::Done, vec![(1, "m1:7000".to_owned())]));
     raft.shutdown().await;
 }

@@ -296,7 +296,8 @@ async fn member_is_notified_only_after_its_removal_commits() {
         // Widen the gap between the joint and the final membership entry.
         *group.network.slow.lock().unwrap() = Some((other.address.clone(), Duration::from_millis(300)));
         let (controller, id) = (Controller::new(leader.raft.clone()), other.raft.status().id);
-        let removing = tokio::spawn(async move { controller.remove_member(&Caller::system("test"), id, false).await });
+        let removing =
+            tokio::spawn(async move { controller.member_admin().remove(&Caller::system("test"), id, false).await });
         eventually("there are two sets of voters", || async { leader.raft.voter_sets().len() == 2 }).await;
         sleep(Duration::from_millis(50)).await;
         leader.disk.set_sync_ms(60_000..=60_000);
