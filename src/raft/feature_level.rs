@@ -13,6 +13,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::Deserialize;
 use slotkeeper_core::domain::MemberId;
 
+use super::protocol::AppendRequest;
 use super::request::parse_message;
 use super::state_machine::Core;
 use super::store::codec::{BASE_LEVEL, required_level};
@@ -62,15 +63,13 @@ pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest
     let newer = |found: u16| {
         format!("the leader sent an entry of version {found}, but this member supports up to {own}; upgrade it")
     };
-    match parse_message::<AppendEntriesRequest<Types>>(body) {
-        Ok(request) => match request.entries.iter().map(required_level).find(|&needs| needs > own) {
-            Some(found) => Err(newer(found)),
-            None => Ok(request),
-        },
-        Err(error) => match max_command_version(body).filter(|&found| found > own) {
-            Some(found) => Err(newer(found)),
-            None => Err(error.to_string()),
-        },
+    let request: AppendRequest = parse_message(body).map_err(|error| {
+        max_command_version(body).filter(|&found| found > own).map_or_else(|| error.to_string(), newer)
+    })?;
+    let request = AppendEntriesRequest::<Types>::try_from(request)?;
+    match request.entries.iter().map(required_level).find(|&needs| needs > own) {
+        Some(found) => Err(newer(found)),
+        None => Ok(request),
     }
 }
 
@@ -85,6 +84,6 @@ fn max_command_version(body: &[u8]) -> Option<u16> {
         payload: serde_json::Value,
     }
     let request: Request = serde_json::from_slice(body).ok()?;
-    let version = |entry: &RawEntry| entry.payload.get("Normal")?.get("version")?.as_u64();
+    let version = |entry: &RawEntry| entry.payload.get("command")?.get("version")?.as_u64();
     request.entries.iter().filter_map(version).max().map(|version| u16::try_from(version).unwrap_or(u16::MAX))
 }

@@ -11,6 +11,7 @@ mod leader;
 mod lifecycle;
 mod open;
 mod peer;
+mod protocol;
 mod recovery;
 mod request;
 mod rpc;

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{DefaultBodyLimit, Path, Request, State as Shared};
-use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode};
+use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use slotkeeper_core::domain::MemberId;
@@ -26,8 +25,10 @@ use super::leader::requests;
 use super::peer::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
 use super::peer::client::PeerClient;
 use super::peer::signature::{Scope, signature_of};
-use super::peer::snapshot::{
-    CHUNK_REQUEST_MAX_BYTES, ChunkHeader, ChunkResponse, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES,
+use super::peer::snapshot::{CHUNK_REQUEST_MAX_BYTES, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES};
+use super::protocol::{
+    self, AppendResponse, ChunkHeader, ChunkResponse, OTHER_VERSION, TransferRequest, TransferResponse, VoteRequest,
+    VoteResponse,
 };
 use super::request::parse_message;
 use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
@@ -53,7 +54,7 @@ pub(crate) struct RpcState {
 
 /// The routes of the peer listener.
 pub(crate) fn router(member: RpcState) -> Router {
-    let at = |route| format!("/raft/v1/{{target}}/{route}");
+    let at = |route| protocol::path("{target}", route);
     let limit = |bytes| DefaultBodyLimit::max(bytes);
     Router::new()
         .route(&at("append"), post(append).layer(limit(ENTRIES_MAX_BYTES)))
@@ -61,13 +62,17 @@ pub(crate) fn router(member: RpcState) -> Router {
         .route(&at("vote"), post(vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("pre-vote"), post(pre_vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("transfer-leader"), post(transfer_leader).layer(limit(SMALL_MAX_BYTES)))
-        .merge(snapshot_routes())
+        .route(
+            &at("snapshot"),
+            post(snapshot).layer((limit(CHUNK_REQUEST_MAX_BYTES), Extension(IncomingSlot::default()))),
+        )
         .route(&at("submit"), post(submit).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("read-index"), post(read_index).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("identity"), post(identity).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("members"), post(members).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("leader-call"), post(leader_call).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("change-group"), post(change_group).layer(limit(SMALL_MAX_BYTES)))
+        .fallback(unknown_route)
         .layer(from_fn_with_state(member.clone(), authenticate))
         .with_state(member)
 }
@@ -189,6 +194,14 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
     parse_message(body).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))
 }
 
+/// Rejects a request that matches no route, which includes every request of another protocol version.
+async fn unknown_route(uri: Uri) -> (StatusCode, String) {
+    match protocol::version_mismatch(uri.path()) {
+        Some(reason) => (status(OTHER_VERSION), reason),
+        None => (StatusCode::NOT_FOUND, format!("unknown peer route {}", uri.path())),
+    }
+}
+
 async fn append(
     Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
@@ -201,9 +214,9 @@ async fn append(
         (StatusCode::BAD_REQUEST, reason)
     })?;
     let committed = batch.leader_commit.map_or(0, |id| id.index);
-    let response = member.core.append_entries(batch).await;
+    let response = member.core.append_entries(batch).await.map(AppendResponse::from);
     let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+    if !matches!(response, AppendResponse::HigherVote { .. }) {
         member.contact.record(committed, member.applied_state.index());
     }
     reply(Ok::<_, io::Error>(response))
@@ -216,7 +229,8 @@ async fn vote(
     body: Bytes,
 ) -> Reply {
     member.admit(target, &headers).await?;
-    reply(member.core.vote(parse(&body)?).await)
+    let request: VoteRequest = parse(&body)?;
+    reply(member.core.vote(request.into()).await.map(VoteResponse::from))
 }
 
 async fn pre_vote(
@@ -226,7 +240,8 @@ async fn pre_vote(
     body: Bytes,
 ) -> Reply {
     member.admit(target, &headers).await?;
-    reply(member.core.pre_vote(parse(&body)?).await)
+    let request: VoteRequest = parse(&body)?;
+    reply(member.core.pre_vote(request.into()).await.map(VoteResponse::from))
 }
 
 async fn transfer_leader(
@@ -236,7 +251,8 @@ async fn transfer_leader(
     body: Bytes,
 ) -> Reply {
     member.admit(target, &headers).await?;
-    reply(member.core.handle_transfer_leader(parse(&body)?).await)
+    let request: TransferRequest = parse(&body)?;
+    reply(member.core.handle_transfer_leader(request.into()).await.map(TransferResponse::from))
 }
 
 async fn submit(
@@ -312,12 +328,6 @@ async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, h
     reply(Ok::<_, io::Error>(()))
 }
 
-pub(crate) fn snapshot_routes() -> Router<RpcState> {
-    Router::new()
-        .route("/raft/v1/{target}/snapshot", post(snapshot).layer(DefaultBodyLimit::max(CHUNK_REQUEST_MAX_BYTES)))
-        .layer(Extension(IncomingSlot::default()))
-}
-
 async fn snapshot(
     Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
@@ -367,10 +377,10 @@ async fn snapshot(
     // Install in a separate task, so that `incoming` stays locked until the installation ends, even if the sender
     // disconnects.
     let installing = tokio::spawn(async move {
-        let installed = core.install_full_snapshot(chunk.vote, Snapshot { meta, snapshot: content }).await;
+        let installed = core.install_full_snapshot(chunk.vote.into(), Snapshot { meta, snapshot: content }).await;
         *slot = None;
         installed
     });
     let installed = installing.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    reply(installed.map(ChunkResponse::Installed))
+    reply(installed.map(|response| ChunkResponse::Installed { vote: response.vote.into() }))
 }

@@ -9,8 +9,7 @@ use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Collected, Limited};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use reqwest::Body;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,6 +22,7 @@ use super::outgoing::OutgoingSnapshots;
 use super::signature::{Scope, signature_of};
 use super::transport::{Lane, Transport, TransportError, chain};
 use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
+use crate::raft::protocol::{self, AppendResponse, OTHER_VERSION};
 use crate::raft::types::{Metrics, Types};
 
 /// Time for a follower to persist entries, excluding transfer time.
@@ -157,7 +157,7 @@ impl PeerClient {
         route: &str,
         body: Vec<u8>,
     ) -> Result<Response<Bytes>, PeerError> {
-        let path = format!("/raft/v1/{target}/{route}");
+        let path = protocol::path(target, route);
         let mut headers = self.auth.headers();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert(LEVEL_HEADER, HeaderValue::from(self.levels.own()));
@@ -230,7 +230,7 @@ impl PeerClient {
     /// Handles an error response. Stops this member if its store was rejected or it was removed.
     pub(crate) async fn on_rejected(&self, target: MemberId, status: u16, reason: String) -> PeerError {
         match status {
-            FOREIGN => tracing::error!("member {target} rejected this member: {reason}"),
+            FOREIGN | OTHER_VERSION => tracing::error!("member {target} rejected this member: {reason}"),
             OTHER_STORE => self.auth.on_rejected(target, &reason).await,
             REMOVED => self.auth.on_removed(&reason).await,
             _ => {}
@@ -277,7 +277,7 @@ impl Peer {
     pub(crate) async fn after_append(
         &self,
         attempt: &AppendAttempt,
-        response: &AppendEntriesResponse<Types>,
+        response: AppendResponse,
     ) -> Result<(), RPCError<Types>> {
         if !self.peers.acknowledged.detect_reversion(self.target, attempt, response) {
             return Ok(());
@@ -286,16 +286,6 @@ impl Peer {
         tracing::error!("{reason}");
         self.peers.auth.ban(self.target).await.map_err(|error| NetworkError::new(&error))?;
         Err(Unreachable::new(&reason).into())
-    }
-
-    pub(crate) async fn rpc<Q: Serialize, A: DeserializeOwned>(
-        &self,
-        route: &str,
-        request: &Q,
-        option: &RPCOption,
-    ) -> Result<A, RPCError<Types>> {
-        let body = serde_json::to_vec(request).map_err(|error| NetworkError::new(&error))?;
-        self.send(route, body, option.soft_ttl()).await
     }
 
     pub(crate) async fn send<A: DeserializeOwned>(

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use slotkeeper_core::domain::MemberId;
 
+use crate::raft::protocol::AppendResponse;
 use crate::raft::types::{LogId, Types, Vote};
 
 /// The last entry that each follower acknowledged to this leader.
@@ -37,19 +38,14 @@ impl AckTracker {
     }
 
     /// Records a response. Returns true if the follower lacks an entry that it acknowledged in this term.
-    pub(crate) fn detect_reversion(
-        &self,
-        target: MemberId,
-        attempt: &AppendAttempt,
-        response: &AppendEntriesResponse<Types>,
-    ) -> bool {
+    pub(crate) fn detect_reversion(&self, target: MemberId, attempt: &AppendAttempt, response: AppendResponse) -> bool {
         let matching = match response {
-            AppendEntriesResponse::Success => attempt.last,
-            AppendEntriesResponse::PartialSuccess(matching) => *matching,
-            AppendEntriesResponse::Conflict => {
+            AppendResponse::Success => attempt.last,
+            AppendResponse::PartialSuccess { matched } => matched.map(Into::into),
+            AppendResponse::Conflict => {
                 return attempt.previous.zip(attempt.acknowledged).is_some_and(|(missing, acked)| missing <= acked);
             }
-            AppendEntriesResponse::HigherVote(_) => None,
+            AppendResponse::HigherVote { .. } => None,
         };
         if let Some(matching) = matching {
             let mut known = self.0.lock().expect("lock poisoned");
@@ -89,17 +85,13 @@ mod tests {
         let acknowledged = AckTracker::default();
         let append = request(2, 4, 5..=9);
         let attempt = acknowledged.begin_append(7, &append);
-        assert!(!acknowledged.detect_reversion(7, &attempt, &AppendEntriesResponse::Success));
+        assert!(!acknowledged.detect_reversion(7, &attempt, AppendResponse::Success));
         for (previous, reverted) in [(9, true), (3, true), (10, false)] {
             let attempt = acknowledged.begin_append(7, &request(2, previous, NONE));
-            assert_eq!(
-                acknowledged.detect_reversion(7, &attempt, &AppendEntriesResponse::Conflict),
-                reverted,
-                "{previous}"
-            );
+            assert_eq!(acknowledged.detect_reversion(7, &attempt, AppendResponse::Conflict), reverted, "{previous}");
         }
         let other = acknowledged.begin_append(8, &request(2, 3, NONE));
-        assert!(!acknowledged.detect_reversion(8, &other, &AppendEntriesResponse::Conflict), "another follower");
+        assert!(!acknowledged.detect_reversion(8, &other, AppendResponse::Conflict), "another follower");
     }
 
     #[test]
@@ -107,21 +99,21 @@ mod tests {
         let acknowledged = AckTracker::default();
         let heartbeat = acknowledged.begin_append(7, &request(2, 5, NONE));
         let append = acknowledged.begin_append(7, &request(2, 4, 5..=5));
-        assert!(!acknowledged.detect_reversion(7, &append, &AppendEntriesResponse::Success));
-        assert!(!acknowledged.detect_reversion(7, &heartbeat, &AppendEntriesResponse::Conflict));
+        assert!(!acknowledged.detect_reversion(7, &append, AppendResponse::Success));
+        assert!(!acknowledged.detect_reversion(7, &heartbeat, AppendResponse::Conflict));
     }
 
     #[test]
     fn acknowledgements_from_earlier_terms_are_ignored() {
         let acknowledged = AckTracker::default();
         let attempt = acknowledged.begin_append(7, &request(2, 4, 5..=9));
-        acknowledged.detect_reversion(7, &attempt, &AppendEntriesResponse::Success);
+        acknowledged.detect_reversion(7, &attempt, AppendResponse::Success);
         let later = acknowledged.begin_append(7, &request(4, 9, NONE));
-        assert!(!acknowledged.detect_reversion(7, &later, &AppendEntriesResponse::Conflict));
+        assert!(!acknowledged.detect_reversion(7, &later, AppendResponse::Conflict));
         let partial = acknowledged.begin_append(7, &request(4, 4, 5..=9));
-        let response = AppendEntriesResponse::PartialSuccess(Some(log_id::<Types>(4, 1, 6)));
-        acknowledged.detect_reversion(7, &partial, &response);
+        let response = AppendResponse::PartialSuccess { matched: Some(log_id::<Types>(4, 1, 6).into()) };
+        acknowledged.detect_reversion(7, &partial, response);
         let again = acknowledged.begin_append(7, &request(4, 6, NONE));
-        assert!(acknowledged.detect_reversion(7, &again, &AppendEntriesResponse::Conflict));
+        assert!(acknowledged.detect_reversion(7, &again, AppendResponse::Conflict));
     }
 }

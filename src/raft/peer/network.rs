@@ -10,11 +10,13 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use serde::Serialize;
 use slotkeeper_core::domain::MemberId;
 
 use super::client::{Peer, PeerClient, append_timeout};
 use super::snapshot;
 use super::transport::Lane;
+use crate::raft::protocol;
 use crate::raft::runtime::extend_timeout;
 use crate::raft::state_machine::{Snapshot, SnapshotContent};
 use crate::raft::types::{Types, Vote};
@@ -48,11 +50,11 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let attempt = self.before_append(&request)?;
-        let body = serde_json::to_vec(&request).map_err(|error| NetworkError::new(&error))?;
+        let body = encode(&protocol::AppendRequest::from(&request))?;
         let time_limit = append_timeout(&request, body.len(), option.soft_ttl());
         let response = self.send("append", body, time_limit).await?;
-        self.after_append(&attempt, &response).await?;
-        Ok(response)
+        self.after_append(&attempt, response).await?;
+        Ok(response.into())
     }
 
     async fn vote(
@@ -61,8 +63,8 @@ impl RaftNetworkV2<Types> for Peer {
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         extend_timeout(VOTE_TIMEOUT);
-        let body = serde_json::to_vec(&request).map_err(|error| NetworkError::new(&error))?;
-        self.send("vote", body, VOTE_TIMEOUT).await
+        let body = encode(&protocol::VoteRequest::from(request))?;
+        self.send::<protocol::VoteResponse>("vote", body, VOTE_TIMEOUT).await.map(Into::into)
     }
 
     // This override is required: openraft's default implementation treats every pre-vote as granted.
@@ -72,7 +74,8 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         self.peers.auth.store.election_backoff.wait().await;
-        self.rpc("pre-vote", &request, &option).await
+        let body = encode(&protocol::VoteRequest::from(request))?;
+        self.send::<protocol::VoteResponse>("pre-vote", body, option.soft_ttl()).await.map(Into::into)
     }
 
     async fn full_snapshot(
@@ -90,6 +93,11 @@ impl RaftNetworkV2<Types> for Peer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        self.rpc("transfer-leader", &request, &option).await
+        let body = encode(&protocol::TransferRequest::from(request))?;
+        self.send::<protocol::TransferResponse>("transfer-leader", body, option.soft_ttl()).await.map(Into::into)
     }
+}
+
+fn encode(message: &impl Serialize) -> Result<Vec<u8>, NetworkError<Types>> {
+    serde_json::to_vec(message).map_err(|error| NetworkError::new(&error))
 }

@@ -15,10 +15,10 @@ use axum::body::Bytes;
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
 use openraft::raft::SnapshotResponse;
-use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::client::{Peer, transfer_time};
+use crate::raft::protocol::{ChunkHeader, ChunkResponse};
 use crate::raft::state_machine::Snapshot;
 use crate::raft::store::snapshot_format::SnapshotFile;
 use crate::raft::store::{Store, blocking, create};
@@ -36,26 +36,6 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 const ATTEMPTS_MAX: u32 = 5;
 /// The retry delay grows by this amount after each failure.
 const RETRY_STEP: Duration = Duration::from_millis(50);
-
-/// The JSON line that precedes a chunk's bytes.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ChunkHeader {
-    pub(crate) vote: Vote,
-    /// Checksum of the complete file, which identifies the snapshot.
-    pub(crate) sha256: String,
-    pub(crate) bytes: u64,
-    pub(crate) offset: u64,
-    /// Set after all chunks are sent. It asks the receiver to verify and install the snapshot.
-    pub(crate) install: bool,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum ChunkResponse {
-    /// Bytes received so far, which is the offset of the next chunk.
-    Bytes(u64),
-    Installed(SnapshotResponse<Types>),
-}
 
 /// Sends a snapshot to a peer.
 pub(crate) async fn send(
@@ -100,13 +80,18 @@ async fn send_chunks(
         let bytes = blocking(move || source.read_at(from, max_bytes)).await.map_err(network_error)?;
         let install = offset == snapshot_file.bytes;
         let time_limit = if install { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT + transfer_time(bytes.len()) };
-        let chunk =
-            ChunkHeader { vote, sha256: snapshot_file.sha256.clone(), bytes: snapshot_file.bytes, offset, install };
+        let chunk = ChunkHeader {
+            vote: vote.into(),
+            sha256: snapshot_file.sha256.clone(),
+            bytes: snapshot_file.bytes,
+            offset,
+            install,
+        };
         let mut body = serde_json::to_vec(&chunk).map_err(|error| network_error(error.into()))?;
         body.push(b'\n');
         body.extend_from_slice(&bytes);
         match peer.send("snapshot", body, time_limit).await {
-            Ok(ChunkResponse::Installed(response)) => return Ok(response),
+            Ok(ChunkResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote.into())),
             Ok(ChunkResponse::Bytes(received)) => {
                 // Back off if the peer made no progress or lost its partial file.
                 failures = if received > offset || max_bytes == 0 { 0 } else { failures + 1 };

@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use slotkeeper_core::domain::hex;
 
 use super::codec::{self, CodecError};
+use crate::raft::protocol::snapshot_meta;
 use crate::raft::types::SnapshotMeta;
 use crate::state::{AuditRecord, State};
 
@@ -41,6 +42,7 @@ pub(crate) struct Header {
     pub(crate) written_by: String,
     pub(crate) group_id: String,
     /// Last applied log ID and membership.
+    #[serde(with = "snapshot_meta")]
     pub(crate) meta: SnapshotMeta,
     /// The audit records retained when the snapshot was taken.
     pub(crate) audit: AuditSpan,

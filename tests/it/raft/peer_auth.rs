@@ -45,7 +45,8 @@ async fn peer_listener_rejects_non_members_and_invalid_requests() {
         ("/raft/v1/1/append", &group, "first", "[]", 400, "invalid length"),
         ("/raft/v1/1/snapshot", &group, "first", "", 400, "head"),
         ("/raft/v1/x/vote", &group, "first", "{}", 400, ""),
-        ("/raft/v2/1/vote", &group, "first", "{}", 404, ""),
+        ("/raft/v2/1/vote", &group, "first", "{}", 406, "peer protocol v2, but the recipient supports only v1"),
+        ("/raft/v1/1/other", &group, "first", "{}", 404, "unknown peer route"),
     ] {
         let (found, text) = post(path, group, incarnation, body.as_bytes().to_vec()).await;
         assert!(found == status && text.contains(expected), "{path} {body}: {found} {text}");

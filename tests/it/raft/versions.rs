@@ -95,15 +95,15 @@ impl FakePeer {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newer_entries_are_rejected_without_stopping_the_member() {
     let peer = FakePeer::start().await;
-    let id = json!({"leader_id": {"term": 9}, "index": 50});
+    let id = json!({"term": 9, "index": 50});
     let command = |op: Value| json!({"version": 2, "at": 1, "by": {"name": "x", "role": "admin", "token": null}, "reason": null, "idempotency": null, "op": op});
     let known = json!({"op": "expire"});
     let unknown = json!({"op": "teleport", "slots": [1, 2]});
     for op in [known, unknown] {
         let body = json!({
-            "vote": {"leader_id": {"term": 9, "voted_for": 2}, "committed": true},
+            "vote": {"term": 9, "member": 2, "committed": true},
             "prev_log_id": null,
-            "entries": [{"log_id": id, "payload": {"Normal": command(op)}}],
+            "entries": [{"log_id": id, "payload": {"command": command(op)}}],
             "leader_commit": null,
         });
         let (status, text) = peer.post("append", body.to_string().into_bytes()).await;
@@ -122,7 +122,7 @@ async fn snapshot_transfer_resumes_and_verifies_the_checksum() {
     let bytes = chunks.concat();
     let sha256 = std::str::from_utf8(&bytes[bytes.len() - 67..bytes.len() - 3]).unwrap();
     // With an outdated vote, the snapshot is received but not applied.
-    let vote = json!({"leader_id": {"term": 0, "voted_for": 2}, "committed": true});
+    let vote = json!({"term": 0, "member": 2, "committed": true});
     let header = |sha256: &str, offset: usize, install: bool| json!({"vote": vote, "sha256": sha256, "bytes": bytes.len(), "offset": offset, "install": install});
     let received = |count: usize| (200, json!({"bytes": count}));
     let half = bytes.len() / 2;
@@ -136,7 +136,7 @@ async fn snapshot_transfer_resumes_and_verifies_the_checksum() {
     assert_eq!(peer.chunk(&header(sha256, half, false), &bytes[half..]).await, received(bytes.len()));
     let (status, response) = peer.chunk(&header(sha256, bytes.len(), true), b"").await;
     assert_eq!(status, 200, "{response}");
-    assert!(response["installed"]["vote"]["leader_id"]["term"].as_u64().unwrap() >= 1, "{response}");
+    assert!(response["installed"]["vote"]["term"].as_u64().unwrap() >= 1, "{response}");
 
     // The content does not match the announced checksum.
     let wrong = "0".repeat(64);

@@ -73,7 +73,7 @@ async fn configurations(member: &Member) -> Value {
     let newest = names.filter(|path| path.extension().is_some_and(|kind| kind == "jsonl")).max().unwrap();
     let text = std::fs::read_to_string(newest).unwrap();
     let header: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
-    header["meta"]["last_membership"]["membership"]["configs"].clone()
+    header["meta"]["membership"]["configs"].clone()
 }
 
 /// Waits until every running member has applied these voter sets.

@@ -1,0 +1,220 @@
+//! Conversions between the protocol's messages and openraft's types.
+
+use std::collections::BTreeMap;
+
+use openraft::raft::{self, TransferLeaderError};
+use openraft::{BasicNode, EntryPayload};
+use slotkeeper_core::domain::MemberId;
+
+use super::{
+    AppendRequest, AppendResponse, Entry, LogId, Membership, Payload, SnapshotMeta, TransferRequest, TransferResponse,
+    Vote, VoteRequest, VoteResponse,
+};
+use crate::raft::types::{self, Types};
+
+type RaftMembership = openraft::Membership<MemberId, BasicNode>;
+
+impl From<types::LogId> for LogId {
+    fn from(id: types::LogId) -> Self {
+        Self { term: id.leader_id.term, index: id.index }
+    }
+}
+
+impl From<LogId> for types::LogId {
+    fn from(id: LogId) -> Self {
+        Self::new_term_index(id.term, id.index)
+    }
+}
+
+impl From<types::Vote> for Vote {
+    fn from(vote: types::Vote) -> Self {
+        Self { term: vote.leader_id.term, member: vote.leader_id.voted_for, committed: vote.committed }
+    }
+}
+
+impl From<Vote> for types::Vote {
+    fn from(vote: Vote) -> Self {
+        Self { committed: vote.committed, ..Self::new(vote.term, vote.member) }
+    }
+}
+
+impl From<&RaftMembership> for Membership {
+    fn from(membership: &RaftMembership) -> Self {
+        let addresses = membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect();
+        Self { configs: membership.get_joint_config().clone(), addresses }
+    }
+}
+
+impl TryFrom<Membership> for RaftMembership {
+    type Error = String;
+
+    fn try_from(membership: Membership) -> Result<Self, String> {
+        let nodes: BTreeMap<_, _> =
+            membership.addresses.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
+        Self::new(membership.configs, nodes).map_err(|error| format!("invalid membership: {error}"))
+    }
+}
+
+impl From<&types::Entry> for Entry {
+    fn from(entry: &types::Entry) -> Self {
+        let payload = match &entry.payload {
+            EntryPayload::Blank => Payload::Blank,
+            EntryPayload::Normal(request) => Payload::Command(request.clone()),
+            EntryPayload::Membership(membership) => Payload::Membership(membership.into()),
+        };
+        Self { log_id: entry.log_id.into(), payload }
+    }
+}
+
+impl TryFrom<Entry> for types::Entry {
+    type Error = String;
+
+    fn try_from(entry: Entry) -> Result<Self, String> {
+        let payload = match entry.payload {
+            Payload::Blank => EntryPayload::Blank,
+            Payload::Command(request) => EntryPayload::Normal(request),
+            Payload::Membership(membership) => EntryPayload::Membership(membership.try_into()?),
+        };
+        Ok(Self { log_id: entry.log_id.into(), payload })
+    }
+}
+
+impl From<raft::VoteRequest<Types>> for VoteRequest {
+    fn from(request: raft::VoteRequest<Types>) -> Self {
+        let raft::VoteRequest { vote, last_log_id, leadership_transfer } = request;
+        Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
+    }
+}
+
+impl From<VoteRequest> for raft::VoteRequest<Types> {
+    fn from(request: VoteRequest) -> Self {
+        let VoteRequest { vote, last_log_id, leadership_transfer } = request;
+        Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
+    }
+}
+
+impl From<raft::VoteResponse<Types>> for VoteResponse {
+    fn from(response: raft::VoteResponse<Types>) -> Self {
+        let raft::VoteResponse { vote, vote_granted, last_log_id } = response;
+        Self { vote: vote.into(), granted: vote_granted, last_log_id: last_log_id.map(Into::into) }
+    }
+}
+
+impl From<VoteResponse> for raft::VoteResponse<Types> {
+    fn from(response: VoteResponse) -> Self {
+        let VoteResponse { vote, granted, last_log_id } = response;
+        Self { vote: vote.into(), vote_granted: granted, last_log_id: last_log_id.map(Into::into) }
+    }
+}
+
+impl From<&raft::AppendEntriesRequest<Types>> for AppendRequest {
+    fn from(request: &raft::AppendEntriesRequest<Types>) -> Self {
+        Self {
+            vote: request.vote.into(),
+            prev_log_id: request.prev_log_id.map(Into::into),
+            entries: request.entries.iter().map(Into::into).collect(),
+            leader_commit: request.leader_commit.map(Into::into),
+        }
+    }
+}
+
+impl TryFrom<AppendRequest> for raft::AppendEntriesRequest<Types> {
+    type Error = String;
+
+    fn try_from(request: AppendRequest) -> Result<Self, String> {
+        Ok(Self {
+            vote: request.vote.into(),
+            prev_log_id: request.prev_log_id.map(Into::into),
+            entries: request.entries.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            leader_commit: request.leader_commit.map(Into::into),
+        })
+    }
+}
+
+impl From<raft::AppendEntriesResponse<Types>> for AppendResponse {
+    fn from(response: raft::AppendEntriesResponse<Types>) -> Self {
+        match response {
+            raft::AppendEntriesResponse::Success => Self::Success,
+            raft::AppendEntriesResponse::PartialSuccess(id) => Self::PartialSuccess { matched: id.map(Into::into) },
+            raft::AppendEntriesResponse::Conflict => Self::Conflict,
+            raft::AppendEntriesResponse::HigherVote(vote) => Self::HigherVote { vote: vote.into() },
+        }
+    }
+}
+
+impl From<AppendResponse> for raft::AppendEntriesResponse<Types> {
+    fn from(response: AppendResponse) -> Self {
+        match response {
+            AppendResponse::Success => Self::Success,
+            AppendResponse::PartialSuccess { matched } => Self::PartialSuccess(matched.map(Into::into)),
+            AppendResponse::Conflict => Self::Conflict,
+            AppendResponse::HigherVote { vote } => Self::HigherVote(vote.into()),
+        }
+    }
+}
+
+impl From<raft::TransferLeaderRequest<Types>> for TransferRequest {
+    fn from(request: raft::TransferLeaderRequest<Types>) -> Self {
+        let last_log_id = request.last_log_id().copied().map(Into::into);
+        Self { vote: (*request.from_leader()).into(), to: *request.to_node_id(), last_log_id }
+    }
+}
+
+impl From<TransferRequest> for raft::TransferLeaderRequest<Types> {
+    fn from(request: TransferRequest) -> Self {
+        Self::new(request.vote.into(), request.to, request.last_log_id.map(Into::into))
+    }
+}
+
+impl From<raft::TransferLeaderResponse<Types>> for TransferResponse {
+    fn from(response: raft::TransferLeaderResponse<Types>) -> Self {
+        match response {
+            Ok(()) => Self::Accepted,
+            Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+                Self::VoteChanged { expected: expected.into(), actual: actual.into() }
+            }
+            Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+                Self::LogNotFlushed { expected: expected.map(Into::into), actual: actual.map(Into::into) }
+            }
+        }
+    }
+}
+
+impl From<TransferResponse> for raft::TransferLeaderResponse<Types> {
+    fn from(response: TransferResponse) -> Self {
+        match response {
+            TransferResponse::Accepted => Ok(()),
+            TransferResponse::VoteChanged { expected, actual } => {
+                Err(TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() })
+            }
+            TransferResponse::LogNotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
+                expected: expected.map(Into::into),
+                actual: actual.map(Into::into),
+            }),
+        }
+    }
+}
+
+/// Encodes openraft's snapshot metadata as [`SnapshotMeta`], for `#[serde(with)]`.
+pub(crate) mod snapshot_meta {
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    use super::{SnapshotMeta, types};
+
+    pub(crate) fn serialize<S: Serializer>(meta: &types::SnapshotMeta, serializer: S) -> Result<S::Ok, S::Error> {
+        let meta = SnapshotMeta {
+            last_log_id: meta.last_log_id.map(Into::into),
+            membership_log_id: meta.last_membership.log_id().map(Into::into),
+            membership: meta.last_membership.membership().into(),
+        };
+        meta.serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<types::SnapshotMeta, D::Error> {
+        let meta = SnapshotMeta::deserialize(deserializer)?;
+        let membership = meta.membership.try_into().map_err(D::Error::custom)?;
+        let last_membership = types::StoredMembership::new(meta.membership_log_id.map(Into::into), membership);
+        Ok(types::SnapshotMeta { last_log_id: meta.last_log_id.map(Into::into), last_membership })
+    }
+}
