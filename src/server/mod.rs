@@ -2,7 +2,7 @@
 //!
 //! A request passes through these modules in order:
 //!
-//! 1. `conn` accepts the connection and checks HTTP framing.
+//! 1. `conn` accepts the connection.
 //! 2. `service` runs the `middleware`: telemetry, validation, and authorization against [`routes`].
 //! 3. `extract` parses the path, query and body.
 //! 4. A handler in `api` calls the controller and builds the response with `views`.

@@ -10,7 +10,6 @@ use slotkeeper_core::domain::{ClusterScope, Principal};
 use tokio::sync::watch;
 
 use crate::controller::Bearer;
-use crate::server::conn::framing::FramingMonitor;
 use crate::server::routes::Route;
 
 /// State attached to a request.
@@ -30,7 +29,6 @@ pub struct Context {
 pub struct Connection {
     /// The client's address.
     pub remote: SocketAddr,
-    framing: FramingMonitor,
     authenticated: Arc<AtomicBool>,
     stopping: watch::Receiver<bool>,
     /// Caches this connection's last `Authorization` header and the token parsed from it, because clients usually send
@@ -39,22 +37,13 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub const fn new(
-        remote: SocketAddr,
-        framing: FramingMonitor,
-        stopping: watch::Receiver<bool>,
-        authenticated: Arc<AtomicBool>,
-    ) -> Self {
-        Self { remote, framing, authenticated, stopping, bearer: Mutex::new(None) }
+    pub const fn new(remote: SocketAddr, stopping: watch::Receiver<bool>, authenticated: Arc<AtomicBool>) -> Self {
+        Self { remote, authenticated, stopping, bearer: Mutex::new(None) }
     }
 
     /// Marks the connection as authenticated, so that the listener does not close it to make room for new connections.
     pub fn mark_authenticated(&self) {
         self.authenticated.store(true, Ordering::Relaxed);
-    }
-
-    pub const fn framing(&self) -> &FramingMonitor {
-        &self.framing
     }
 
     /// Resolves when shutdown begins.

@@ -23,9 +23,9 @@ use tokio::sync::watch;
 use tower::ServiceExt;
 
 use crate::server::conn::context::{Connection, Context};
-use crate::server::conn::framing::{self, MonitoredStream};
 use crate::server::conn::handshake::Handshaker;
 use crate::server::conn::limiter::ConnectionLimiter;
+use crate::server::conn::problem::{self, ProblemStream};
 use crate::server::error::ApiError;
 use crate::tls::Tls;
 
@@ -60,7 +60,7 @@ const TCP_USER_TIMEOUT_MS: u32 = 30_000;
 
 /// Size of hyper's buffer for the request line and headers. It is larger than the validation middleware's limits, so
 /// that most oversized requests reach the middleware and get a specific error. Requests that hyper rejects itself get a
-/// generic error body from [`MonitoredStream`]. hyper's default limit of 100 headers is kept, because raising it costs
+/// generic error body from [`ProblemStream`]. hyper's default limit of 100 headers is kept, because raising it costs
 /// an allocation per request.
 const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 
@@ -165,8 +165,8 @@ impl ConnectionTask {
         should_close: impl Fn() -> bool + Send + 'static,
     ) {
         let Self { remote, router, limits, stopping, watcher, authenticated } = self;
-        let stream = MonitoredStream::new(stream);
-        let shared = Arc::new(Connection::new(remote, stream.framing(), stopping, authenticated));
+        let stream = ProblemStream::new(stream);
+        let shared = Arc::new(Connection::new(remote, stopping, authenticated));
         let service = service_fn(move |mut request: Request<Incoming>| {
             let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
             request.extensions_mut().insert(context);
@@ -192,7 +192,7 @@ impl ConnectionTask {
 /// Responds with 503 without reading the request.
 async fn reject_connection(mut stream: TcpStream) {
     const HEAD: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n";
-    let response = framing::with_problem(HEAD, ApiError::unavailable("too many connections"));
+    let response = problem::with_problem(HEAD, ApiError::unavailable("too many connections"));
     let written: io::Result<()> = async {
         stream.write_all(&response).await?;
         stream.shutdown().await

@@ -1,4 +1,4 @@
-//! Validation that runs before authentication: framing, size limits, `Host`, `Origin` and `Accept`.
+//! Validation that runs before authentication: `Transfer-Encoding`, size limits, `Host`, `Origin` and `Accept`.
 
 use axum::extract::{MatchedPath, Request};
 use axum::http::header::{HOST, ORIGIN, TRANSFER_ENCODING};
@@ -6,7 +6,6 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 
 use crate::server::App;
-use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, negotiate};
 use crate::server::routes::other_media_types;
@@ -18,10 +17,6 @@ const HEADERS_MAX: usize = 100;
 
 /// Rejects requests that violate HTTP rules or the server's limits.
 pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
-    let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());
-    if connection.is_some_and(|connection| connection.framing().is_ambiguous(request.headers())) {
-        return Err(ApiError::malformed("ambiguous body length: send one Content-Length or Transfer-Encoding").close());
-    }
     if !has_supported_transfer_encoding(request.headers()) {
         return Err(ApiError::malformed("unsupported Transfer-Encoding: expected chunked").close());
     }
@@ -53,10 +48,9 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
 
 /// Returns whether `Transfer-Encoding` is absent or exactly `chunked`.
 fn has_supported_transfer_encoding(headers: &HeaderMap) -> bool {
-    headers
-        .get_all(TRANSFER_ENCODING)
-        .iter()
-        .all(|value| value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked"))
+    let mut values = headers.get_all(TRANSFER_ENCODING).iter();
+    let is_chunked = |value: &HeaderValue| value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked");
+    values.next().is_none_or(is_chunked) && values.next().is_none()
 }
 
 /// Validates the `Host` header. With `loopback_only`, also rejects a `Host` or `Origin` that is not a loopback address.

@@ -229,19 +229,14 @@ async fn ambiguous_framing_returns_400_and_closes() {
     let server = Server::start().await;
     let next = "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
     let token = server.token(Role::Admin);
-    let after_long_header =
-        format!("x: {}y\r\ncontent-length: 3\r\ntransfer-encoding: chunked\r\n", " ".repeat(30_000));
     for head in [
-        after_long_header.as_str(),
-        "content-length: 3\r\ntransfer-encoding: chunked\r\n",
-        "transfer-encoding: chunked\r\ncontent-length: 3\r\n",
         "content-length: 3\r\ncontent-length: 4\r\n",
-        "content-length: 3\r\ncontent-length: 3\r\n",
-        "content-length: 3\r\nx: y\r\nContent-Length: 3\r\n",
+        "content-length: 3\r\nx: y\r\nContent-Length: 4\r\n",
         "content-length: 3, 3\r\n",
         "transfer-encoding: gzip\r\n",
         "transfer-encoding: gzip, chunked\r\n",
         "transfer-encoding: gzip\r\ntransfer-encoding: chunked\r\n",
+        "transfer-encoding: chunked\r\ntransfer-encoding: chunked\r\n",
         "transfer-encoding: chunked, chunked\r\n",
         "transfer-encoding: chunked;q=1\r\n",
         "content-length: x\r\n",
@@ -263,6 +258,36 @@ async fn ambiguous_framing_returns_400_and_closes() {
         let text = String::from_utf8_lossy(&received);
         assert_eq!(1, text.matches("HTTP/1.1 ").count(), "{request}: {text}");
         assert_eq!("malformed", super::fixture::TestResponse::parse(&received).problem(400), "{request}");
+    }
+}
+
+/// A proxy that trusts `Content-Length` takes the second request for a part of the first one's body. The server must
+/// therefore close the connection after the first request (RFC 9112, section 6.1).
+#[tokio::test]
+async fn request_with_both_length_headers_cannot_smuggle_another() {
+    let server = Server::start().await;
+    let token = server.token(Role::Admin);
+    let json = r#"{"name":"reader","role":"viewer"}"#;
+    let next = "GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+    let chunks = format!("{:x}\r\n{json}\r\n0\r\n\r\n", json.len());
+    let chunked = "transfer-encoding: chunked\r\n";
+    let length = format!("content-length: {}\r\n", chunks.len() + next.len());
+    for (head, body, responses) in [
+        (format!("{length}{chunked}"), chunks.as_str(), 1),
+        (format!("{chunked}{length}"), &chunks, 1),
+        (format!("{length}{chunked}connection: keep-alive\r\n"), &chunks, 1),
+        (format!("x: {}y\r\n{length}{chunked}", " ".repeat(30_000)), &chunks, 1),
+        // After a request with an unambiguous length, the server does serve the next one.
+        (chunked.to_owned(), &chunks, 2),
+        (format!("content-length: {}\r\n", json.len()).repeat(2), json, 2),
+    ] {
+        let request = format!(
+            "POST /v1/tokens HTTP/1.1\r\nhost: x\r\n{JSON}\r\nauthorization: Bearer {token}\r\n{head}\r\n{body}{next}"
+        );
+        let received = server.exchange(request.as_bytes()).await;
+        let text = String::from_utf8_lossy(&received);
+        assert!(text.starts_with("HTTP/1.1 201 "), "{head}: {text}");
+        assert_eq!(responses, text.matches("HTTP/1.1 ").count(), "{head}: {text}");
     }
 }
 
