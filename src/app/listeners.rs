@@ -68,3 +68,13 @@ impl Listener {
 pub(super) async fn wait_for_stop(mut stopping: watch::Receiver<bool>) {
     _ = stopping.wait_for(|stop| *stop).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_peer_connections_close_before_the_server_timeout() {
+        assert!(crate::raft::PEER_IDLE_MAX * 2 <= Limits::default().head_timeout);
+    }
+}

@@ -15,6 +15,13 @@ use crate::tls::Tls;
 
 /// Maximum size of an `AppendEntries` request.
 pub(crate) const ENTRIES_MAX_BYTES: usize = 64 << 20;
+/// The lowest bandwidth between members that timeouts allow for.
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// Transfer time at the minimum supported bandwidth.
+pub(crate) const fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / MIN_BYTES_PER_SECOND)
+}
 
 /// Initial delay before retrying a request to a peer.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);

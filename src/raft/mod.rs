@@ -33,7 +33,7 @@ pub use error::OpenError;
 use futures::future::BoxFuture;
 pub use handle::Raft;
 pub use leader::membership::{GroupChange, GroupError};
-pub use peer::transport::{Lane, Transport, TransportError};
+pub use peer::transport::{Lane, PEER_IDLE_MAX, Transport, TransportError};
 pub use recovery::backup::Backup;
 pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotSummary, force_new_group, inspect, restore};
 pub use runtime::{off_thread, run_blocking};

@@ -8,7 +8,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::peer::client::transfer_time;
+use super::config::transfer_time;
 use super::runtime::run_blocking;
 use crate::state::Command;
 

@@ -17,7 +17,8 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::raft::SnapshotResponse;
 use tokio::time::sleep;
 
-use super::client::{Peer, transfer_time};
+use super::client::Peer;
+use crate::raft::config::transfer_time;
 use crate::raft::protocol::{ChunkHeader, ChunkResponse};
 use crate::raft::state_machine::Snapshot;
 use crate::raft::store::snapshot_format::SnapshotFile;

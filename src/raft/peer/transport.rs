@@ -12,9 +12,9 @@ use reqwest::Body;
 use super::connector::Connector;
 use crate::tls::Tls;
 
-/// How long an idle connection is kept. This is shorter than the peer's 10 s idle timeout, because a command sent just
+/// How long an idle connection to a peer is kept. This is shorter than the peer's 10 s idle timeout, because a command sent just
 /// as the peer closes the connection would have an unknown outcome.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+pub const PEER_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A traffic class. Each has its own connections to avoid head-of-line blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Http {
             Client::builder(TokioExecutor::new())
                 // Keep the pool small, because a peer restart leaves dead connections in it.
                 .pool_max_idle_per_host(idle)
-                .pool_idle_timeout(IDLE_MAX)
+                .pool_idle_timeout(PEER_IDLE_MAX)
                 .pool_timer(TokioTimer::new())
                 .build(Connector::new(tls.cloned()))
         };
@@ -91,15 +91,4 @@ impl Transport for Http {
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::server::listener::Limits;
-
-    #[test]
-    fn idle_connections_close_before_the_server_timeout() {
-        assert!(IDLE_MAX * 2 <= Limits::default().head_timeout);
-    }
 }

@@ -8,9 +8,9 @@ use slotkeeper_core::domain::{
     RolloutState, ShardId, opens_at, plural,
 };
 
+use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::effect::{Direction, apply_failure, apply_start, apply_success};
 use super::roles::role_change_blocker;
-use super::rollout::{active_rollout, active_rollout_mut, end_when_idle};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::state::{ActionBatch, AuditEvent, Cluster};

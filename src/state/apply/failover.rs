@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::discard::discard_pending;
-use super::{Context, Outcome, change, review, rollout};
+use super::{Context, Outcome, active, change, review, rollout};
 use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
@@ -141,7 +141,7 @@ pub(super) fn eject(
         outcome.append(approve_and_start(cluster, context, &plan.id)?);
         // Starting the rollout completed all failover actions. Any remaining action belongs to an earlier drain, which
         // automatic failover may not approve, so abort the rollout if one remains.
-        let done = rollout::active_rollout(cluster, &plan.id, "complete")?.in_state(&[ActionState::Done]).count();
+        let done = active::active_rollout(cluster, &plan.id, "complete")?.in_state(&[ActionState::Done]).count();
         outcome.append(if done == plan.body.actions.len() {
             rollout::complete(cluster, context, &plan.id)?
         } else {

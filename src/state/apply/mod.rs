@@ -6,6 +6,7 @@
 //! Handlers work on a copy of the cluster, so a rejected command changes nothing except [`State::now`].
 
 mod actions;
+mod active;
 mod change;
 mod clusters;
 mod discard;

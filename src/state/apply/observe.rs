@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{
 
 use super::effect::promote;
 use super::nodes::{check_port, set_node_state};
-use super::{Context, Outcome, check_revision, rollout};
+use super::{Context, Outcome, active, check_revision, rollout};
 use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, SteerVerb};
 
 /// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
@@ -97,8 +97,8 @@ fn retry_rollout(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome
             rollout::steer(cluster, context, &plan, SteerVerb::Resume, &BTreeSet::new())
         }
         (RolloutState::Running, _) if has_failures => {
-            rollout::active_rollout_mut(cluster, &plan)?.actions.forget_failed();
-            Ok(rollout::rollout_outcome(cluster, &plan, Vec::new()))
+            active::active_rollout_mut(cluster, &plan)?.actions.forget_failed();
+            Ok(active::rollout_outcome(cluster, &plan, Vec::new()))
         }
         _ => Ok(Outcome::default()),
     }

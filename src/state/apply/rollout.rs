@@ -3,16 +3,19 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
-    RolloutState, RolloutVerb,
+    ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanVerb, Rejection, Rollout, RolloutState,
+    RolloutVerb,
 };
 
-use super::discard::{discard_pending, record_discarded, resolve_pending};
+use super::active::{
+    active_rollout, active_rollout_mut, end_when_idle, final_transition, finish_rollout, invalid_rollout_state,
+    rollout_outcome,
+};
+use super::discard::{discard_pending, record_discarded};
 use super::policy::check_policy;
-use super::review::plan_outcome;
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, TEXT_MAX_BYTES, actions};
-use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
+use crate::state::{AuditEvent, Cluster, SteerVerb};
 
 /// The acknowledgement that an operator must give to roll back a cache cluster (`flip` driver). The slots return to
 /// their previous owners, which may still cache outdated values.
@@ -271,85 +274,4 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
     };
     let audit = finish_rollout(cluster, context, id, transition);
     Ok(rollout_outcome(cluster, id, audit))
-}
-
-/// Ends an abort or rollback that has no work left. With a driver that can query nodes, the rollout stays active: the
-/// executor verifies the nodes first and then ends it.
-pub(super) fn end_when_idle(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    id: &PlanId,
-    mut audit: Vec<AuditEvent>,
-) -> Outcome {
-    let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
-    if !cluster.driver.capabilities().observes_nodes
-        && let Some(transition) = final_transition(rollout)
-    {
-        audit.extend(finish_rollout(cluster, context, id, transition));
-    }
-    rollout_outcome(cluster, id, audit)
-}
-
-/// Returns the transition that ends an abort or rollback, if no work is left.
-fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEvent)> {
-    let idle = rollout.in_flight().next().is_none();
-    let undone = rollout.in_state(&[ActionState::Done]).next().is_none();
-    match rollout.state {
-        RolloutState::Aborting if idle => Some((RolloutVerb::EndAbort, PlanVerb::Abort, AuditEvent::RolloutAborted)),
-        RolloutState::RollingBack if idle && undone => {
-            Some((RolloutVerb::EndRollBack, PlanVerb::RollBack, AuditEvent::RolloutRolledBack))
-        }
-        _ => None,
-    }
-}
-
-fn finish_rollout(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    id: &PlanId,
-    (verb, plan_verb, event): (RolloutVerb, PlanVerb, AuditEvent),
-) -> Vec<AuditEvent> {
-    let record = cluster.record_mut(id).expect("the caller checked that the plan exists");
-    record.state = record.state.after(plan_verb).expect("the plan is running");
-    let rollout = record.rollout.as_mut().expect("the plan is running");
-    rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
-    rollout.ended_at = Some(context.now);
-    rollout.restored = false;
-    rollout.cause = None;
-    cluster.active = None;
-    std::iter::once(event).chain(resolve_pending(cluster, id)).collect()
-}
-
-/// Returns the plan's rollout. Fails if it has not started or has ended.
-pub(super) fn active_rollout<'a>(cluster: &'a Cluster, id: &PlanId, verb: &str) -> Result<&'a Rollout, Rejection> {
-    let record = cluster.record(id)?;
-    match &record.rollout {
-        Some(rollout) if record.state == PlanState::Running => Ok(rollout),
-        Some(rollout) => Err(invalid_rollout_state(rollout, verb)),
-        None => Err(invalid_plan_state(id, record.state, verb)),
-    }
-}
-
-pub(super) fn active_rollout_mut<'a>(cluster: &'a mut Cluster, id: &PlanId) -> Result<&'a mut Rollout, Rejection> {
-    let record: &mut PlanRecord = cluster.record_mut(id)?;
-    Ok(record.rollout.as_mut().expect("the caller checked that the plan has a rollout"))
-}
-
-pub(super) fn invalid_rollout_state(rollout: &Rollout, verb: &str) -> Rejection {
-    let plan = rollout.plan.to_string();
-    let state = rollout.state.as_str().to_owned();
-    Rejection::RolloutState { plan, state, verb: verb.to_owned() }
-}
-
-/// Builds the outcome of a command that changed a rollout.
-pub(super) fn rollout_outcome(cluster: &Cluster, id: &PlanId, audit: Vec<AuditEvent>) -> Outcome {
-    let mut outcome = plan_outcome(cluster, id, audit);
-    let state = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout").state;
-    let changed = Event::RolloutChanged { cluster: cluster.name.clone(), plan: id.clone(), state };
-    if state.is_final() {
-        outcome.events.push(changed);
-    } else {
-        outcome.events = vec![changed];
-    }
-    outcome
 }
