@@ -12,9 +12,8 @@ use slotkeeper_core::wire::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::controller::{BINARY, Group};
-use super::failover::restore;
-use super::process::{Process, System, eventually, free_port};
+use super::group::Group;
+use super::process::{Process, eventually, free_port};
 
 /// At this rate, a new leader starts its first 16-slot action after 80 ms and the rollout takes about 30 s.
 const SLOTS_PER_SECOND: u32 = 200;
@@ -26,7 +25,7 @@ pub async fn resume_times(group: &mut Group, rounds: usize) -> Vec<Duration> {
     let mut latencies = Vec::new();
     for _ in 0..rounds {
         let leader = group.leader().await;
-        group.processes()[leader].kill_9();
+        group.processes[leader].kill_9();
         let killed = Instant::now();
         let mut before = None;
         eventually("action of the next leader", async || {
@@ -35,7 +34,7 @@ pub async fn resume_times(group: &mut Group, rounds: usize) -> Vec<Duration> {
         })
         .await;
         latencies.push(killed.elapsed());
-        restore(group, leader).await;
+        group.restore(leader).await;
     }
     plan.steer(Steer::Abort, &SteerRequest::default()).await.expect("abort the rollout");
     latencies
@@ -52,7 +51,7 @@ pub async fn stall_report_times(data_dir: &Path, rounds: usize) -> Vec<Duration>
         let (listen, dir) = (format!("127.0.0.1:{}", free_port()), data_dir.join(format!("stuck-{round}")));
         let args = ["dev", "--with-redis", "3", "--listen", &listen, "--data-dir", dir.to_str().expect("UTF-8")];
         let args = args.into_iter().map(str::to_owned).collect();
-        let mut controller = Process::start(Path::new(BINARY), args, dir.with_extension("log"));
+        let mut controller = Process::start(args, dir.with_extension("log"));
         let client = Sdk::new([listen]).expect("an address");
         let plan = begin(&client).await;
         let nodes = client.cluster(&name()).nodes().await.expect("three servers");

@@ -1,39 +1,49 @@
-//! Measures slotkeeper's recovery times after crashes and shutdowns. Does not need etcd.
+//! Measures recovery times after crashes and shutdowns, with real processes and disks on loopback.
+//!
+//! `cargo bench --bench recovery`
 
-use std::path::Path;
+mod group;
+mod process;
+mod rollouts;
+
 use std::time::{Duration, Instant};
 
+use reqwest::header::RETRY_AFTER;
+use reqwest::{RequestBuilder, StatusCode};
 use slotkeeper_client::Client as Sdk;
 use slotkeeper_core::domain::{ClusterScope, PrincipalName, Role};
 use slotkeeper_core::wire::TokenCreate;
 use tokio::time::sleep;
 
-use super::controller::{self, Group};
-use super::failover::{SETTLE_TIME, restore};
-use super::load::Kind;
-use super::process::{Client as _, System, eventually};
-use super::{median, rollouts};
+use self::group::{Group, MEMBERS, SETTLE_TIME, succeeded};
+use self::process::eventually;
 
+const ROUNDS: usize = 5;
 /// Number of clients that write during the leader's shutdown.
 const WRITERS: usize = 8;
 const LOAD: Duration = Duration::from_secs(4);
 const SDK_RETRIES: &str = "the SDK retries until a leader is elected";
 
-/// Prints one table row per scenario.
-pub async fn measure(data_dir: &Path, rounds: usize) {
-    println!("\n| scenario, {rounds} rounds | median, ms | worst, ms | target, ms |\n|---|---|---|---|");
-    let mut group = Group::start(&data_dir.join("recovery"), 3, &[]).await;
-    let resume_times = rollouts::resume_times(&mut group, rounds).await;
+#[tokio::main]
+async fn main() {
+    // `cargo test --benches` also runs this binary; skip the measurements then.
+    if !std::env::args().any(|argument| argument == "--bench") {
+        return;
+    }
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory on a real disk");
+    println!("| scenario, {ROUNDS} rounds | median, ms | worst, ms | target, ms |\n|---|---|---|---|");
+    let mut group = Group::start(&dir.path().join("group")).await;
+    let resume_times = rollouts::resume_times(&mut group, ROUNDS).await;
     print_row("kill -9 of the leader → rollout resumes", &resume_times, "5000");
-    let [write, read, healed] = measure_quorum_loss(&mut group, rounds).await;
+    let [write, read, healed] = measure_quorum_loss(&mut group, ROUNDS).await;
     print_row("kill -9 of two of three → 503 to a write at the third", &write, "2000");
     print_row("… → 503 to a linearizable read there", &read, "2000");
     print_row("both restarted → every member accepts writes", &healed, "10000");
-    let [new_leader, exited, waited] = measure_shutdown(&mut group, rounds).await;
+    let [new_leader, exited, waited] = measure_shutdown(&mut group, ROUNDS).await;
     print_row("SIGTERM to the leader, 8 writers → new leader", &new_leader, "");
     print_row("… → process exits", &exited, "2000");
     print_row("… slowest SDK write", &waited, "");
-    let stall_report_times = rollouts::stall_report_times(data_dir, rounds).await;
+    let stall_report_times = rollouts::stall_report_times(dir.path(), ROUNDS).await;
     print_row("Redis server hangs → rollout reports the cause", &stall_report_times, "30000");
 }
 
@@ -41,9 +51,11 @@ fn print_row(label: &str, latencies: &[Duration], target: &str) {
     if latencies.is_empty() {
         return println!("| {label} | not measured | | {target} |");
     }
-    let latencies: Vec<f64> = latencies.iter().map(|sample| sample.as_secs_f64() * 1e3).collect();
-    let worst = latencies.iter().copied().fold(0.0, f64::max);
-    println!("| {label} | {:.0} | {worst:.0} | {target} |", median(latencies));
+    let mut sorted = latencies.to_vec();
+    sorted.sort_unstable();
+    let median = sorted[sorted.len() / 2].as_millis();
+    let worst = sorted[sorted.len() - 1].as_millis();
+    println!("| {label} | {median} | {worst} | {target} |");
 }
 
 /// Kills two of three members. Returns the times until the survivor rejects a write and a read, and the time from
@@ -52,27 +64,20 @@ async fn measure_quorum_loss(group: &mut Group, rounds: usize) -> [Vec<Duration>
     let mut latencies = [(); 3].map(|()| Vec::new());
     for round in 0..rounds {
         // The survivor is the leader in the first round and a follower in the next two.
-        let survivor = (group.leader().await + round) % group.members();
-        let victims: Vec<usize> = (0..group.members()).filter(|member| *member != survivor).collect();
-        let writer = group.connect(survivor, 0).await.expect("connect");
-        let reader = group.connect(survivor, 1).await.expect("connect");
+        let survivor = (group.leader().await + round) % MEMBERS;
+        let victims: Vec<usize> = (0..MEMBERS).filter(|member| *member != survivor).collect();
         for member in &victims {
-            group.processes()[*member].kill_9();
+            group.processes[*member].kill_9();
         }
         let killed = Instant::now();
         let (write, read) =
-            tokio::join!(time_to_503(writer, Kind::Write, killed), time_to_503(reader, Kind::Read, killed));
+            tokio::join!(time_to_503(group.write(survivor), killed), time_to_503(group.read(survivor), killed));
         let started = Instant::now();
         for member in &victims {
-            group.processes()[*member].restart();
+            group.processes[*member].restart();
         }
-        for member in 0..group.members() {
-            eventually("acknowledged write", async || {
-                let mut client = group.connect(member, 0).await.ok()?;
-                client.write().await.ok()?;
-                client.clean_up().await.ok()
-            })
-            .await;
+        for member in 0..MEMBERS {
+            eventually("acknowledged write", async || succeeded(group.write(member)).await).await;
         }
         latencies.iter_mut().zip([write, read, started.elapsed()]).for_each(|(all, sample)| all.push(sample));
         sleep(SETTLE_TIME).await;
@@ -81,13 +86,12 @@ async fn measure_quorum_loss(group: &mut Group, rounds: usize) -> [Vec<Duration>
 }
 
 /// Sends a request, requires a 503 with `Retry-After`, and returns the time elapsed from `since`.
-async fn time_to_503(mut client: controller::Client, kind: Kind, since: Instant) -> Duration {
-    let response = match kind {
-        Kind::Read => client.read().await,
-        Kind::Write | Kind::Change => client.write().await,
-    };
+async fn time_to_503(request: RequestBuilder, since: Instant) -> Duration {
+    let response = request.send().await.expect("a response");
     let elapsed = since.elapsed();
-    assert!(response.is_err() && client.is_retryable_503(), "expected 503 with Retry-After, got {response:?}");
+    let is_retryable =
+        response.status() == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
+    assert!(is_retryable, "expected 503 with Retry-After, got {response:?}");
     elapsed
 }
 
@@ -100,7 +104,7 @@ async fn measure_shutdown(group: &mut Group, rounds: usize) -> [Vec<Duration>; 3
         let writers: Vec<_> = (0..WRITERS).map(|_| tokio::spawn(write(group.sdk(leader), end))).collect();
         sleep(SETTLE_TIME).await;
         let signalled = Instant::now();
-        let process = group.processes()[leader].terminate();
+        let process = group.processes[leader].terminate();
         let new_leader = async {
             while group.leader().await == leader {
                 sleep(Duration::from_millis(5)).await;
@@ -118,7 +122,7 @@ async fn measure_shutdown(group: &mut Group, rounds: usize) -> [Vec<Duration>; 3
             longest = longest.max(writer.await.expect("no write fails"));
         }
         latencies.iter_mut().zip([new_leader, exited, longest]).for_each(|(all, sample)| all.push(sample));
-        restore(group, leader).await;
+        group.restore(leader).await;
     }
     latencies
 }
