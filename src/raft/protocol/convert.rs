@@ -66,16 +66,15 @@ impl From<&types::Entry> for Entry {
     }
 }
 
-impl TryFrom<Entry> for types::Entry {
-    type Error = String;
-
-    fn try_from(entry: Entry) -> Result<Self, String> {
-        let payload = match entry.payload {
+impl Entry {
+    /// Fails if the entry holds an invalid membership.
+    pub(super) fn into_raft(self) -> Result<types::Entry, String> {
+        let payload = match self.payload {
             Payload::Blank => EntryPayload::Blank,
             Payload::Command(request) => EntryPayload::Normal(request),
             Payload::Membership(membership) => EntryPayload::Membership(membership.try_into()?),
         };
-        Ok(Self { log_id: entry.log_id.into(), payload })
+        Ok(types::Entry { log_id: self.log_id.into(), payload })
     }
 }
 
@@ -125,7 +124,7 @@ impl TryFrom<AppendRequest> for raft::AppendEntriesRequest<Types> {
         Ok(Self {
             vote: request.vote.into(),
             prev_log_id: request.prev_log_id.map(Into::into),
-            entries: request.entries.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            entries: request.entries.into_iter().map(Entry::into_raft).collect::<Result<_, _>>()?,
             leader_commit: request.leader_commit.map(Into::into),
         })
     }

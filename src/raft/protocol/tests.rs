@@ -153,7 +153,7 @@ fn snapshot_metadata() {
 #[test]
 fn voter_without_an_address_is_rejected() {
     let json = r#"{"log_id":{"term":3,"index":7},"payload":{"membership":{"configs":[[1]],"addresses":{}}}}"#;
-    let error = types::Entry::try_from(serde_json::from_str::<Entry>(json).unwrap()).unwrap_err();
+    let error = serde_json::from_str::<Entry>(json).unwrap().into_raft().unwrap_err();
     assert!(error.starts_with("invalid membership: "), "{error}");
 }
 
