@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
-use slotkeeper_core::domain::{ClusterName, Version};
+use slotkeeper_core::domain::{ClusterName, DriftKind, Version};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Cluster, Controller, PlanRecord};
+use super::{Cluster, Controller, Group, PlanRecord};
 
 /// Minimum time between two checks for changes by the same subscription.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,7 +23,7 @@ pub(super) const DRIFT_CALL: &str = "drift";
 
 /// For each cluster, the number of drift items (lasting differences between the nodes and the topology) of each kind.
 /// If a cluster is missing from the map, its drift is unknown.
-pub(super) type DriftCounts = BTreeMap<ClusterName, BTreeMap<String, u64>>;
+pub(super) type DriftCounts = BTreeMap<ClusterName, BTreeMap<DriftKind, u64>>;
 
 /// The new state of one part of a cluster.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub enum EventKind {
     /// The state or progress of the plan's rollout changed.
     Rollout(Arc<PlanRecord>),
     /// The cluster's drift changed. Holds the new number of drift items of each kind.
-    Drift(BTreeMap<String, u64>),
+    Drift(BTreeMap<DriftKind, u64>),
 }
 
 struct Subscription {
@@ -77,20 +77,19 @@ impl Controller {
         });
         stream::iter(initial).chain(changes.flatten())
     }
+}
 
-    /// Polls the leader for its drift counts while this member has subscribers, because drift is not replicated.
-    pub(super) async fn leader_drift_loop(&self) {
-        let sender = &self.inner.leader_drift;
-        loop {
-            sleep(DRIFT_POLL_INTERVAL).await;
-            let mut counts = DriftCounts::new();
-            if sender.receiver_count() > 0
-                && let Ok(response) = self.group().call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await
-            {
-                counts = serde_json::from_str(&response).unwrap_or_default();
-            }
-            sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
+/// Polls the leader for its drift counts while this member has subscribers, because drift is not replicated.
+pub(super) async fn leader_drift_loop(group: &dyn Group, sender: &watch::Sender<DriftCounts>) {
+    loop {
+        sleep(DRIFT_POLL_INTERVAL).await;
+        let mut counts = DriftCounts::new();
+        if sender.receiver_count() > 0
+            && let Ok(response) = group.call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await
+        {
+            counts = serde_json::from_str(&response).unwrap_or_default();
         }
+        sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
     }
 }
 

@@ -1,13 +1,16 @@
 //! Surveys and preflight checks when nodes are unreachable or disagree.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::view;
-use slotkeeper_core::domain::{Address, CheckLevel, SlotRange, SlotSet, Topology, TopologyShard};
+use slotkeeper_core::domain::{
+    Address, CheckLevel, DriftKind, LargeKey, NodeFacts, Sample, SlotRange, SlotSet, Topology, TopologyShard,
+};
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::nodes::{Facts, LargeKey, NodeReport, NodeSurvey, NodesError, Sample, Survey};
+use slotkeeper_driver::nodes::{NodeReport, NodeSurvey, NodesError, Survey};
 use slotkeeper_driver::observe_only::ObserveOnlyDriver;
 use tokio::time::{self, sleep};
 
@@ -48,7 +51,7 @@ impl ObserveOnlyDriver for DisagreeingNodes {
                 }
                 id => Ok(NodeReport {
                     view: view(cluster_nodes_of(id).as_bytes(), None).unwrap(),
-                    facts: Facts::default(),
+                    facts: NodeFacts::default(),
                 }),
             };
             (node.id.clone(), NodeSurvey { address: Address::from(node), report })
@@ -85,7 +88,7 @@ impl ObserveOnlyDriver for IsolatedNode {
         let query = |at: &Node| {
             let knows = |shard: &&TopologyShard| (shard.primary.id == self.0) == (at.id == self.0);
             let text: String = topology.shards.iter().filter(knows).map(|shard| line(shard, &at.id)).collect();
-            let facts = Facts { version: "7.0.15".to_owned(), ..Facts::default() };
+            let facts = NodeFacts { version: "7.0.15".to_owned(), ..NodeFacts::default() };
             let report = Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts });
             (at.id.clone(), NodeSurvey { address: Address::from(at), report })
         };
@@ -115,12 +118,12 @@ async fn drift_is_cleared_when_the_driver_changes() {
     for _ in 0..2 {
         fixture.controller.observe(1, &main()).await.unwrap();
     }
-    let observed = fixture.controller.observed();
-    assert!(observed.contains_key(&(main(), "unreachable")), "{observed:?}");
+    let observed = fixture.controller.observed().counts();
+    assert!(observed.contains_key(&(main(), DriftKind::Unreachable)), "{observed:?}");
     let driver = Some(DriverKind::Flip);
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observe(1, &main()).await.unwrap();
-    assert_eq!(fixture.controller.observed(), BTreeMap::new());
+    assert_eq!(fixture.controller.observed().counts(), BTreeMap::new());
 }
 
 #[tokio::test(start_paused = true)]

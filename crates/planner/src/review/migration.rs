@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, MethodChoice, MigrationMethod, PlanBody, Route, ServerVersion, SlotSet,
+    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, PlanBody, Route, ServerVersion, SlotSet,
 };
 
-use super::facts::{Facts, NodeFacts};
+use super::facts::Facts;
 use super::format_list;
 
 /// A check's message lists at most this many reasons and only counts the rest.
