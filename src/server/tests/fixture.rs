@@ -5,7 +5,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
-use slotkeeper_core::domain::{DriverKind, Policy, PrincipalName, Role};
+use slotkeeper_core::domain::{ClusterScope, DriverKind, Policy, PrincipalName, Role};
+use slotkeeper_test_support::eventually_every;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
@@ -92,7 +93,7 @@ impl Server {
         let mut tokens = BTreeMap::new();
         for role in Role::OF_TOKENS {
             let name = PrincipalName::new(role.as_str()).unwrap();
-            let (_, secret) = controller.create_token(&caller, name, role, None).await.unwrap();
+            let (_, secret) = controller.create_token(&caller, name, role, ClusterScope::ALL, None).await.unwrap();
             tokens.insert(role, secret);
         }
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -195,11 +196,6 @@ impl Server {
 
     /// Waits until a long poll is pending.
     pub async fn wait_for_long_poll(&self) {
-        let waiting = async {
-            while self.controller.publisher().waiting() == 0 {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, waiting).await.expect("a long poll should be pending");
+        eventually_every(2, "a long poll is pending", || async { self.controller.publisher().waiting() > 0 }).await;
     }
 }

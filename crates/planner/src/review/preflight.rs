@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, ServerVersion, Shard,
-    ShardId, Slot, max_safe_key_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, Drift, DriftKind, Durability, MIGRATE_BYTES_PER_MS, NodeFacts,
+    NodeId, PlanBody, ServerVersion, Shard, ShardId, Slot, max_safe_key_bytes,
 };
 
-use super::facts::{DriftFact, Facts, NodeFacts};
+use super::facts::Facts;
 use super::migration;
 use super::{Finding, format_list};
 
@@ -222,31 +222,33 @@ fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId
 /// Fails if the nodes differ from the recorded topology in a way that affects the plan, unless the plan itself fixes
 /// the difference.
 fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
-    let repaired: BTreeSet<Slot> = body.repaired_slots().iter().collect();
+    let repaired = body.repaired_slots();
     let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
     let assigned = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
     let receivers = receivers(body, shards);
-    let is_blocking = |fact: &&DriftFact| {
-        let is_fixed = match fact.kind.as_str() {
+    let is_blocking = |fact: &&Drift| {
+        let is_fixed = match fact.kind {
             // The cluster is down because slots are unassigned. That is acceptable if the plan repairs slots or assigns
             // all of the affected ones.
-            "cluster-down" => !repaired.is_empty() || fact.slots.is_subset(&assigned),
-            "uncovered" => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
-            "other-node" => false,
+            DriftKind::ClusterDown => !repaired.is_empty() || fact.slots.is_subset(&assigned),
+            DriftKind::Uncovered => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
+            DriftKind::OtherNode => false,
             _ => fact.slots.is_subset(&repaired),
         };
-        match fact.kind.as_str() {
-            "unreachable" | "unknown-node" | "replica-elsewhere" => false,
+        match fact.kind {
+            DriftKind::Unreachable | DriftKind::UnknownNode | DriftKind::ReplicaElsewhere => false,
             // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
             // reconnects all nodes, including those whose address changed after planning.
-            "stale-address" => !body.is_repair(),
+            DriftKind::StaleAddress => !body.is_repair(),
             // These two kinds block the plan only if the node receives slots or is promoted. Clients would never be
             // redirected to a missing node, and a replica with an open slot would redirect them in a loop.
-            "missing-node" | "open-at-replica" => fact.node.as_ref().is_some_and(|node| receivers.contains(node)),
+            DriftKind::MissingNode | DriftKind::OpenAtReplica => {
+                fact.node.as_ref().is_some_and(|node| receivers.contains(node))
+            }
             _ => fact.slots.is_empty() || !is_fixed,
         }
     };
-    let findings: Vec<&DriftFact> = facts.drift.iter().filter(is_blocking).collect();
+    let findings: Vec<&Drift> = facts.drift.iter().filter(is_blocking).collect();
     if findings.is_empty() {
         return Finding::ok(
             "nodes-agree",
@@ -255,14 +257,15 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     }
     let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
     let more = if messages.len() > MESSAGES_MAX { ": run `cluster check`" } else { "" };
-    let name = if findings.iter().all(|fact| fact.kind == "open-slot") { "open-slots" } else { "nodes-disagree" };
+    let name =
+        if findings.iter().all(|fact| fact.kind == DriftKind::OpenSlot) { "open-slots" } else { "nodes-disagree" };
     Finding::fail(name, summarize(&messages) + more)
 }
 
 fn durability(participants: &Participants<'_>) -> Finding {
     let participants = participants.all();
-    let lossy = |node: &&NodeFacts| node.lossy.as_ref().map(|setting| format!("{} ({setting})", node.address));
-    let names: Vec<String> = participants.values().filter_map(lossy).collect();
+    let lossy = participants.values().filter(|node| node.durability != Durability::Always);
+    let names: Vec<String> = lossy.map(|node| format!("{} ({})", node.address, node.durability.as_str())).collect();
     if names.is_empty() {
         return Finding::ok("durability", "acknowledged writes survive a crash (appendfsync always)");
     }
@@ -360,9 +363,9 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         participants.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
     let safe_bytes = timeout_ms.map_or(u64::MAX, max_safe_key_bytes);
     let limit = facts.big_key_bytes.min(safe_bytes);
-    let big: Vec<_> = facts.sample.largest.iter().filter(|(.., bytes)| *bytes > limit).collect();
-    let Some((.., largest)) = big.first() else {
-        let measured = facts.sample.measured.0;
+    let big: Vec<_> = facts.sample.largest.iter().filter(|key| key.bytes > limit).collect();
+    let Some(largest) = big.first() else {
+        let measured = facts.sample.measured;
         let limit_text = format_size(limit);
         if measured > 0 {
             return Some(Finding::ok("big-key", format!("none of {measured} keys sampled is above {limit_text}")));
@@ -380,12 +383,12 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         return body.actions.iter().any(|action| sends(&action.kind)).then(|| Finding::ok("big-key", text));
     };
     let names: Vec<String> =
-        big.iter().map(|(slot, name, bytes)| format!("slot {slot}: \"{name}\" {}", format_size(*bytes))).collect();
+        big.iter().map(|key| format!("slot {}: \"{}\" {}", key.slot, key.name, format_size(key.bytes))).collect();
     let timeout = timeout_ms.map(|timeout| format!(" (cluster-node-timeout: {timeout} ms)")).unwrap_or_default();
     let text = format!(
         "{}; migrating such a key blocks both nodes for up to {} ms{timeout}",
         format_list(names.iter().map(String::as_str)),
-        largest / MIGRATE_BYTES_PER_MS
+        largest.bytes / MIGRATE_BYTES_PER_MS
     );
     Some(Finding::ack("big-key", text))
 }
