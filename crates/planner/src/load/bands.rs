@@ -81,7 +81,8 @@ impl LoadBands {
         let has_capacity = |i: usize, spare: u32| indexed.bounds[i].ub.min(indexed.bounds[i].lb + spare) > pins[i];
         // Count each shard's slots with non-zero load. A shard that gets a hot slot must give these away, so prefer
         // shards that have few.
-        let others: Vec<usize> = (0..shards).map(|i| ranking.loaded(i)).collect();
+        let loaded = |i: usize| ranking.movable[i].partition_point(|&slot| loads[usize::from(slot)] > 0);
+        let others: Vec<usize> = (0..shards).map(loaded).collect();
         let mut candidates: Vec<usize> = (0..shards).collect();
         candidates.sort_by_key(|&i| (std::cmp::Reverse(weight(i)), others[i], base[i], i));
         let mut candidates = candidates.into_iter().peekable();
@@ -141,12 +142,6 @@ impl LoadBands {
             }
             (self.mid[i], self.lo[i], self.hi[i]) = last.1;
         }
-    }
-
-    /// Whether each shard's allowed load range lies within its range in `other`.
-    pub fn are_within(&self, other: &Self) -> bool {
-        let all = |inner: &[u64], outer: &[u64]| inner.iter().zip(outer).all(|(inner, outer)| inner <= outer);
-        all(&other.lo, &self.lo) && all(&self.hi, &other.hi)
     }
 
     /// Returns a lower bound on the tolerance that any assignment can reach.

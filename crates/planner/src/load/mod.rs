@@ -13,7 +13,6 @@ use assignment::Assignment;
 use bands::LoadBands;
 use bound::Bound;
 use ranking::Ranking;
-use search::branch_and_bound::ProvenBound;
 use slotkeeper_core::domain::{
     HotSlot, Limits, LoadCosts, LoadMetric, LoadReport, Objective, PlanBody, ShardLoad, Slot, Tolerance,
 };
@@ -47,8 +46,7 @@ pub(super) fn plan(
     let ranking = Ranking::new(indexed, loads);
     let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
     let bound = Bound::of(indexed, loads, &ranking, &bands);
-    let mut proven = ProvenBound { moves: bound.moves, cases: 0 };
-    let after = search::owners(indexed, loads, &ranking, &bands, &mut proven);
+    let after = search::owners(indexed, loads, &ranking, &bands, bound.moves);
     let mut few_moves = compact::owners(indexed, loads, &bands, after);
     let few_ranges = contiguous::owners(indexed, loads, &bands, &few_moves);
     let cost = |owners: &[u16]| contiguous::cost(indexed, owners);
@@ -63,19 +61,15 @@ pub(super) fn plan(
     let desired = TargetCounts { bands: Bands { lo: within.0, hi: within.1 }, targets, left_unassigned: 0 };
     let steps = order::steps(indexed, loads, &bands, &after, limits.slots_per_move);
     let mut body = schedule::body_from_steps(indexed, &desired, &after, &steps, limits);
-    body.summary.lower_bound = proven.moves;
+    body.summary.lower_bound = bound.moves;
     let before = Assignment::loads(indexed, loads, &indexed.owners);
     let after = Assignment::loads(indexed, loads, &after);
     let floor = bands.floor(indexed, loads, &ranking);
     let mut figures = figures(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&before, &after]);
-    figures.cases = proven.cases;
     figures.costs = costs;
-    body.figures.curve = tolerance_curve::sample(|wide| {
-        let narrow = LoadBands::new(indexed, loads, &ranking, wide);
-        // If the allowed load ranges at this tolerance lie within those of the requested goal, this goal is at least as
-        // strict. The lower bound on moves that was proven for the requested goal then applies here too.
-        let known = if wide <= tolerance && narrow.are_within(&bands) { proven.moves } else { 0 };
-        Bound::fast(indexed, loads, &ranking, &narrow).max(known)
+    body.figures.curve = tolerance_curve::sample(|tolerance| {
+        let bands = LoadBands::new(indexed, loads, &ranking, tolerance);
+        Bound::of(indexed, loads, &ranking, &bands).moves
     });
     if body.actions.is_empty() {
         body.no_plan_reason = Some(match &figures.unreached {
@@ -137,7 +131,6 @@ fn figures(
         floor,
         unreached: None,
         hot: hot.collect(),
-        cases: 0,
         costs: LoadCosts::default(),
         shards: (0..indexed.shards.len()).map(shard).collect(),
     };

@@ -1,4 +1,4 @@
-//! Slots sorted by load, with per-shard prefix sums.
+//! Slots sorted by load.
 
 use std::cmp::Reverse;
 
@@ -7,13 +7,10 @@ use slotkeeper_core::domain::Slot;
 use crate::model::index::IndexedInput;
 
 /// Slots ordered by descending load, then by slot number.
-#[derive(Clone)]
 pub(crate) struct Ranking {
     pub slots: Vec<u16>,
     /// The unpinned slots of each shard. The last entry holds unassigned slots.
     pub movable: Vec<Vec<u16>>,
-    /// `sums[shard][k]` is the total load of the first `k` slots in `movable[shard]`.
-    pub sums: Vec<Vec<u64>>,
     /// Each shard's total load. The last entry is the unassigned load.
     pub load: Vec<u64>,
 }
@@ -29,33 +26,8 @@ impl Ranking {
         for &slot in slots.iter().filter(|&&slot| !indexed.pinned.contains(Slot::at(usize::from(slot)))) {
             movable[usize::from(indexed.owners[usize::from(slot)])].push(slot);
         }
-        let prefix_sums = |slots: &Vec<u16>| {
-            let mut sums = vec![0; slots.len() + 1];
-            for (at, &slot) in slots.iter().enumerate() {
-                sums[at + 1] = sums[at] + loads[usize::from(slot)];
-            }
-            sums
-        };
-        let sums = movable.iter().map(prefix_sums).collect();
         let mut load = vec![0_u64; indexed.shards.len() + 1];
         indexed.owners.iter().zip(loads).for_each(|(&owner, load_of)| load[usize::from(owner)] += load_of);
-        Self { slots, movable, sums, load }
-    }
-
-    /// Counts the shard's movable slots with nonzero load.
-    pub fn loaded(&self, shard: usize) -> usize {
-        self.sums[shard].partition_point(|sum| *sum < self.sums[shard][self.movable[shard].len()])
-    }
-
-    /// Removes a movable slot and its load from `owner`.
-    pub fn remove_slot(&mut self, slot: u16, load: u64, owner: u16) {
-        let owner = usize::from(owner);
-        let slots = &mut self.movable[owner];
-        let sums = &mut self.sums[owner];
-        let at = slots.iter().position(|other| *other == slot).expect("the slot is movable");
-        slots.remove(at);
-        sums.remove(at + 1);
-        sums[at + 1..].iter_mut().for_each(|sum| *sum -= load);
-        self.load[owner] -= load;
+        Self { slots, movable, load }
     }
 }

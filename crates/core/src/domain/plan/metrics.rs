@@ -100,8 +100,8 @@ pub struct ShardLoad {
     pub lo: u64,
     /// Maximum target load.
     pub hi: u64,
-    /// Summed over all shards, this gives a lower bound on the number of slots that must leave their shards. The value
-    /// is a term of a Lagrangian relaxation, so it need not match the number of slots that this shard gives up.
+    /// Summed over all shards, this gives a lower bound on the number of slots that must leave their shards. It need
+    /// not match the number of slots that this shard gives up.
     pub shed: u32,
     /// Like `shed`, but the sum is a lower bound on the number of slots that shards must receive.
     pub fill: u32,
@@ -119,8 +119,7 @@ pub struct HotSlot {
 }
 
 /// The result of load balancing, with the proof of a lower bound on the number of moved slots. The bound is the sum of
-/// `ShardLoad::shed`, or the sum of `ShardLoad::fill` minus the unassigned slots, whichever is larger. A
-/// branch-and-bound search may raise it further.
+/// `ShardLoad::shed`, or the sum of `ShardLoad::fill` minus the unassigned slots, whichever is larger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadReport {
     /// The balanced metric.
@@ -141,10 +140,6 @@ pub struct LoadReport {
     /// Slots whose load alone is too high for any eligible shard, highest load first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlot>,
-    /// The number of cases that the branch-and-bound search examined to prove the lower bound on moved slots. Zero if
-    /// the per-shard figures in `shards` prove the bound without a search.
-    #[serde(default)]
-    pub cases: u32,
     /// What the plan costs when it minimizes slot ranges, and when it minimizes moved slots.
     pub costs: LoadCosts,
     /// Every shard, sorted by id.

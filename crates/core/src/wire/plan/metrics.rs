@@ -7,6 +7,7 @@ use crate::domain::{
     Cost, Costs, CurvePoint, HotSlot, Invalid, LoadCost, LoadCosts, LoadMetric, LoadReport, Objective, PlanMetrics,
     ShardId, ShardLoad, Slot, Tolerance,
 };
+#[cfg(feature = "openapi")]
 use crate::wire::schema;
 
 /// The plan's cost under both slot selection objectives: fewest slot ranges (`ranges`) and fewest bytes moved
@@ -104,15 +105,10 @@ pub struct LoadView {
     /// Slots whose load alone is more than any shard is allowed to carry, highest load first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlotView>,
-    /// Number of cases that a branch-and-bound search examined to prove the lower bound on slot moves. 0 if no search
-    /// was needed, because the bound follows from the `shed` and `fill` values in `shards`.
-    #[serde(default)]
-    pub cases: u32,
     /// Costs under the `ranges` and `moves` objectives.
     pub costs: LoadCostsView,
     /// Load of each shard, sorted by shard ID. Any plan must move at least as many slots as the sum of the `shed`
-    /// values, and at least as many as the sum of the `fill` values minus the number of unassigned slots. If `cases` is
-    /// not 0, a search proved a higher bound.
+    /// values, and at least as many as the sum of the `fill` values minus the number of unassigned slots.
     pub shards: Vec<ShardLoadView>,
 }
 
@@ -145,11 +141,9 @@ pub struct ShardLoadView {
     pub min: u64,
     /// Maximum allowed load.
     pub max: u64,
-    /// This shard's part of the lower bound on outgoing slot moves. Includes the moves needed to relieve a target shard
-    /// that would rise above its maximum load.
+    /// This shard's part of the lower bound on outgoing slot moves.
     pub shed: u32,
-    /// This shard's part of the lower bound on incoming slot moves. Includes the moves needed to refill a source shard
-    /// that would fall below its minimum load.
+    /// This shard's part of the lower bound on incoming slot moves.
     pub fill: u32,
 }
 
@@ -208,7 +202,6 @@ impl From<&LoadReport> for LoadView {
             floor_ppm: load.floor.0,
             unreached: load.unreached.clone(),
             hot: load.hot.iter().map(hot).collect(),
-            cases: load.cases,
             costs: load.costs.into(),
             shards: load.shards.iter().map(shard).collect(),
         }
@@ -236,7 +229,6 @@ impl From<&LoadView> for LoadReport {
             floor: Tolerance(load.floor_ppm),
             unreached: load.unreached.clone(),
             hot: load.hot.iter().map(hot).collect(),
-            cases: load.cases,
             costs: load.costs.into(),
             shards: load.shards.iter().map(shard).collect(),
         }

@@ -6,7 +6,6 @@
 
 use std::ops::RangeInclusive;
 
-use super::branch_and_bound::{EFFORT, ProvenBound};
 use super::{fixup, merge_moves};
 use crate::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
 use crate::load::ranking::Ranking;
@@ -25,29 +24,19 @@ struct Round {
     restart: bool,
 }
 
-/// The annealing rounds that run first. 100,000 steps take about 10 ms.
-const ROUNDS: [Round; 5] = [
+/// The annealing rounds, in order. 100,000 steps take about 10 ms. A round with a lower temperature penalizes load
+/// outside a shard's allowed range more heavily.
+const ROUNDS: [Round; ROUNDS_MAX] = [
     Round { steps: 200_000, part: 1, temperature: 700, restart: true },
     Round { steps: 100_000, part: 1, temperature: 350, restart: false },
     Round { steps: 50_000, part: 4, temperature: 100, restart: false },
     restart_round(2, 700),
     restart_round(4, 300),
-];
-
-/// The annealing rounds that run in a cycle after [`ROUNDS`]. A round with a lower temperature penalizes load outside a
-/// shard's allowed range more heavily.
-const RESTART_ROUNDS: [Round; 11] = [
     restart_round(1, 300),
     restart_round(4, 100),
     restart_round(2, 400),
     restart_round(1, 700),
     restart_round(1, 700),
-    restart_round(2, 700),
-    restart_round(4, 1000),
-    restart_round(1, 700),
-    restart_round(2, 1000),
-    restart_round(8, 400),
-    restart_round(2, 500),
 ];
 
 /// Returns a round that starts again from the original slot owners. Restarting escapes a poor local minimum more
@@ -60,13 +49,9 @@ const fn restart_round(part: u64, temperature: i64) -> Round {
 /// there may be no solution.
 const ROUNDS_WHEN_INFEASIBLE: usize = 8;
 
-/// The maximum number of rounds while the move count is more than 10% above the lower bound.
-const ROUNDS_MAX: usize = 49;
-
-/// The maximum number of rounds for a plan with fewer than [`FEW_MOVES`] moves. One extra move already puts such a plan
-/// more than 10% above the lower bound, and further rounds rarely help.
-const ROUNDS_WHEN_FEW: usize = ROUNDS_WHEN_INFEASIBLE + 2;
-const FEW_MOVES: u32 = 10;
+/// The maximum number of rounds while the move count is more than 10% above the lower bound. The limit is low because
+/// the bound can be far below the optimum.
+const ROUNDS_MAX: usize = 10;
 
 /// The annealing rounds for clusters with more than [`FULL_SEARCH_SHARDS_MAX`] shards.
 const WITH_MANY_SHARDS: [Round; 2] = [
@@ -101,28 +86,21 @@ const REFERENCE_TEMPERATURE: i64 = 700;
 /// How many random slots `fixing_swap` examines when it looks for a slot to swap with.
 const TRIES: usize = 4;
 
-/// Runs annealing rounds until the assignment's move count reaches the lower bound `proven`, or no rounds are left. The
-/// bound may be below the true minimum, so a branch-and-bound search tries to raise it between rounds.
-pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, proven: &mut ProvenBound) {
+/// Runs annealing rounds until the assignment's move count reaches the lower bound `bound`, or no rounds are left.
+pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, bound: u32) {
     let shards =
         (0_u16..).take(assignment.load.len()).filter(|&shard| assignment.is_weighted(usize::from(shard))).collect();
     let mut search = Search { shards, rng: 0x9E37_79B9_7F4A_7C15 };
     let is_hot = !assignment.bands.hot.is_empty();
     let is_full_search = assignment.load.len() <= FULL_SEARCH_SHARDS_MAX;
-    let (rounds, more) = match (is_full_search, is_hot) {
-        (true, false) => (&ROUNDS[..], ROUNDS_MAX - ROUNDS.len()),
-        (true, true) => (&WHEN_HOT[..], 0),
-        (false, false) => (&WITH_MANY_SHARDS[..], 0),
-        (false, true) => (&WITH_MANY_SHARDS_WHEN_HOT[..], 0),
+    let rounds = match (is_full_search, is_hot) {
+        (true, false) => &ROUNDS[..],
+        (true, true) => &WHEN_HOT[..],
+        (false, false) => &WITH_MANY_SHARDS[..],
+        (false, true) => &WITH_MANY_SHARDS_WHEN_HOT[..],
     };
-    for (nth, round) in rounds.iter().chain(RESTART_ROUNDS.iter().cycle().take(more)).enumerate() {
-        if nth == 1 && assignment.is_feasible() && !assignment.is_optimal(proven.moves) {
-            proven.tighten(assignment, ranking, assignment.moves(), EFFORT);
-        }
-        if nth == ROUNDS_WHEN_INFEASIBLE && assignment.is_feasible() {
-            proven.tighten(assignment, ranking, acceptable_bound(assignment), 32 * EFFORT);
-        }
-        if assignment.is_optimal(proven.moves) || nth >= round_limit(assignment, proven.moves) {
+    for (nth, round) in rounds.iter().enumerate() {
+        if assignment.is_optimal(bound) || nth >= round_limit(assignment, bound) {
             return;
         }
         let before = assignment.cost();
@@ -149,9 +127,6 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, proven
             }
         }
     }
-    if is_hot && is_full_search && assignment.is_feasible() {
-        proven.tighten(assignment, ranking, acceptable_bound(assignment), EFFORT / 4);
-    }
 }
 
 /// Returns how high the lower bound must be to prove that the assignment's move count is within 10% of the minimum.
@@ -162,7 +137,6 @@ fn acceptable_bound(assignment: &Assignment<'_>) -> u32 {
 fn round_limit(assignment: &Assignment<'_>, bound: u32) -> usize {
     match () {
         () if !assignment.is_feasible() => ROUNDS_WHEN_INFEASIBLE,
-        () if bound < acceptable_bound(assignment) && assignment.moves() < FEW_MOVES => ROUNDS_WHEN_FEW,
         () if bound < acceptable_bound(assignment) => ROUNDS_MAX,
         () if assignment.load.len() > FULL_SEARCH_SHARDS_MAX => 1,
         () => ROUNDS_WHEN_NEAR,

@@ -26,11 +26,11 @@ fn slots_leave_hot_shard_in_few_ranges() {
 }
 
 /// The first shard has a load of 64520 and must shed 6028 to reach its maximum of 58492. Each of the other two shards
-/// has room for three slots of load 1000, and three slots of load 10 cover the remaining 28. The lower bound proof must
-/// treat the ten large slots as interchangeable, or it would need 3^10 cases.
+/// has room for three slots of load 1000, and three slots of load 10 cover the remaining 28. The lower bound ignores
+/// that a seventh large slot fits on neither shard.
 #[test]
-fn symmetry_breaking_proves_bound_for_equal_slots() {
+fn small_slots_cover_what_large_slots_cannot() {
     let loads: Vec<u64> = (0..16384).map(|slot| if slot < 10 { 1000 } else { 10 }).collect();
     let body = cluster(3, 0, &loads).plan_fewest_moves(goal("1"));
-    assert_eq!((body.summary.slots, body.summary.lower_bound), (9, 9));
+    assert_eq!((body.summary.slots, body.summary.lower_bound), (9, 7));
 }

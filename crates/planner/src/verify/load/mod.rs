@@ -11,21 +11,12 @@ use slotkeeper_core::domain::{
 use super::{Input, Replay, Violations, costs, replay, share};
 
 mod bound;
-mod branch_and_bound;
-mod lagrangian;
-mod large_slots;
 
 const MILLION: u128 = 1_000_000;
 
-/// The maximum number of branch-and-bound subproblems to verify. Must be at least the planner's `CASES_MAX`.
-const CASES_MAX: u32 = 4096;
-
-/// A load balancing problem, or one of its branch-and-bound subproblems.
-#[derive(Clone)]
+/// A load balancing problem.
 struct LoadInput<'a> {
     input: &'a Input<'a>,
-    /// The `(slot, shard)` assignments that this branch-and-bound subproblem assumes. They override the slot table.
-    placed: Vec<(usize, usize)>,
     loads: &'a [u64],
     /// Each shard's weight, or 0 if the shard is being emptied.
     weights: Vec<u128>,
@@ -68,27 +59,12 @@ pub(super) fn check(
         Err(reason) => return violations.add(reason),
     };
     let claimed_bound = body.summary.lower_bound;
-    // If no balanced assignment exists, branch and bound can prove any lower bound. Accept its proof only if this plan
-    // shows that one exists, by leaving every shard within its load limits.
-    let reaches = || {
-        let after = problem.sums(&replay.after);
-        (0..after.len()).all(|i| (bands.lo[i]..=bands.hi[i]).contains(&after[i])) && claimed_bound <= body.summary.slots
-    };
-    let by_cases = claimed_bound > bound.moves && claimed.cases <= CASES_MAX && reaches();
-    if !by_cases || !branch_and_bound::proves_bound(&problem, &bands, claimed_bound, claimed.cases) {
-        violations.compare("summary: lower_bound", claimed_bound, bound.moves);
-        violations.compare("load: cases", claimed.cases, 0);
-    }
+    violations.compare("summary: lower_bound", claimed_bound, bound.moves);
     if body.summary.slots < claimed_bound && claimed.unreached.is_none() {
         violations.add(format_args!("{} slots move, fewer than the lower bound {claimed_bound}", body.summary.slots));
     }
     problem.loads(replay, claimed, &bands, &bound, violations);
-    let points = |ppm| {
-        let Ok(narrow) = problem.bands(ppm, &[], false) else { return u32::MAX };
-        let is_within = (0..bands.lo.len()).all(|i| bands.lo[i] <= narrow.lo[i] && narrow.hi[i] <= bands.hi[i]);
-        let known = if ppm <= tolerance.0 && is_within { claimed_bound } else { 0 };
-        bound::fast(&problem, &narrow).max(known)
-    };
+    let points = |ppm| problem.bands(ppm, &[], false).map_or(u32::MAX, |bands| bound::bound(&problem, &bands).moves);
     costs::points(&body.figures.curve, points, violations);
 }
 
@@ -104,13 +80,10 @@ impl<'a> LoadInput<'a> {
         let shares = share::balanced(input).expect("check_common validated the shares");
         let counts = shares.into_iter().map(|share| share.bounds).collect();
         let weights = input.shards.iter().map(weight).collect();
-        Self { input, placed: Vec::new(), loads, weights, counts, movable, hottest }
+        Self { input, loads, weights, counts, movable, hottest }
     }
 
     fn owner(&self, slot: usize) -> Option<usize> {
-        if let Some((_, owner)) = self.placed.iter().find(|(placed, _)| *placed == slot) {
-            return Some(*owner);
-        }
         let owner = self.input.table.owners()[slot];
         (owner != UNASSIGNED).then(|| usize::from(owner))
     }

@@ -46,7 +46,6 @@ fn hot() -> PlanView {
         floor_ppm: 1_000_000,
         unreached: Some(REASON.to_owned()),
         hot: vec![HotSlotView { slot, load: 16_383, shard: at.clone() }],
-        cases: 0,
         costs: LoadCostsView { ranges: cost, moves: cost, ..LoadCostsView::default() },
         shards,
     });

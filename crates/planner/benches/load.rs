@@ -1,7 +1,7 @@
 //! Measures plans that balance random skewed loads to within 5%: moves relative to the lower bound, reasons for missing
 //! the tolerance, and CPU time. Every plan must pass the verifier.
 //!
-//! `cargo bench --bench load` runs four seeds at about a minute each. Append `-- 12` for twelve. A seed always produces
+//! `cargo bench --bench load` runs four seeds. Append `-- 12` for twelve. A seed always produces
 //! the same loads and plans.
 
 use std::collections::BTreeSet;
@@ -167,6 +167,8 @@ struct Row {
     event: &'static str,
     seed: u64,
     moves: u32,
+    /// The moves under the default objective.
+    default_moves: u32,
     bound: u32,
     cpu_ms: f64,
     unreached: Option<Unreached>,
@@ -242,7 +244,18 @@ fn plans(skew: usize, seed: u64) -> Vec<Row> {
                 panic!("{}, {shards} shards, {event}, seed {seed}: {violations:#?}", SKEWS[skew]);
             }
             let (moves, bound) = (body.summary.slots, body.summary.lower_bound);
-            rows.push(Row { skew, shards, event, seed, moves, bound, cpu_ms, unreached: unreached(&body, &loads) });
+            let default_moves = body.figures.load.as_ref().expect("a plan for load").costs.ranges.slots;
+            rows.push(Row {
+                skew,
+                shards,
+                event,
+                seed,
+                moves,
+                default_moves,
+                bound,
+                cpu_ms,
+                unreached: unreached(&body, &loads),
+            });
         }
     }
     rows
@@ -267,6 +280,8 @@ fn main() {
     for (name, filter) in PLANS {
         print_row(name, &rows, filter, |rows| rows.len().to_string());
     }
+    let default_moves = |rows: &[&Row]| rows.iter().map(|row| row.default_moves).sum::<u32>().to_string();
+    print_row("slots that default plans within their bands move", &rows, Row::is_within, default_moves);
     print_row("CPU ms: p50, p99, max", &rows, |_| true, times);
     println!();
     for row in rows.iter().filter(|row| row.is_above() || row.is(Unreached::NotFound) || row.is(Unreached::Missed)) {

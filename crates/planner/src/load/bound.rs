@@ -1,0 +1,114 @@
+//! The *covering bound*: a lower bound on the number of moves that bring every shard into its band (its allowed load
+//! range).
+//!
+//! In every move, a slot leaves one shard and arrives at another. This module computes one lower bound on departures
+//! (`shed`) and one on arrivals (`fill`), and uses the larger.
+//!
+//! With `k` moves, a shard loses at most the load of its `k` largest slots. Each overloaded shard must give away enough
+//! slots to get down to its maximum load. Together, the shards must also give away enough to fill all underloaded
+//! shards, without dropping below their own minimum loads. Arrivals are counted in the same way, using the largest
+//! slots of other shards and each receiver's free capacity.
+//!
+//! The bound ignores whether a slot fits on its receiver, so it can be far below the minimum if slots are large.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use slotkeeper_core::domain::Slot;
+
+use super::bands::LoadBands;
+use super::ranking::Ranking;
+use crate::model::index::IndexedInput;
+
+pub(crate) struct Bound {
+    /// Each shard's contribution to the lower bound on the number of slots that leave a shard.
+    pub shed: Vec<u32>,
+    /// Each shard's contribution to the lower bound on the number of slots that arrive, including unassigned slots.
+    pub fill: Vec<u32>,
+    /// The lower bound on slot moves: the larger of the sum of `shed`, and the sum of `fill` minus the number of
+    /// unassigned slots.
+    pub moves: u32,
+}
+
+impl Bound {
+    pub fn of(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, bands: &LoadBands) -> Self {
+        let shards = 0..indexed.shards.len();
+        let excess = |i: usize| ranking.load[i].saturating_sub(bands.hi[i]);
+        let deficit = |i: usize| bands.lo[i].saturating_sub(ranking.load[i]);
+        let unassigned_load = ranking.load[indexed.shards.len()];
+        let load = |slot: &u16| loads[usize::from(*slot)];
+        let departures = |i: usize| Demand {
+            slots: indexed.counts[i].saturating_sub(indexed.bounds[i].ub),
+            load: excess(i),
+            load_max: ranking.load[i].saturating_sub(bands.lo[i]),
+            candidates: ranking.movable[i].iter().map(load),
+        };
+        let arrivals = |i: usize| {
+            let can_arrive = move |slot: &&u16| {
+                let slot = usize::from(**slot);
+                usize::from(indexed.owners[slot]) != i && !indexed.pinned.contains(Slot::at(slot))
+            };
+            Demand {
+                slots: indexed.bounds[i].lb.saturating_sub(indexed.counts[i]),
+                load: deficit(i),
+                load_max: bands.hi[i].saturating_sub(ranking.load[i]),
+                candidates: ranking.slots.iter().filter(can_arrive).map(load),
+            }
+        };
+        let total_deficit: u64 = shards.clone().map(deficit).sum();
+        let total_excess: u64 = shards.clone().map(excess).sum();
+        let shed = fewest(shards.clone().map(departures).collect(), total_deficit.saturating_sub(unassigned_load));
+        let fill = fewest(shards.map(arrivals).collect(), total_excess + unassigned_load);
+        let moves = shed.iter().sum::<u32>().max(fill.iter().sum::<u32>().saturating_sub(indexed.unassigned));
+        Self { shed, fill, moves }
+    }
+}
+
+/// What one shard has yet to give or take.
+struct Demand<I> {
+    /// The number of slots that its slot count limits require.
+    slots: u32,
+    /// The load that brings it into its band.
+    load: u64,
+    /// The most load that keeps it in its band.
+    load_max: u64,
+    /// The loads of the slots that it could give or take, largest first.
+    candidates: I,
+}
+
+impl<I: Iterator<Item = u64>> Demand<I> {
+    /// Selects the next candidate and returns how much of its load is useful. Returns `None` if no load is left.
+    fn select(&mut self) -> Option<u64> {
+        let load = self.candidates.next().filter(|load| *load > 0)?;
+        let gain = load.min(self.load_max);
+        self.load = self.load.saturating_sub(load);
+        self.load_max -= gain;
+        Some(gain)
+    }
+}
+
+/// Selects as few slots as possible and returns their number per shard. First meets each shard's own demand, then adds
+/// the most useful slots until the selected load reaches `total`.
+fn fewest(mut demands: Vec<Demand<impl Iterator<Item = u64>>>, total: u64) -> Vec<u32> {
+    let mut counts = vec![0; demands.len()];
+    let mut covered = 0;
+    let mut next = BinaryHeap::new();
+    for (shard, demand) in demands.iter_mut().enumerate() {
+        while (demand.load > 0 || counts[shard] < demand.slots)
+            && let Some(gain) = demand.select()
+        {
+            covered += gain;
+            counts[shard] += 1;
+        }
+        counts[shard] = counts[shard].max(demand.slots);
+        next.extend(demand.select().map(|gain| (gain, Reverse(shard))));
+    }
+    while covered < total
+        && let Some((gain @ 1.., Reverse(shard))) = next.pop()
+    {
+        covered += gain;
+        counts[shard] += 1;
+        next.extend(demands[shard].select().map(|gain| (gain, Reverse(shard))));
+    }
+    counts
+}
