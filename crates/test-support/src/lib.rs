@@ -1,12 +1,16 @@
 //! Helpers shared by the tests and benchmarks of all crates.
 
+#[cfg(feature = "http")]
 mod http;
 mod ports;
+mod scale;
 
 use std::path::PathBuf;
 
+#[cfg(feature = "http")]
 pub use self::http::http_client;
 pub use self::ports::free_port;
+pub use self::scale::cases;
 
 /// A server implementation to test against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

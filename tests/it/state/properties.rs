@@ -11,6 +11,7 @@ use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State};
 use slotkeeper_core::domain::{
     ClusterName, Instant, PlanId, PlanState, PlanVerb, RolloutState, RolloutVerb, SLOT_COUNT, Serving, Slot,
 };
+use slotkeeper_test_support::cases;
 
 use super::script_parser::{command, id};
 
@@ -258,7 +259,7 @@ fn check_table(cluster: &Cluster) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(32), ..ProptestConfig::default() })]
 
     /// `apply` panics if an invariant is violated.
     #[test]

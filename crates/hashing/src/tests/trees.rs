@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use slotkeeper_core::domain::{Slot, tree::Tree};
+use slotkeeper_test_support::cases;
 
 use super::*;
 use crate::metrics::hot::simulate;
@@ -32,7 +33,7 @@ fn only_node_forwarding_absorbs_a_cold_burst() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(24), ..ProptestConfig::default() })]
     #[test]
     fn load_bound_holds_for_any_hot_set(
         nodes in 2_usize..300, arity in 2_u32..9, seed: u64, counts in prop::collection::vec(1_u64..1000, 1..20),

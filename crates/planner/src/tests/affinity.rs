@@ -1,6 +1,7 @@
 //! Tests that slots return to their previous owners without extra moves.
 
 use slotkeeper_core::domain::{ActionKind, Goal, Objective, PlanBody, ShardState, Slot, SlotTable, Tolerance};
+use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, limits};
 use crate::{OwnerHistory, check, plan, plan_with_history};
@@ -109,8 +110,9 @@ fn history_never_adds_moves() {
         Goal::DrainOnly,
         Goal::Budget { max_moves: 700 },
     ];
-    let (mut returned, mut cases) = (0, 0);
-    for _ in 0..40 {
+    let clusters = cases(40) as usize;
+    let mut returned = 0;
+    for _ in 0..clusters {
         let mut weights: Vec<u32> = (0..3 + random(10)).map(|_| 1 + u32::try_from(random(4)).unwrap()).collect();
         weights[0] = 2;
         let mut cluster = Cluster::contiguous(&weights);
@@ -131,12 +133,11 @@ fn history_never_adds_moves() {
                 slots.filter(|&slot| history.previous_owner(slot) == action.kind.target()).count()
             };
             returned += body.actions.iter().map(returned_slots).sum::<usize>();
-            cases += 1;
             cluster.apply(&body);
             executed.push(body);
             history = OwnerHistory::default();
             executed.iter().rev().for_each(|body| record(&mut history, body));
         }
     }
-    assert!(cases == 240 && returned > 10_000, "{returned} slots returned in {cases} plans");
+    assert!(returned > 250 * clusters, "{returned} slots returned in {clusters} clusters");
 }

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use slotkeeper_core::domain::Tolerance;
+use slotkeeper_test_support::cases;
 
 use crate::model::quota::{Bounds, Shares, water_fill};
 use crate::model::targets::{Bands, choose};
@@ -70,7 +71,7 @@ fn in_bands(bands: &Bands, targets: &[u32]) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig::with_cases(cases(512)))]
 
     #[test]
     fn planner_and_verifier_compute_equal_shares(case in small()) {

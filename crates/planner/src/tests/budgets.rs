@@ -3,6 +3,7 @@
 
 use proptest::prelude::*;
 use slotkeeper_core::domain::{ActionKind, Goal, ShardState, SlotSet};
+use slotkeeper_test_support::cases;
 
 use super::objectives::{counts, indexed, shards};
 use super::{BALANCE, Cluster, id, limits, range};
@@ -52,7 +53,7 @@ fn reached(owned: &[i64], moves: i64) -> Vec<Vec<i64>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig::with_cases(cases(256)))]
 
     /// If `max_moves` is too small for exact balance, the plan must reach the lowest imbalance possible with that many
     /// moves.

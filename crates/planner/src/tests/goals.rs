@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use slotkeeper_core::domain::{
     ActionKind, Goal, Limits, LoadMetric, NodeId, Objective, PlanBody, Slot, SlotRange, SlotSet, Statistics, Tolerance,
 };
+use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, id, limits, range, weight};
 use crate::{PlanError, check, check_revert, plan, plan_for, revert, with_leading_actions};
@@ -351,7 +352,7 @@ fn limit_sets() -> impl Strategy<Value = Limits> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(96))]
+    #![proptest_config(ProptestConfig::with_cases(cases(96)))]
 
     #[test]
     fn verifier_accepts_every_generated_plan(

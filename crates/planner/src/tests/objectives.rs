@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use slotkeeper_core::domain::{
     CurvePoint, Goal, LoadMetric, NodeId, Objective, Shard, Slot, SlotSet, Statistics, Tolerance,
 };
+use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, id, limits, range, weight};
 use crate::model::goal::TargetCounts;
@@ -60,7 +61,7 @@ pub(super) fn counts(total: u32, shards: usize) -> Vec<Vec<u32>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig::with_cases(cases(256)))]
 
     /// No other valid choice of the same number of slots moves fewer bytes than the planner's choice.
     #[test]

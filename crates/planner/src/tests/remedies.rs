@@ -1,6 +1,7 @@
 //! Tests that the setting changes suggested for an infeasible goal (*remedies*) are sufficient and minimal.
 
 use slotkeeper_core::domain::{Goal, Shard, ShardState, SlotSet};
+use slotkeeper_test_support::cases;
 
 use super::{BALANCE, Cluster, range, weight};
 use crate::{Change, PlanError, Setting, plan};
@@ -105,7 +106,8 @@ fn random_conflicts_get_minimal_remedies() {
         u16::try_from((state >> 33) % below).unwrap()
     };
     let (mut rejected, mut feasible) = (0, 0);
-    for case in 0..600 {
+    let total = cases(600);
+    for case in 0..total {
         let mut cluster = Cluster::equal(1 + usize::from(random(5)));
         for shard in &mut cluster.shards {
             shard.weight = weight(u32::from(random(3)));
@@ -144,7 +146,7 @@ fn random_conflicts_get_minimal_remedies() {
             }
         }
     }
-    assert!(rejected > 100 && feasible > 50, "{rejected} {feasible}");
+    assert!(rejected > total / 6 && feasible > total / 12, "{rejected} {feasible}");
 }
 
 #[test]

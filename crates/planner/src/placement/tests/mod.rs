@@ -6,6 +6,7 @@ use slotkeeper_core::domain::{
     ActionKind, DriverKind, Goal, Host, Node, NodeId, NodeState, PlacementGoal, PlanBody, Shard, ShardId, ShardState,
     SlotRange, SlotTable, Spread, Weight, Zone,
 };
+use slotkeeper_test_support::cases;
 
 use super::{PlacementInput, PlacementModel, PlacementPlan, place, primaries, replicas};
 use crate::{Input, PlacementError, PlanError, check_placement, plan, with_leading_waves};
@@ -332,7 +333,8 @@ fn deviation(placed: &PlacementPlan) -> u32 {
 fn placement_matches_exhaustive_optimum() {
     let mut random = Random(7);
     let (mut placed_count, mut rejected, mut worse) = (0, 0, 0);
-    for case in 0..1500 {
+    let total = cases(1500);
+    for case in 0..total {
         let cluster = random_cluster(&mut random);
         let spread = [Spread::Zone, Spread::Zone, Spread::Host][random.below(3)];
         let goal = PlacementGoal { replicas: u16::try_from(1 + random.below(2)).unwrap(), spread };
@@ -376,7 +378,10 @@ fn placement_matches_exhaustive_optimum() {
             }
         }
     }
-    assert!(placed_count > 300 && rejected > 100 && worse > 100, "{placed_count} {rejected} {worse}");
+    assert!(
+        placed_count > total / 5 && rejected > total / 15 && worse > total / 15,
+        "{placed_count} {rejected} {worse}"
+    );
 }
 
 #[test]
