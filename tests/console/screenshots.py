@@ -41,7 +41,6 @@ def tour(servers, browser, sizes):
         "overview": "",
         "empty": "/clusters/default",
         "audit": "/audit",
-        "compare": "/compare",
         "admin": "/admin",
         "error": "/clusters/missing",
     }.items():

@@ -1,7 +1,9 @@
 //! Errors of hash family comparisons.
 
-use slotkeeper_core::domain::{Family, Invalid, NodeId};
+use slotkeeper_core::domain::{Invalid, NodeId};
 use slotkeeper_planner::PlanError;
+
+use crate::Family;
 
 /// Why a comparison failed: the scenario is invalid, or a hash family does not support it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,8 +1,6 @@
 //! Evaluates each hash family independently, so that callers can run them in parallel, and combines the results.
 
-use slotkeeper_core::domain::{
-    Comparison, Evenness, Family, FamilyMetrics, Millionths, Outcome, PlacedNode, SLOT_COUNT,
-};
+use slotkeeper_core::domain::SLOT_COUNT;
 
 use super::build;
 use super::error::HashingError;
@@ -13,6 +11,7 @@ use super::placement::{Member, Placement};
 use super::recommendation::{advice, imbalance_note};
 use super::sample::Sample;
 use super::scenario::Scenario;
+use crate::{Comparison, Evenness, Family, FamilyMetrics, Millionths, Outcome, PlacedNode};
 
 /// Evaluates one family. `clock` returns monotonic nanoseconds and is used only to time lookups.
 #[must_use]

@@ -1,6 +1,8 @@
 //! Scaling events.
 
-use slotkeeper_core::domain::{Invalid, NodeId, PlacedNode, Weight};
+use slotkeeper_core::domain::{Invalid, NodeId, Weight};
+
+use crate::PlacedNode;
 
 /// Node additions, removals and weight changes that are applied together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,6 +5,7 @@
 //! Build a [`Scenario`] and a [`Sample`], call [`evaluate()`] for each family, and pass the outcomes to [`summarize`].
 //! [`chart()`] renders the result as SVG.
 
+mod comparison;
 mod error;
 mod key;
 mod fixed;
@@ -20,7 +21,11 @@ mod recommendation;
 mod evaluate;
 mod chart;
 
-pub use chart::{CHART_STYLE, chart};
+pub use chart::chart;
+pub use comparison::{
+    Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,
+    ReplicaMetrics, Takeover, ViewMetrics,
+};
 pub use error::HashingError;
 pub use evaluate::{evaluate, summarize};
 pub use event::{Event, numbered, resized};
@@ -28,7 +33,7 @@ pub use key::Key;
 pub use placement::{Member, Placement, preference};
 pub use sample::{KEYS_MAX, Sample, generate};
 pub use scenario::{NODES_MAX, Options, Scenario};
-use slotkeeper_core::domain::{Family, Millionths, SlotTable};
+use slotkeeper_core::domain::SlotTable;
 
 use self::families::{anchor, bounded_load, jump, ketama, maglev, modulo, multi_probe, rendezvous, ring, slots};
 

@@ -1,10 +1,11 @@
 //! The interface that every hash family implements.
 
-use slotkeeper_core::domain::{Family, PlacedNode, Zone};
+use slotkeeper_core::domain::Zone;
 
 use super::error::HashingError;
 use super::key::Key;
 use super::ownership::Ownership;
+use crate::{Family, PlacedNode};
 
 /// A node in a comparison of hash families, with its numeric id.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
-use slotkeeper_core::domain::{Comparison, Family, FamilyMetrics, Millionths, SLOT_COUNT, ShardId};
+use slotkeeper_core::domain::{SLOT_COUNT, ShardId};
 
 use super::scenario::Scenario;
+use crate::{Comparison, Family, FamilyMetrics, Millionths};
 
 /// Two hash families' `waste` scores must differ by at least this much to count as different, in millionths (1 %).
 const BAND_MIN: u64 = 10_000;

@@ -1,9 +1,10 @@
 //! The validated input of a comparison.
 
-use slotkeeper_core::domain::{Family, Invalid, PlacedNode, SlotTable, Weight};
+use slotkeeper_core::domain::{Invalid, SlotTable, Weight};
 
 use super::Tuning;
 use super::placement::Member;
+use crate::{Family, PlacedNode};
 
 /// Maximum number of nodes before or after the event.
 pub const NODES_MAX: usize = 1024;
@@ -91,11 +92,6 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// The field name in [`Invalid::what`] when the scaling event itself is invalid, such as when it changes nothing.
-    pub const EVENT: &'static str = "event";
-    /// The field name in [`Invalid::what`] when the node list after the scaling event is invalid.
-    pub const NODES_AFTER: &'static str = "nodes after the event";
-
     /// Validates a scenario. If `table` is given, it must assign every slot to a shard named after a node in `before`.
     ///
     /// # Errors
@@ -108,9 +104,9 @@ impl Scenario {
     ) -> Result<Self, Invalid> {
         options.validate()?;
         check(&before, "nodes")?;
-        check(&after, Self::NODES_AFTER)?;
+        check(&after, "nodes after the event")?;
         if before == after {
-            return Err(Invalid::new(Self::EVENT, "changes nothing: add, drain or reweight a node".to_owned()));
+            return Err(Invalid::new("event", "changes nothing: add, drain or reweight a node".to_owned()));
         }
         if let Some(table) = &table {
             check_table(table, &before)?;
@@ -126,12 +122,6 @@ impl Scenario {
         let before = before.into_iter().map(member).collect();
         let after = after.into_iter().map(member).collect();
         Ok(Self { before, after, options, table, node_count })
-    }
-
-    /// Returns the number of distinct nodes before and after the event.
-    #[must_use]
-    pub const fn nodes(&self) -> usize {
-        self.node_count
     }
 
     /// Returns the families to compare.

@@ -7,7 +7,6 @@
 mod admin;
 mod audit;
 mod clusters;
-mod compare;
 mod health;
 mod new_plan;
 mod plans;
@@ -27,7 +26,6 @@ use axum::routing::get;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use slotkeeper_core::wire::{Problem, WhoAmI};
-use slotkeeper_hashing::CHART_STYLE;
 use slotkeeper_render::html::{self, ErrorPage, Form, Layout, Page};
 
 use self::health::HealthCache;
@@ -161,14 +159,12 @@ impl Console {
         let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
         form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
         let rest = Rest::new(self.api.clone(), parts, session::token(&parts.headers));
-        let asset = |media: &'static str, text: String| ([("content-type", media)], text).into_response();
+        let asset = |media: &'static str, text: &'static str| ([("content-type", media)], text).into_response();
         let path: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
         Ok(match path.as_slice() {
-            ["console.css"] => {
-                asset("text/css; charset=utf-8", format!("{}.chart {{{CHART_STYLE}}}", html::STYLESHEET))
-            }
-            ["console.js"] => asset("text/javascript; charset=utf-8", html::SCRIPT.to_owned()),
-            ["icon.svg"] => asset("image/svg+xml", html::ICON.to_owned()),
+            ["console.css"] => asset("text/css; charset=utf-8", html::STYLESHEET),
+            ["console.js"] => asset("text/javascript; charset=utf-8", html::SCRIPT),
+            ["icon.svg"] => asset("image/svg+xml", html::ICON),
             ["sign-in"] => session::sign_in(self, parts, form).await,
             ["sign-out"] if is_post => session::sign_out(),
             ["events"] => rest.send(Method::GET, "/v1/events", None).await?,
@@ -219,7 +215,6 @@ async fn route(request: &mut PageRequest<'_>, path: &[&str]) -> Result<Reply> {
         ["clusters", cluster, "plans", plan] => plans::show(request, cluster, plan, None).await,
         ["clusters", cluster, "plans", plan, page] => plans::show(request, cluster, plan, Some(page)).await,
         ["audit"] => audit::show(request).await,
-        ["compare"] => Ok(compare::show(request).await),
         ["admin"] => admin::show(request).await,
         ["admin", collection, id, op] => admin::confirm(request, collection, id, op).await,
         _ => Err(not_found()),

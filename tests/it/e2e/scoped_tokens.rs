@@ -24,7 +24,6 @@ const SHARED_ROUTES: &[&str] = &[
     "GET /v1/events",
     "GET /v1/clusters",
     "POST /v1/clusters",
-    "POST /v1/comparisons",
 ];
 
 /// A member whose requests use a scoped admin token. That token has the same name as the unscoped one.

@@ -8,7 +8,6 @@ mod plan;
 mod rollout;
 mod access;
 
-mod comparison;
 mod digest;
 pub mod double_option;
 mod duration;
@@ -25,10 +24,6 @@ mod tests;
 
 pub use access::*;
 pub use cluster::*;
-pub use comparison::{
-    Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,
-    ReplicaMetrics, Takeover, ViewMetrics,
-};
 pub use digest::{Digest, Fingerprint, hex};
 pub use duration::{format_millis, parse_duration};
 pub use ids::{

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Timestamp, schema};
+use super::Timestamp;
+#[cfg(feature = "openapi")]
+use super::schema;
 use crate::domain::{ClusterName, Principal, PrincipalName, Role, TokenId};
 
 /// The identity that performed an operation.

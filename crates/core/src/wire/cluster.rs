@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{CauseView, ClusterHealthView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{CauseView, ClusterHealthView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp};
 use crate::domain::{Address, ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
 /// A cluster: a named slot table with its shards and nodes.

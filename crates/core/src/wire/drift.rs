@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "openapi")]
 use super::schema;
 use crate::domain::{NodeId, ShardId, SlotRange};
 

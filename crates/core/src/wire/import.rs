@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterView, FieldError, Text, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{ClusterView, FieldError, Text};
 use crate::domain::{Address, Host, Zone, ZonePattern};
 
 /// Imports a running cluster from `CLUSTER NODES` output or from a seed node.

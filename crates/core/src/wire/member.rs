@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Text, Timestamp, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{Text, Timestamp};
 use crate::domain::ClusterName;
 
 /// A member of the Raft group.

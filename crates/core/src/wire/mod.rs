@@ -7,7 +7,6 @@
 
 mod audit;
 mod cluster;
-mod comparison;
 mod drift;
 mod duration;
 mod health;
@@ -41,10 +40,6 @@ mod topology;
 pub use audit::{AuditView, PrincipalBody};
 pub use cause::{CauseView, DataLossView};
 pub use cluster::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Receipt, RolloutBrief};
-pub use comparison::{
-    ComparedNode, ComparisonRequest, ComparisonView, CopiesView, FamilyMetricsView, FamilyName, FamilyView,
-    HotKeysView, MissesView,
-};
 pub use drift::{DriftItem, DriftView};
 pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHealthView};
 pub use import::{ImportRequest, ImportResponse};

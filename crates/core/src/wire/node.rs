@@ -4,7 +4,9 @@ use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, NodeHealthView, PlanSummary, Revision, ShardRef, Text, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{FieldError, NodeHealthView, PlanSummary, Revision, ShardRef, Text};
 use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.

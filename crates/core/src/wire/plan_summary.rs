@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Timestamp;
 use super::plan::{ApprovalView, CheckView, EndedView, LimitsView, SummaryView};
-use super::{Timestamp, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
 use crate::domain::{Digest, PlanId, PlanState};
 
 /// A plan without its shards, moves and actions. `href` leads to the complete document.

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::LimitsView;
 use super::problem::FieldError;
-use super::{HealthPolicyBody, HealthPolicyPatch, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{HealthPolicyBody, HealthPolicyPatch};
 use crate::domain::{BackoffLimits, Limits, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{GoalView, PlacementGoalView, PlanView};
-use super::{
-    FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp, schema,
-};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp};
 use crate::domain::{Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight};
 
 /// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.

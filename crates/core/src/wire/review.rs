@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Text, schema};
+use super::Text;
+#[cfg(feature = "openapi")]
+use super::schema;
 use crate::domain::Digest;
 
 /// Approves a plan.

@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::plan::ActionView;
-use super::{CauseView, DataLossView, PrincipalBody, Text, Timestamp, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{CauseView, DataLossView, PrincipalBody, Text, Timestamp};
 use crate::domain::{Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
 
 /// The execution state of an action.

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, PlanSummary, Revision, Text, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{FieldError, PlanSummary, Revision, Text};
 use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option};
 
 /// A shard: one primary node and its replicas.

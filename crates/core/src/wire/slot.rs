@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{MovingBody, schema};
+use super::MovingBody;
+#[cfg(feature = "openapi")]
+use super::schema;
 use crate::domain::{Host, Node, NodeId, PlanId, ShardId, Slot, Zone};
 
 /// The address of a data node.

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, Text, Timestamp, schema};
+#[cfg(feature = "openapi")]
+use super::schema;
+use super::{FieldError, Text, Timestamp};
 use crate::domain::{ClusterScope, PrincipalName, Role, TokenId};
 
 /// A token, without its secret.

@@ -1,9 +1,8 @@
 //! The lower panel of the chart: cache misses over time.
 
-use slotkeeper_core::domain::{Comparison, Family, MissCurve};
-
 use super::svg::{Anchor, Svg};
 use super::{Scale, group_digits, round_step};
+use crate::{Comparison, Family, MissCurve};
 
 /// Horizontal extent of the panel, in pixels.
 const PANEL: (i64, i64) = (118, 790);

@@ -4,10 +4,9 @@
 mod curves;
 mod svg;
 
-use slotkeeper_core::domain::{Comparison, FamilyMetrics, Millionths, Outcome};
-
 use self::curves::curves;
 use self::svg::{Anchor, Svg};
+use crate::{Comparison, FamilyMetrics, Millionths, Outcome};
 
 const WIDTH: i64 = 1000;
 const ROW: i64 = 24;
@@ -17,7 +16,7 @@ const LEFT: (i64, i64) = (126, 508);
 const RIGHT: (i64, i64) = (600, 960);
 
 /// The stylesheet that [`chart()`] embeds.
-pub const CHART_STYLE: &str = "
+const CHART_STYLE: &str = "
 text{font:13px system-ui,sans-serif;fill:#1b1b1b}
 .title{font-size:20px;font-weight:600}.head{font-size:15px;font-weight:600}.dim{fill:#555}
 .requests{fill:#8e5a9b}

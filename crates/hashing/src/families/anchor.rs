@@ -1,7 +1,6 @@
 //! `AnchorHash` (Mendelson et al. 2020, algorithm 3). Any bucket can be removed; buckets are reused in LIFO order.
 
-use slotkeeper_core::domain::Family;
-
+use crate::Family;
 use crate::error::HashingError;
 use crate::key::{Key, combine, scale};
 use crate::ownership::Ownership;

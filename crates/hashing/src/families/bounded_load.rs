@@ -1,15 +1,13 @@
 //! Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2016): a node that holds (1 + ε) times its
 //! share passes further keys to the next node on the ring.
 
-use slotkeeper_core::domain::{Family, Millionths};
-
-use crate::Tuning;
 use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::families::ring::weighted_circle;
 use crate::key::Key;
 use crate::ownership::{ALL_KEYS, Ownership};
 use crate::placement::{Member, Placement};
+use crate::{Family, Millionths, Tuning};
 
 /// Work limit of [`BoundedLoad::full_at`], in ring points visited.
 const FILL_WORK: usize = 3_000_000;

@@ -1,8 +1,9 @@
 //! Jump consistent hash (Lamping and Veach 2014). Needs no table, but only the last bucket can be removed. Uses the
 //! paper's IEEE 754 arithmetic, so results match other implementations exactly.
 
-use slotkeeper_core::domain::{Family, NodeId};
+use slotkeeper_core::domain::NodeId;
 
+use crate::Family;
 use crate::error::HashingError;
 use crate::key::Key;
 use crate::ownership::Ownership;

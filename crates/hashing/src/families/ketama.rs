@@ -1,14 +1,13 @@
 //! The libketama ring used by many memcached clients: MD5, with four points per digest.
 
 use md5::{Digest as _, Md5};
-use slotkeeper_core::domain::Family;
 
-use crate::POINTS_MAX;
 use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::key::Key;
 use crate::ownership::Ownership;
 use crate::placement::{Member, Placement};
+use crate::{Family, POINTS_MAX};
 
 /// The number of MD5 digests for a node of average weight. Each digest yields four ring points.
 const DIGESTS: u64 = 40;

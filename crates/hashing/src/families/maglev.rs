@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::Family;
-
+use crate::Family;
 use crate::error::HashingError;
 use crate::key::{Key, point, scale};
 use crate::ownership::Ownership;

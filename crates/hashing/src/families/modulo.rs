@@ -1,7 +1,6 @@
 //! Hash modulo the node count. Adding one node moves nearly every key.
 
-use slotkeeper_core::domain::Family;
-
+use crate::Family;
 use crate::error::HashingError;
 use crate::key::Key;
 use crate::ownership::Ownership;

@@ -1,13 +1,11 @@
 //! Consistent hashing (Karger et al. 1997): the plain ring, and the ring with virtual nodes and weights.
 
-use slotkeeper_core::domain::Family;
-
-use crate::Tuning;
 use crate::circle::Circle;
 use crate::error::HashingError;
 use crate::key::{Key, point};
 use crate::ownership::Ownership;
 use crate::placement::{Member, Placement, require_equal_weights};
+use crate::{Family, Tuning};
 
 /// A hash ring. Each node has `tuning.points` points per unit of weight, or a single point if `tuning` is `None`.
 #[derive(Clone, Debug)]

@@ -1,12 +1,13 @@
 //! Simulates requests for hot keys that are cached in a random tree of nodes (Karger et al. 1997). After a miss, either
 //! the node or the client asks the parent in the tree.
 
-use slotkeeper_core::domain::{HotKeys, Millionths, tree::Tree};
+use slotkeeper_core::domain::tree::Tree;
 
 use crate::key::{Key, SplitMix64, combine, scale};
 use crate::placement::Member;
 use crate::sample::Sample;
 use crate::scenario::Scenario;
+use crate::{HotKeys, Millionths};
 
 const KEYS_MAX: usize = 64;
 /// Simulated requests per node, enough that noise does not determine the busiest node.

@@ -1,10 +1,11 @@
 //! Metrics for one hash family: moved keys, balance, the effect of outdated client node lists, and replica placement.
 
-use slotkeeper_core::domain::{Balance, Millionths, ReplicaMetrics, ViewMetrics, Zone};
+use slotkeeper_core::domain::Zone;
 
 use crate::key::{Key, SplitMix64, synthetic_keys};
 use crate::placement::{Member, Placement, preference};
 use crate::scenario::Scenario;
+use crate::{Balance, Millionths, ReplicaMetrics, ViewMetrics};
 
 /// These three constants size the key sample for simulating clients with stale node lists: keys per node, minimum
 /// number of keys, and maximum lookups over all clients.

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{MissCurve, SLOT_COUNT};
+use slotkeeper_core::domain::SLOT_COUNT;
 
+use crate::MissCurve;
 use crate::fixed::{BITS, ONE, power};
 use crate::sample::Sample;
 use crate::scenario::Scenario;

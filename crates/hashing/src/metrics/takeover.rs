@@ -3,11 +3,10 @@
 
 use std::cmp::Reverse;
 
-use slotkeeper_core::domain::{Millionths, Takeover};
-
 use crate::ownership::Ownership;
 use crate::placement::{Member, Placement};
 use crate::scenario::Scenario;
+use crate::{Millionths, Takeover};
 
 /// The maximum number of nodes whose removal is simulated, in addition to the last node in the list.
 const REMOVALS: usize = 4;

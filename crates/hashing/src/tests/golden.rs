@@ -2,9 +2,9 @@
 
 use md5::{Digest as _, Md5};
 use serde_json::Value;
-use slotkeeper_core::domain::Millionths;
 
 use super::*;
+use crate::Millionths;
 use crate::circle::Circle;
 use crate::families::maglev::{Backend, fill};
 use crate::families::{bounded_load, jump, ring};

@@ -1,9 +1,12 @@
 //! Checks comparison metrics against independently computed values.
 
-use slotkeeper_core::domain::{Comparison, FamilyMetrics, Millionths, Weight, Zone};
+use slotkeeper_core::domain::{Weight, Zone};
 
 use super::*;
-use crate::{Event, Options, Sample, Scenario, chart, evaluate, generate, numbered, summarize};
+use crate::{
+    Comparison, Event, FamilyMetrics, Millionths, Options, Sample, Scenario, chart, evaluate, generate, numbered,
+    summarize,
+};
 
 fn sample(count: u64) -> Sample {
     Sample::of_generated(generate(7, 0..count), false).unwrap()

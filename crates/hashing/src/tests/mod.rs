@@ -6,9 +6,10 @@ mod semantics;
 mod takeover;
 mod trees;
 
-use slotkeeper_core::domain::{Family, NodeId, PlacedNode};
+use slotkeeper_core::domain::NodeId;
 
 use super::{Key, Member, Placement, Tuning, build};
+use crate::{Family, PlacedNode};
 
 /// Builds members from names and weights. Names must be sorted.
 fn weighted(nodes: &[(&str, u32)]) -> Vec<Member> {

@@ -102,7 +102,7 @@ fn monotone_families_move_keys_only_to_the_new_node() {
     let all = equal(12);
     let keys = keys(20_000);
     // Use a load limit so tight that bounded-load passes keys on to other nodes.
-    let tuning = Tuning { epsilon: slotkeeper_core::domain::Millionths(10_000), ..Tuning::default() };
+    let tuning = Tuning { epsilon: crate::Millionths(10_000), ..Tuning::default() };
     for family in Family::ALL {
         let before = build(family, &all[..11], tuning, None).unwrap();
         let after = before.with_members(&all).unwrap();

@@ -1,13 +1,13 @@
 //! Checks two metrics against sampled and hand-computed values: which nodes take over a removed node's keys, and the
 //! load that results when clients have outdated node lists.
 
-use slotkeeper_core::domain::{Millionths, ShardId, Slot, SlotRange, SlotTable, Takeover};
+use slotkeeper_core::domain::{ShardId, Slot, SlotRange, SlotTable};
 
 use super::*;
 use crate::metrics::measure::views;
 use crate::metrics::takeover::takeover;
 use crate::recommendation::imbalance_note;
-use crate::{Options, Scenario, numbered};
+use crate::{Millionths, Options, Scenario, Takeover, numbered};
 
 fn scenario(nodes: Vec<PlacedNode>, options: Options, table: Option<SlotTable>) -> Scenario {
     let mut more = nodes.clone();

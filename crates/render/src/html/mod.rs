@@ -15,7 +15,7 @@ mod text;
 
 pub use cluster::{ClusterPage, ClusterSummary, Health, Overview};
 pub use form::Form;
-pub use pages::{Admin, Audit, Compare, Confirm, Diff, ErrorPage, Export, Layout, NewPlan, Page, SignIn};
+pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, Layout, NewPlan, Page, SignIn};
 pub use review::{Mode, Review, Reviewer};
 pub use rollout::RolloutPage;
 pub use shards::Shards;

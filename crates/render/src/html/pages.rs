@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use askama::Template;
-use slotkeeper_core::domain::{CauseCode, Family, Permission};
+use slotkeeper_core::domain::{CauseCode, Permission};
 use slotkeeper_core::wire::{
-    AuditView, CauseView, ComparisonView, FamilyView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount,
-    Timestamp, TokenCreated, TokenView, WhoAmI,
+    AuditView, CauseView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount, Timestamp, TokenCreated,
+    TokenView, WhoAmI,
 };
 
 use super::form::{Button, Buttons};
@@ -58,7 +58,7 @@ pub struct Layout<'a> {
 impl Layout<'_> {
     /// Returns the navigation bar's entries as `(label, URL path, whether the current page belongs to it)`.
     fn sections(&self) -> Vec<(&'static str, &'static str, bool)> {
-        let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit"), ("Compare", "/ui/compare")];
+        let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit")];
         if self.user.is_some_and(|user| user.role.may(Permission::Administer) && user.clusters.is_all()) {
             sections.push(("Admin", "/ui/admin"));
         }
@@ -130,20 +130,6 @@ pub struct Audit<'a> {
     pub records: Vec<AuditView>,
     /// The value of the `before` query parameter in the link to older audit records, if there are any.
     pub older: Option<u64>,
-}
-
-#[derive(Template)]
-#[template(path = "compare.html")]
-pub struct Compare<'a> {
-    pub form: &'a Form,
-    /// The comparison and its SVG chart, which is inserted without escaping.
-    pub result: Option<(ComparisonView, String)>,
-}
-
-impl Compare<'_> {
-    fn family_name(family: &FamilyView) -> &'static str {
-        Family::from(family.family).as_str()
-    }
 }
 
 #[derive(Template)]

@@ -1,6 +1,7 @@
 //! `slotkeeper compare`: compares the cost of adding, draining or reweighting nodes under different key placement
 //! methods ("hash families"). Only `--current` needs a controller.
 
+mod json;
 mod keys;
 mod show;
 
@@ -9,12 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use clap::Args;
-use slotkeeper_core::domain::{
-    Comparison, Family, Invalid, Millionths, NodeId, Outcome, PlacedNode, ShardState, SlotTable, Tolerance, Weight,
-    Zone,
+use slotkeeper_core::domain::{Invalid, NodeId, ShardState, SlotTable, Tolerance, Weight, Zone};
+use slotkeeper_hashing::{
+    self as hashing, Comparison, Event, Family, Millionths, Options, Outcome, PlacedNode, Sample, Scenario, Tuning,
 };
-use slotkeeper_core::wire::ComparisonView;
-use slotkeeper_hashing::{self as hashing, Event, Options, Sample, Scenario, Tuning};
 
 use crate::api::Api;
 use crate::error::{CliError, Exit};
@@ -145,7 +144,7 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
         settings.output.text(&show::text(&comparison))
     } else {
-        settings.output.json(&ComparisonView::from(&comparison))
+        settings.output.json(&json::comparison(&comparison))
     }
 }
 

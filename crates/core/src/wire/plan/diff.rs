@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{MoveView, schema};
+use super::MoveView;
+#[cfg(feature = "openapi")]
+use super::schema;
 use crate::domain::{PairMove, Plan, PlanId, ShardId, SlotSet};
 
 /// A shard's final slot count under each plan.

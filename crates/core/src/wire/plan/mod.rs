@@ -26,6 +26,7 @@ pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, Placemen
 use serde::{Deserialize, Serialize};
 
 use super::Revision;
+#[cfg(feature = "openapi")]
 use super::schema;
 use super::timestamp::Timestamp;
 use crate::domain::{Digest, NodeId, Plan, PlanId, PlanState, PrincipalName, Role, RolloutState, ShardId};

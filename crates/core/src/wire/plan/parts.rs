@@ -6,6 +6,7 @@ use crate::domain::{
     ActionId, Address, CheckLevel, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair, PrincipalName,
     ShardId, ShardState, Slot, SlotRange, Weight, Window,
 };
+#[cfg(feature = "openapi")]
 use crate::wire::schema;
 use crate::wire::timestamp::Timestamp;
 

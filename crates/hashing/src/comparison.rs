@@ -5,7 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::{Invalid, NodeId, Zone};
+use slotkeeper_core::domain::{Invalid, NodeId, Zone};
 
 /// A ratio in millionths: 1 is 1 000 000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +82,7 @@ impl Family {
         Self::Slots,
     ];
 
-    /// Returns the name used in the API.
+    /// Returns the name used in options and output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

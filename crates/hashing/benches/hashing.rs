@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use md5::{Digest as _, Md5};
-use slotkeeper_core::domain::{Comparison, Family, Outcome, PlacedNode};
 use slotkeeper_hashing::{
-    Key, Member, Options, Sample, Scenario, Tuning, build, evaluate, generate, numbered, summarize,
+    Comparison, Family, Key, Member, Options, Outcome, PlacedNode, Sample, Scenario, Tuning, build, evaluate, generate,
+    numbered, summarize,
 };
 
 const KEYS: u64 = 1_000_000;
