@@ -249,7 +249,7 @@ fn load_search_and_bound_are_near_exhaustive_optimum() {
         fewest * 100 > (reachable - missed) * 98 && worst <= 2,
         "{fewest} plans are minimal, and the worst plan has {worst} extra moves"
     );
-    assert!(exact * 2 > reachable, "the bound is exact on {exact} of {reachable}");
+    assert!(exact * 3 > reachable * 2, "the bound is exact on {exact} of {reachable}");
 }
 
 /// The tolerance floor is a lower bound on the load tolerance that any assignment can meet. The test does not require
