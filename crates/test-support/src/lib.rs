@@ -2,13 +2,19 @@
 
 #[cfg(feature = "http")]
 mod http;
+#[cfg(feature = "poll")]
+mod poll;
 mod ports;
+#[cfg(feature = "redis")]
+pub mod redis;
 mod scale;
 
 use std::path::PathBuf;
 
 #[cfg(feature = "http")]
 pub use self::http::http_client;
+#[cfg(feature = "poll")]
+pub use self::poll::{PollResult, TIMEOUT, eventually, eventually_every, until};
 pub use self::ports::free_port;
 pub use self::scale::cases;
 

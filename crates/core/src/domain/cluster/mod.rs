@@ -1,8 +1,10 @@
 //! Nodes, shards, topologies and the settings of a cluster.
 
 mod address;
+mod drift;
 mod driver_kind;
 mod epoch;
+mod facts;
 mod health;
 mod node;
 mod policy;
@@ -13,9 +15,11 @@ mod zone_pattern;
 mod zones;
 
 pub use address::{Address, normalize_address};
+pub use drift::{Drift, DriftKind};
 pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
-pub use health::{FailoverMode, HealthPolicy, HealthStatus, NodeHealth, ProbeKind};
+pub use facts::{Durability, Endpoints, LargeKey, NodeFacts, Sample};
+pub use health::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 pub use node::{Host, Node, NodeState};
 pub use policy::Policy;
 pub use server_version::{RdbVersion, ServerVersion};

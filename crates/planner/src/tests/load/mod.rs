@@ -187,12 +187,9 @@ fn indivisible_unassigned_slots_can_force_a_move() {
 fn review_qualifies_bound_when_tolerance_is_missed() {
     let cluster = few(2, 0, &[(0, 1000), (1, 1000), (9000, 1000)]);
     let body = cluster.plan(goal("5"));
-    let bound = body.summary.lower_bound;
-    assert!(body.summary.slots == 0 && bound > 0, "{:?}", body.summary);
-    let expected = format!(
-        "the independent verifier agrees: reaching the tolerance takes at least {bound} moves; this plan does \
-         not reach it and moves 0"
-    );
+    assert_eq!((body.summary.slots, body.summary.lower_bound), (0, 1));
+    let expected = "the independent verifier agrees: reaching the tolerance takes at least 1 move; this plan does not \
+                    reach it and moves 0";
     assert_eq!(cluster.review_check(goal("5"), &body, "checked").unwrap().text, expected);
 }
 
