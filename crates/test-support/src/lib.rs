@@ -1,18 +1,22 @@
 //! Helpers shared by the tests and benchmarks of all crates.
 
+#[cfg(feature = "http")]
 mod http;
 #[cfg(feature = "poll")]
 mod poll;
 mod ports;
 #[cfg(feature = "redis")]
 pub mod redis;
+mod scale;
 
 use std::path::PathBuf;
 
+#[cfg(feature = "http")]
 pub use self::http::http_client;
 #[cfg(feature = "poll")]
 pub use self::poll::{PollResult, TIMEOUT, eventually, eventually_every, until};
 pub use self::ports::free_port;
+pub use self::scale::cases;
 
 /// A server implementation to test against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,8 +34,8 @@ use tempfile::TempDir;
 use self::oracle::{Counts, Oracle};
 use self::world::World;
 
-/// Default number of seeds: about two minutes on two cores.
-const SEEDS: u64 = 300;
+/// Number of seeds in `make test-full`.
+const SEEDS: u32 = 300;
 /// Seeds for the determinism test. At least one must change the membership.
 const DETERMINISM_SEEDS: [u64; 3] = [2, 7, 8];
 
@@ -183,7 +183,7 @@ fn guarantees_hold_under_random_faults() {
         run_in_process(seed);
         return;
     }
-    let seeds = env_number("SLOTKEEPER_SEEDS").unwrap_or(SEEDS);
+    let seeds = env_number("SLOTKEEPER_SEEDS").unwrap_or_else(|| slotkeeper_test_support::cases(SEEDS).into());
     let first = env_number("SLOTKEEPER_FIRST_SEED").unwrap_or(0);
     let Summary { failed, counts, .. } = run_all(first..first + seeds, Options::default());
     if let Some((seed, violation)) = failed {
