@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use slotkeeper_client::{Client as Sdk, PlanHandle, Steer};
 use slotkeeper_core::domain::{ClusterName, Weight};
 use slotkeeper_core::wire::{
-    ApprovalRequest, ClusterPatch, LimitsPatch, PlanRequest, PolicyPatch, ReasonRequest, SteerRequest, Text,
+    ApprovalRequest, ClusterPatch, LimitsPatch, PlanRequest, PolicyPatch, ReasonRequest, SteerRequest,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -89,7 +89,7 @@ async fn begin(client: &Sdk) -> PlanHandle {
     let request = PlanRequest { reweight, ..PlanRequest::default() };
     let plan = cluster.propose(&request, false).await.expect("feasible goal").plan.expect("slots to move");
     let needed = plan.checks.iter().filter(|check| check.needs_ack);
-    let acks = needed.map(|check| Text::new(&check.code).expect("a short text")).collect();
+    let acks = needed.map(|check| check.name.into()).collect();
     let handle = cluster.plan(&plan.id);
     let approval = ApprovalRequest { digest: plan.digest, acks, reason: None };
     handle.approve(&approval).await.expect("approve the plan");
