@@ -40,13 +40,14 @@ fn hot_slot_goes_to_shard_needing_fewest_moves() {
     assert!(body.summary.slots <= 20, "{}", body.summary.slots);
 }
 
-/// A Lagrangian relaxation with branch and bound proves that this placement of the hot slots needs 983 moves.
 #[test]
 fn plan_with_hot_slots_is_near_optimal() {
-    let body = cluster(100, 1, &loads(&mut Rng::from_seed(1), Skew::Zipf(0.9))).plan_fewest_moves(goal("5"));
-    assert!(!body.figures.load.unwrap().hot.is_empty());
-    let summary = body.summary;
-    assert!(summary.lower_bound <= summary.slots && summary.slots * 10 <= 983 * 11, "{summary:?}");
+    for (skew, seed, proven) in [(Skew::Zipf(0.9), 1, 983), (Skew::Keys(100_000, 0.9), 2, 769)] {
+        let body = cluster(100, 1, &loads(&mut Rng::from_seed(seed), skew)).plan_fewest_moves(goal("5"));
+        assert!(!body.figures.load.unwrap().hot.is_empty(), "{skew:?}");
+        let summary = body.summary;
+        assert!(summary.lower_bound <= proven && summary.slots * 10 <= proven * 11, "{skew:?}: {summary:?}");
+    }
 }
 
 /// Slot 1 overloads any shard that receives it, but moving it lowers the maximum load from 9 to the unavoidable 7.

@@ -1,9 +1,11 @@
 //! Tests load balancing on full-size tables with skewed loads, slot bounds and pins.
+//!
+//! With large slots, the bound that a plan reports is far below the optimum. Such tests compare with `proven`, a lower
+//! bound that was computed once for the input by Lagrangian relaxation with branch and bound.
 
 use slotkeeper_core::domain::{
     Goal, HotSlot, LoadMetric, LoadReport, Objective, PlanBody, ShardState, Slot, Statistics, Tolerance,
 };
-use slotkeeper_test_support::cases;
 
 use super::{Cluster, limits};
 use crate::{check, plan, plan_for};
@@ -97,43 +99,44 @@ fn cluster(shards: usize, event: u32, loads: &[u64]) -> Cluster {
     cluster
 }
 
-/// Checks how far the move count exceeds the lower bound, per plan and per load distribution, for the distributions on
-/// which the bound is tight. A plan that misses its tolerance must give a reason.
+/// Checks how far the move count exceeds the lower bound, per plan and per load distribution. A plan that misses its
+/// tolerance must give a reason.
 #[test]
 fn skewed_loads_are_near_bound_or_report_a_reason() {
     let mut rng = Rng(1);
-    for (skew, all_reach, is_tight) in [
-        (Skew::LogNormal(0.3), true, true),
-        (Skew::LogNormal(0.6), true, true),
-        (Skew::LogNormal(1.0), true, true),
-        (Skew::Zipf(0.5), true, false),
+    // Each list has one proven bound per input. Zero stands for the plan's own bound.
+    for (skew, largest, all_reach, single, proven) in [
+        (Skew::LogNormal(0.3), 100, true, 1.1, [0; 9]),
+        (Skew::LogNormal(0.6), 100, true, 1.1, [0; 9]),
+        (Skew::LogNormal(1.0), 100, true, 1.1, [0; 9]),
+        (Skew::Zipf(0.5), 100, true, 1.1, [0, 137, 1638, 6, 23, 547, 57, 37, 205]),
         // These distributions can produce a slot with more load than any shard may have.
-        (Skew::Zipf(1.0), false, false),
-        (Skew::Keys(100_000, 0.9), false, false),
+        (Skew::Zipf(1.0), 10, false, 1.1, [724, 0, 1837, 0, 0, 0, 0, 0, 0]),
+        (Skew::Keys(100_000, 0.9), 100, false, 1.4, [27, 8, 1643, 0, 0, 0, 0, 0, 0]),
     ] {
-        let (mut moves, mut bound, mut reached) = (0, 0, 0);
-        for shards in [10, 30, 100] {
-            for event in 0..3 {
-                let cluster = cluster(shards, event, &loads(&mut rng, skew));
-                let body = cluster.plan_fewest_moves(goal("5"));
-                let load = body.figures.load.as_ref().unwrap();
-                if let Some(reason) = &load.unreached {
-                    assert!(reason.starts_with("slot ") || reason.contains("s-0"), "{reason}");
-                    assert!(!all_reach, "{skew:?} {shards} {event}: {reason}");
-                } else {
-                    assert!(load.reached <= load.requested, "{skew:?} {shards} {event}");
-                }
-                reached += u32::from(load.unreached.is_none());
-                if is_tight {
-                    moves += body.summary.slots;
-                    bound += body.summary.lower_bound;
-                    let (slots, bound) = (f64::from(body.summary.slots), f64::from(body.summary.lower_bound));
-                    assert!(slots <= bound * 1.1 + 1.0, "{skew:?} {shards} {event}: {slots} moves, bound {bound}");
-                }
+        let (mut moves, mut bounds, mut reached) = (0, 0, 0);
+        let inputs = [10, 30, 100].into_iter().flat_map(|shards| (0..3).map(move |event| (shards, event)));
+        for ((shards, event), proven) in inputs.zip(proven) {
+            let cluster = cluster(shards, event, &loads(&mut rng, skew));
+            let body = cluster.plan_fewest_moves(goal("5"));
+            let load = body.figures.load.as_ref().unwrap();
+            if let Some(reason) = &load.unreached {
+                assert!(reason.starts_with("slot ") || reason.contains("s-0"), "{reason}");
+                assert!(!all_reach, "{skew:?} {shards} {event}: {reason}");
+            } else {
+                assert!(load.reached <= load.requested, "{skew:?} {shards} {event}");
+            }
+            if load.unreached.is_none() && shards <= largest {
+                let bound = body.summary.lower_bound.max(proven);
+                reached += 1;
+                moves += body.summary.slots;
+                bounds += bound;
+                let (slots, bound) = (f64::from(body.summary.slots), f64::from(bound));
+                assert!(slots <= bound * single + 1.0, "{skew:?} {shards} {event}: {slots} moves, bound {bound}");
             }
         }
         assert!(reached > 0, "{skew:?}");
-        assert!(moves * 10 <= bound * 11, "{skew:?}: {moves} moves, bound {bound}");
+        assert!(moves * 10 <= bounds * 11, "{skew:?}: {moves} moves, bound {bounds}");
     }
 }
 
@@ -141,32 +144,41 @@ fn skewed_loads_are_near_bound_or_report_a_reason() {
 #[test]
 fn large_cluster_plans_are_near_bound() {
     let mut rng = Rng(5);
-    for (skew, shards, ratio_max) in [
-        (Skew::LogNormal(0.6), 300, Some(1.1)),
-        (Skew::LogNormal(0.6), 1000, Some(1.1)),
-        (Skew::Zipf(0.4), 300, None),
-        (Skew::Zipf(0.3), 1000, Some(1.1)),
-        (Skew::LogNormal(0.8), 1000, Some(1.25)),
+    for (skew, shards, single, proven) in [
+        (Skew::LogNormal(0.6), 300, 1.1, 138),
+        (Skew::LogNormal(0.6), 1000, 1.1, 433),
+        (Skew::Zipf(0.4), 300, 1.1, 106),
+        (Skew::Zipf(0.3), 1000, 1.1, 370),
+        (Skew::LogNormal(0.8), 1000, 1.25, 458),
     ] {
         let body = cluster(shards, 1, &loads(&mut rng, skew)).plan_fewest_moves(goal("5"));
         assert_eq!(body.figures.load.unwrap().unreached, None, "{skew:?} {shards}");
-        let (slots, bound) = (f64::from(body.summary.slots), f64::from(body.summary.lower_bound));
-        assert!(
-            ratio_max.is_none_or(|ratio| slots <= bound * ratio),
-            "{skew:?} {shards}: {slots} moves, bound {bound}"
-        );
+        let slots = body.summary.slots;
+        assert!(f64::from(slots) <= f64::from(proven) * single, "{skew:?} {shards}: {slots} moves, bound {proven}");
     }
 }
 
-/// One slot has almost as much load as an entire shard should have. An exact solver finds no plan with fewer than 47
-/// moves.
+/// Asserts that the plan reaches its tolerance with at most 10% more moves than `proven`.
+#[track_caller]
+fn assert_near_optimal(body: &PlanBody, proven: u32) {
+    assert_eq!(body.figures.load.as_ref().unwrap().unreached, None);
+    let summary = &body.summary;
+    assert!(summary.lower_bound <= proven && proven <= summary.slots, "proven {proven}: {summary:?}");
+    assert!(summary.slots * 10 <= proven * 11, "proven {proven}: {summary:?}");
+}
+
+/// One slot has almost as much load as an entire shard should have.
 #[test]
 fn plan_with_shard_sized_slot_is_near_optimal() {
-    let body = cluster(30, 1, &loads(&mut Rng::from_seed(8), Skew::Zipf(0.8))).plan_fewest_moves(goal("5"));
-    let summary = &body.summary;
-    assert!(summary.lower_bound <= 47 && summary.slots * 10 <= 47 * 11, "{summary:?}");
-    let at = body.figures.curve.iter().find(|point| point.tolerance == Tolerance(50_000)).unwrap();
-    assert_eq!(at.moves, summary.lower_bound);
+    for (exponent, shards, event, seed, proven) in [(0.8, 30, 1, 8, 48), (0.9, 10, 1, 3, 7), (0.9, 10, 0, 5, 37)] {
+        let loads = loads(&mut Rng::from_seed(seed), Skew::Zipf(exponent));
+        let body = cluster(shards, event, &loads).plan_fewest_moves(goal("5"));
+        assert_near_optimal(&body, proven);
+        if event == 1 {
+            let at = body.figures.curve.iter().find(|point| point.tolerance == Tolerance(50_000)).unwrap();
+            assert_eq!(at.moves, body.summary.lower_bound);
+        }
+    }
 }
 
 /// If their load could be split freely, the two unassigned slots would balance the shards. Slots cannot be split, so
@@ -211,32 +223,23 @@ fn small_skew_gives_a_short_plan() {
     assert!(body.summary.slots <= 31, "{:?}", body.summary);
 }
 
-/// On these inputs, local search alone needs 1.4 to 15 times as many moves as `proven`. That is a lower bound from a
-/// Lagrangian relaxation with branch and bound, which is tighter than the bound that plans report.
+/// On these inputs, local search alone needs at least 1.2 times as many moves as `proven`.
 #[test]
 fn plans_with_large_slots_are_near_optimal() {
-    for (exponent, shards, event, proven) in [(0.5, 100, 0, 48), (0.6, 100, 1, 80), (0.7, 30, 0, 51), (0.9, 10, 1, 8)] {
-        let loads = loads(&mut Rng::from_seed(1), Skew::Zipf(exponent));
-        let body = cluster(shards, event, &loads).plan_fewest_moves(goal("5"));
-        assert_eq!(body.figures.load.unwrap().unreached, None, "{exponent} {shards}");
-        let slots = body.summary.slots;
-        assert!(proven <= slots && slots * 10 <= proven * 11, "{exponent} {shards}: {slots} moves, bound {proven}");
-    }
-}
-
-#[test]
-fn plans_with_large_slots_reach_the_tolerance() {
-    let inputs = [
-        (Skew::LogNormal(0.8), 1000, 1, 1),
-        (Skew::Zipf(0.5), 100, 0, 10),
-        (Skew::Zipf(0.8), 30, 0, 2),
-        (Skew::Zipf(0.6), 100, 0, 10),
-        (Skew::Zipf(0.6), 100, 1, 6),
-        (Skew::Zipf(0.7), 30, 0, 4),
-    ];
-    for (skew, shards, event, seed) in inputs.into_iter().take(cases(6) as usize) {
+    for (skew, shards, event, seed, proven) in [
+        (Skew::Zipf(0.5), 100, 0, 10, 48),
+        (Skew::Zipf(0.6), 100, 0, 10, 164),
+        (Skew::Zipf(0.6), 100, 1, 6, 78),
+        (Skew::Zipf(0.7), 30, 0, 4, 46),
+        (Skew::Zipf(0.8), 30, 0, 2, 450),
+        (Skew::LogNormal(0.8), 1000, 1, 1, 492),
+        (Skew::Zipf(0.5), 100, 0, 1, 48),
+        (Skew::Zipf(0.6), 100, 1, 1, 80),
+        (Skew::Zipf(0.7), 30, 0, 1, 51),
+        (Skew::Zipf(0.9), 10, 1, 1, 8),
+    ] {
         let body = cluster(shards, event, &loads(&mut Rng::from_seed(seed), skew)).plan_fewest_moves(goal("5"));
-        assert_eq!(body.figures.load.unwrap().unreached, None, "{skew:?} {shards}");
+        assert_near_optimal(&body, proven);
     }
 }
 
