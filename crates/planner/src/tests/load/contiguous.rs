@@ -4,6 +4,7 @@
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::test_runner::RngSeed;
 use slotkeeper_core::domain::{LoadCost, LoadCosts};
+use slotkeeper_test_support::cases;
 
 use super::*;
 use crate::tests::{BALANCE, range, weight};
