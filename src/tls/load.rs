@@ -90,6 +90,9 @@ impl Credentials {
                 invalid(key_file, format!("the key does not match the certificate in {}", cert_file.display()))
             }
             Error::InvalidCertificate(error) => invalid(cert_file, format!("invalid certificate: {error}")),
+            Error::General(_) => {
+                invalid(key_file, "expected an RSA key of 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")
+            }
             error => invalid(key_file, error),
         })?;
         let key = Arc::new(SingleCertAndKey::from(key));

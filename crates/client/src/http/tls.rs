@@ -36,7 +36,10 @@ pub(super) fn build_config(
     let chain = parse_certificates(pem, IDENTITY)?;
     let key = PrivateKeyDer::from_pem_slice(pem);
     let key = key.map_err(|error| config_error(IDENTITY, format!("cannot read the private key: {error}")))?;
-    builder.with_client_auth_cert(chain, key).map_err(|error| config_error(IDENTITY, error))
+    builder.with_client_auth_cert(chain, key).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => config_error(IDENTITY, "the key does not match the certificate"),
+        error => config_error(IDENTITY, error),
+    })
 }
 
 fn parse_roots(bundles: &[Vec<u8>]) -> Result<RootCertStore, ClientError> {

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, PlanId, RolloutState};
+use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
 use slotkeeper_core::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest};
 use slotkeeper_render::format::duration;
 
@@ -144,7 +144,6 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     let plan = handle.id();
     let cluster = &settings.cluster;
     match verb {
-        Steer::Pause | Steer::Resume => {}
         Steer::Abort => confirm(
             settings,
             &format!(
@@ -152,9 +151,11 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
                  slot is rolled back, and its migrated keys read as missing until they return to the source."
             ),
         )?,
-        Steer::RollBack => {
-            confirm(settings, &format!("Roll back {plan} in cluster {cluster}? Moved slots return to their sources."))?;
+        Steer::RollBack if !settings.yes => {
+            let effect = describe_rollback(api.call(handle.show())?.rollback);
+            confirm(settings, &format!("Roll back {plan} in cluster {cluster}? {effect}"))?;
         }
+        Steer::Pause | Steer::Resume | Steer::RollBack => {}
     }
     let response = api.wait(handle.steer(verb, &body)).or_else(|error| {
         retry::already_applied(&error, verb, api, &handle, settings)?
@@ -167,6 +168,16 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())
+}
+
+const fn describe_rollback(rollback: Rollback) -> &'static str {
+    match rollback {
+        Rollback::Full => "Moved slots return to their sources.",
+        Rollback::StaleCache => "Moved slots return to their sources, which may serve stale values.",
+        Rollback::Partial => "Moved slots return to their sources, but assignments and repairs are final.",
+        Rollback::Ineffective => "This undoes nothing, because assignments and repairs are final.",
+        Rollback::Refused => "The servers cannot migrate the moved slots back.",
+    }
 }
 
 /// Converts the API error from a pause, resume, abort or rollback to a CLI error that suggests which command to run

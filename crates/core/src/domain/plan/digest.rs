@@ -1,7 +1,7 @@
 //! The encoding of a plan from which its digest is computed.
 
 use crate::domain::digest::Encoder;
-use crate::domain::{ActionKind, CheckLevel, Digest, Goal, LoadMetric, Plan};
+use crate::domain::{ActionKind, Digest, Goal, LoadMetric, Plan};
 
 impl Digest {
     /// Hashes the plan's intent, base, actions, waves, required acknowledgements, limits and approval policy.
@@ -39,12 +39,9 @@ impl Digest {
                 bytes.number(id.0);
             }
         }
-        // Each required acknowledgement is encoded as its position among the warnings, then its name.
-        let warnings = plan.checks.iter().filter(|check| check.needs_ack || check.level == CheckLevel::Warn);
-        let acks: Vec<_> = warnings.zip(1_usize..).filter(|(check, _)| check.needs_ack).collect();
+        let acks: Vec<_> = plan.checks.iter().filter(|check| check.needs_ack).collect();
         bytes.number(acks.len());
-        for (check, position) in acks {
-            bytes.text(&format!("W{position}"));
+        for check in acks {
             bytes.text(check.name.as_str());
         }
         let limits = &plan.limits;
