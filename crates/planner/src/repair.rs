@@ -34,7 +34,7 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
             .expect("a repair must not change an existing owner");
         if *now == indexed.no_owner {
             *now = owner;
-            adopted = adopted + 1;
+            adopted += 1;
             targets[usize::from(owner)] += 1;
         }
     }

@@ -15,6 +15,7 @@ pub fn duration(seconds: u64) -> String {
 }
 
 /// Formats the range from `low` to `high` seconds, such as `10-14m` or `50s-2m`.
+#[must_use]
 pub fn span(low: u64, high: u64) -> String {
     let low = duration(low);
     let high = duration(high);
@@ -26,11 +27,13 @@ pub fn span(low: u64, high: u64) -> String {
     }
 }
 
+#[must_use]
 pub fn percent(slots: u32) -> String {
     let tenths = (u64::from(slots) * 1000 + 8192) / 16384;
     format!("{}.{}%", tenths / 10, tenths % 10)
 }
 
+#[must_use]
 pub fn signed(number: i64) -> String {
     if number > 0 { format!("+{number}") } else { number.to_string() }
 }
@@ -40,6 +43,7 @@ pub fn join_ranges(ranges: &[SlotRange]) -> String {
 }
 
 /// Lists as many slot ranges as fit in `max_width` characters, but at least one. Appends `… N more` if any are omitted.
+#[must_use]
 pub fn first_ranges(ranges: &[SlotRange], max_width: usize) -> String {
     let all = join_ranges(ranges);
     if all.len() <= max_width || ranges.len() == 1 {
@@ -56,11 +60,13 @@ pub fn first_ranges(ranges: &[SlotRange], max_width: usize) -> String {
 }
 
 /// Formats with a decimal prefix: `8.2M`.
+#[must_use]
 pub fn si(number: u64) -> String {
     scaled(number, 1000, &["", "k", "M", "G", "T", "P", "E"])
 }
 
 /// Formats with a binary prefix: `9.7 GiB`.
+#[must_use]
 pub fn iec(bytes: u64) -> String {
     scaled(bytes, 1024, &[" B", " KiB", " MiB", " GiB", " TiB", " PiB", " EiB"])
 }

@@ -31,6 +31,7 @@ pub enum Flavor {
 
 impl Flavor {
     /// Returns the server's executable. Panics if it is not configured.
+    #[must_use]
     pub fn binary(self) -> PathBuf {
         let variable = match self {
             Self::Redis7 => return "redis-server".into(),

@@ -82,8 +82,8 @@ fn sections(before: &[Segment], after: &[OwnerRun]) -> Vec<Section> {
             }
             let len = left.min(run);
             sections.push(Section { before, after: receiver, fixed, len });
-            left = left - len;
-            run = run - len;
+            left -= len;
+            run -= len;
         }
     }
     merged(sections.into_iter())

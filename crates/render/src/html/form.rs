@@ -20,21 +20,25 @@ pub struct Form {
 
 impl Form {
     /// Returns all values of a parameter.
+    #[must_use]
     pub fn all(&self, name: &str) -> Vec<&str> {
         self.values.iter().filter(|(key, _)| key == name).map(|(_, value)| value.as_str()).collect()
     }
 
     /// Returns the first value of a parameter, or an empty string.
+    #[must_use]
     pub fn get(&self, name: &str) -> &str {
         self.all(name).first().copied().unwrap_or_default()
     }
 
     /// Returns the trimmed value of a parameter, unless it is empty.
+    #[must_use]
     pub fn text(&self, name: &str) -> Option<&str> {
         Some(self.get(name).trim()).filter(|text| !text.is_empty())
     }
 
     /// Splits a parameter at white space and commas.
+    #[must_use]
     pub fn list(&self, name: &str) -> Vec<&str> {
         self.get(name).split(|c: char| c.is_whitespace() || c == ',').filter(|word| !word.is_empty()).collect()
     }

@@ -28,6 +28,7 @@ pub const SCRIPT: &str = include_str!("assets/console.js");
 pub const ICON: &str = include_str!("assets/icon.svg");
 
 /// Returns the URL path of a plan's review page.
+#[must_use]
 pub fn review_path(cluster: &slotkeeper_core::domain::ClusterName, plan: &slotkeeper_core::domain::PlanId) -> String {
     format!("/ui/clusters/{cluster}/plans/{plan}")
 }

@@ -28,11 +28,13 @@ impl Page {
     }
 
     /// Makes the browser keep the page up to date.
+    #[must_use]
     pub fn live(self) -> Self {
         Self { live: true, ..self }
     }
 
     /// Sets the breadcrumb links, starting with the overview page. `names` is `[]`, `[cluster]` or `[cluster, plan]`.
+    #[must_use]
     pub fn under(mut self, names: &[&str]) -> Self {
         let mut path = "/ui".to_owned();
         self.parents.push(("Overview".to_owned(), path.clone()));

@@ -73,6 +73,7 @@ impl<'a> Review<'a> {
     }
 
     /// Describes the change in one sentence.
+    #[must_use]
     pub fn title(&self) -> String {
         let intent = &self.plan.intent;
         let mut parts: Vec<_> = self.plan.reverts.iter().map(|plan| format!("revert {plan}")).collect();

@@ -30,6 +30,7 @@ pub struct Shards<'a> {
 }
 
 impl<'a> Shards<'a> {
+    #[must_use]
     pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
         let roles =
             &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
@@ -49,6 +50,7 @@ impl<'a> Shards<'a> {
         shards.with_palette()
     }
 
+    #[must_use]
     pub fn of_topology(topology: &'a Topology, selected: Option<&'a str>) -> Self {
         let roles = &[("active", "Active"), ("source", "Draining")];
         let mut shards = Self { roles, selected, ..Self::default() };

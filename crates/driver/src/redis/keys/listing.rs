@@ -201,7 +201,7 @@ impl KeyBatch {
             if count > 0 && (next_weight > share || next_bytes > BYTES_MAX) {
                 break;
             }
-            count = count + 1;
+            count += 1;
             batch_weight = next_weight;
             bytes = next_bytes;
         }
