@@ -14,7 +14,7 @@ const SHORT_BYTES: usize = 32;
 /// Returns the Redis Cluster hash slot of `key`.
 ///
 /// ```
-/// # use slotkeeper::{client::slot_of_key, domain::Slot};
+/// # use slotkeeper_client::{domain::Slot, slot_of_key};
 /// assert_eq!(slot_of_key(b"123456789"), Slot::at(12739));
 /// assert_eq!(slot_of_key(b"{user1000}.following"), slot_of_key(b"user1000"));
 /// ```
