@@ -1,6 +1,6 @@
 //! Renders the pages of the web console and of `-o html` from `wire` types. The templates are in `templates/`.
 //!
-//! Templates escape every value. Only the output of another template, [`text::Markup`] and the embedded assets bypass
+//! Templates escape every value. Only the output of another template, `text::Markup` and the embedded assets bypass
 //! the escaping.
 
 mod cluster;
