@@ -45,6 +45,8 @@ class Process:
 
     def __init__(self, command, log, env):
         self.command, self.log, self.env = [str(part) for part in command], log, env
+        # The log of an earlier process with this name would end a wait for output too early.
+        self.log.unlink(missing_ok=True)
         self.start()
 
     def start(self):
