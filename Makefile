@@ -151,7 +151,7 @@ bench-redis: ## Compare with redis-cli --cluster rebalance
 	cargo bench $(CARGO_FLAGS) --bench redis_rebalance
 
 .PHONY: verify
-verify: test-full lint ## Run everything that CI runs
+verify: test-full lint ## Run everything that CI runs, with more simulation seeds
 
 .PHONY: lint
 lint: fmt-check clippy sdk doc openapi deny ## Check formatting, clippy, the SDK, docs, OpenAPI drift and dependencies
