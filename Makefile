@@ -146,6 +146,11 @@ bench-atomic: servers ## Compare atomic migration with the servers' bare command
 	cargo build $(CARGO_FLAGS) --release
 	benches/atomic_migration.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
 
+.PHONY: bench-classic
+bench-classic: deps ## Compare classic migration with a tuned redis-cli, with one replica per shard
+	cargo build $(CARGO_FLAGS) --release
+	benches/classic_migration.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
+
 .PHONY: bench-redis
 bench-redis: ## Compare with redis-cli --cluster rebalance
 	cargo bench $(CARGO_FLAGS) --bench redis_rebalance

@@ -27,8 +27,6 @@ pub struct RedisTable {
     max_block_time: Option<String>,
     #[serde(default)]
     migration_method: MethodSetting,
-    #[serde(default)]
-    fence_with_acl: bool,
     observe_interval: Option<String>,
 }
 
@@ -73,12 +71,6 @@ impl RedisTable {
     /// Returns [`ConfigError`] if a setting is invalid. The message names the setting.
     pub fn load(&self, own: Vec<SocketAddr>) -> Result<Settings, ConfigError> {
         let inconsistent = |reason: &str| ConfigError::Inconsistent(format!("[redis] {reason}"));
-        let tables = self.access.iter().map(|access| (access.section_name(), &access.username));
-        let mut tables = std::iter::once((MAIN.to_owned(), &self.username)).chain(tables);
-        if let Some((section, _)) = tables.find(|(_, username)| self.fence_with_acl && username.is_none()) {
-            let reason = format!("{section} fence_with_acl needs the username of a user that can manage ACLs");
-            return Err(ConfigError::Inconsistent(reason));
-        }
         let mut allowed = Vec::new();
         for network in &self.allow_networks {
             allowed.push(network.parse().map_err(|reason: String| inconsistent(&format!("allow_networks: {reason}")))?);
@@ -95,7 +87,6 @@ impl RedisTable {
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
             migration_method: self.migration_method,
             max_block_time: self.max_block_time.as_deref().map_or(Ok(defaults.max_block_time), parse_block_time)?,
-            fence_with_acl: self.fence_with_acl,
             failpoints: failpoints(),
             ..defaults
         })
@@ -273,7 +264,6 @@ mod tests {
         for (text, reason) in [
             ("username = \"mover\"\n".to_owned(), "needs password_file"),
             ("password_file = \"/nowhere/secret\"\n".to_owned(), "/nowhere/secret"),
-            (format!("fence_with_acl = true\n{file}"), "needs the username"),
             ("allow_networks = [\"everywhere\"]\n".to_owned(), "allow_networks: \"everywhere\""),
             ("[tls]\nca = \"/nowhere/ca\"\n".to_owned(), "tls.ca /nowhere/ca"),
             ("[tls]\nca = \"x\"\ncert = \"y\"\n".to_owned(), "set together"),
@@ -282,10 +272,6 @@ mod tests {
             ("[[access]]\nservers = []\n".to_owned(), "[[redis.access]] servers: must not be empty"),
             ("[[access]]\nservers = [\"a b\"]\n".to_owned(), "invalid server pattern \"a b\""),
             ("[[access]]\nservers = [\"a\"]\nusername = \"mover\"\n".to_owned(), "\"mover\" needs password_file"),
-            (
-                format!("fence_with_acl = true\nusername = \"mover\"\n{file}[[access]]\nservers = [\"a\"]\n"),
-                "needs the username",
-            ),
         ] {
             let message = load(&text).unwrap_err();
             assert!(message.contains(reason), "{message}");
@@ -322,11 +308,6 @@ mod tests {
                 "[[redis.access]] of 10.2.0.0/16 and 2 more: password_file /nowhere/x",
             ),
             (access("\"b\"", "[access.tls]\nca = \"/nowhere/ca\"\n"), "[[redis.access]] of b: tls.ca /nowhere/ca"),
-            (
-                format!("fence_with_acl = true\nusername = \"mover\"\n{valid}"),
-                "[[redis.access]] of a: fence_with_acl needs",
-            ),
-            (format!("fence_with_acl = true\n{valid}"), "[redis] fence_with_acl needs"),
         ] {
             let message = load(&text).unwrap_err();
             assert!(message.contains(reason), "{message}");

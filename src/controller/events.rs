@@ -83,14 +83,15 @@ impl Controller {
 pub(super) async fn leader_drift_loop(group: &dyn Group, sender: &watch::Sender<DriftCounts>) {
     loop {
         sleep(DRIFT_POLL_INTERVAL).await;
-        let mut counts = DriftCounts::new();
-        if sender.receiver_count() > 0
-            && let Ok(response) = group.call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await
-        {
-            counts = serde_json::from_str(&response).unwrap_or_default();
-        }
+        let counts = if sender.receiver_count() > 0 { read_leader_drift(group).await } else { DriftCounts::new() };
         sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
     }
+}
+
+/// Asks the leader for its drift counts. Returns none if it does not reply.
+pub(super) async fn read_leader_drift(group: &dyn Group) -> DriftCounts {
+    let response = group.call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await;
+    response.ok().and_then(|response| serde_json::from_str(&response).ok()).unwrap_or_default()
 }
 
 impl Subscription {

@@ -12,6 +12,7 @@ mod observer;
 mod rate_limit;
 mod runner;
 mod scheduler;
+mod shards;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,14 +1,15 @@
 //! Runs one cluster's rollout during one leader term: performs the steps that the scheduler chooses.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryFutureExt as _};
+use futures::StreamExt as _;
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection,
+    Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, ClusterName, PlanId, Rejection,
     Rollout, RolloutState, SlotSet,
 };
-use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter};
+use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -17,7 +18,8 @@ use super::Drivers;
 use super::admission::admit;
 use super::backoff::RecoveryWait;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
-use super::scheduler::{ATTEMPTS_MAX, LocalProgress, Step, next_step, surveys_max};
+use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
+use super::shards::RolloutShards;
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
 
 /// Base and maximum of the exponential backoff after a failed commit.
@@ -40,6 +42,14 @@ const FENCE_RETRY_MS_MAX: u64 = 2_000;
 /// a restarted primary marked as failed for twice the `cluster-node-timeout`: 2 × 15 s by default.
 const REJOIN_MS: u64 = 60_000;
 const REJOIN_RETRY_MS: u64 = 1_000;
+
+/// While a shard is down, it is checked at this interval. The outage is reported after the second time, and blocks the
+/// rollout after the third. These match the times after which the Redis driver reports and ends a stalled attempt.
+const OUTAGE_CHECK_MS: u64 = 250;
+const OUTAGE_REPORT_MS: u64 = 4_000;
+const OUTAGE_BLOCK_MS: u64 = 25_000;
+/// The time between two checks of the shards while no action runs.
+const IDLE_CHECK_MS: u64 = 2_000;
 
 /// What to wait for before the next step.
 enum WaitFor {
@@ -74,6 +84,8 @@ pub struct RolloutRunner {
     addresses: Option<Arc<Cluster>>,
     /// When the grace period after the last address change ends.
     rejoin_until_ms: u64,
+    /// When the shards are checked next, if no action runs.
+    idle_check_ms: u64,
 }
 
 impl RolloutRunner {
@@ -95,6 +107,7 @@ impl RolloutRunner {
             fence_attempts: 0,
             addresses: None,
             rejoin_until_ms: 0,
+            idle_check_ms: IDLE_CHECK_MS,
         }
     }
 
@@ -142,6 +155,7 @@ impl RolloutRunner {
                     }
                 }
             }
+            self.progress.set_acks(&record.acks);
             self.read_driver_reports(&mut local);
             local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
             let now_ms = self.now_ms();
@@ -155,12 +169,15 @@ impl RolloutRunner {
                     self.execute(&ids, &cluster, record, &driver, &mut local, &calls);
                     WaitFor::Nothing
                 }
+                Step::Wait(wait_ms) if calls.is_empty() && driver.is_executor_driven() => {
+                    self.check_while_idle(wait_ms, &cluster, record, driver.as_ref(), &mut local).await
+                }
                 Step::Wait(wait_ms) => WaitFor::Change(wait_ms),
                 step => {
                     let committing = self.commit(step, &cluster, record, driver.as_ref(), &mut local);
                     let (wait_for, results) = drive_calls_until(committing, &mut calls).await;
                     for result in results {
-                        self.record_result(result, &mut local);
+                        self.record_result(result, record, &mut local);
                     }
                     wait_for
                 }
@@ -172,7 +189,7 @@ impl RolloutRunner {
             tokio::select! {
                 // Record finished calls before scheduling more work.
                 biased;
-                Some(result) = calls.next() => self.record_result(result, &mut local),
+                Some(result) = calls.next() => self.record_result(result, record, &mut local),
                 () = progress.changed() => {}
                 () = self.wait(wait_for, &cluster, &mut applied) => {}
             }
@@ -210,12 +227,113 @@ impl RolloutRunner {
             .progress
             .pending_warning()
             .map(|(id, message)| Cause::new(CauseCode::ActionWarning, message).for_action(id));
-        local.data_loss = self.pending_data_loss();
+        local.data_loss = self.progress.pending_data_loss();
     }
 
-    fn pending_data_loss(&self) -> Option<DataLossReport> {
-        let (id, slots, text) = self.progress.pending_data_loss()?;
-        Some(DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, text).for_action(id) })
+    fn shards<'a>(&'a self, cluster: &Cluster, record: &'a PlanRecord, driver: &'a dyn Driver) -> RolloutShards<'a> {
+        let rollout = record.rollout.as_ref().expect("the active plan has a rollout");
+        RolloutShards { driver, topology: cluster.topology(), record, rollout, progress: &self.progress }
+    }
+
+    /// Keeps the evidence up to date while the rollout is paused, blocked or throttled, and resumes a blocked rollout
+    /// whose cause is gone. `wait_ms` is the scheduler's timeout.
+    async fn check_while_idle(
+        &mut self,
+        wait_ms: Option<u64>,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+        local: &mut LocalProgress,
+    ) -> WaitFor {
+        let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.restored) else {
+            return WaitFor::Change(wait_ms);
+        };
+        if let Some(due_in_ms) = self.idle_check_ms.checked_sub(self.now_ms()).filter(|ms| *ms > 0) {
+            return WaitFor::Change(Some(wait_ms.map_or(due_in_ms, |wait_ms| wait_ms.min(due_in_ms))));
+        }
+        let shards = self.shards(cluster, record, driver);
+        let report = shards.check(&[]).await;
+        let is_blocked = rollout.state == RolloutState::Blocked && rollout.data_loss.unacknowledged().is_empty();
+        let step = match &rollout.cause {
+            _ if self.progress.pending_data_loss().is_some() => None,
+            _ if !report.checkpoints.is_empty() => Some(Step::AddCheckpoints(report.checkpoints)),
+            Some(cause) if is_blocked && shards.is_resolved(cause).await => Some(Step::Retry),
+            _ => None,
+        };
+        self.idle_check_ms = self.now_ms() + IDLE_CHECK_MS;
+        match step {
+            Some(step) => self.commit(step, cluster, record, driver, local).await,
+            None => WaitFor::Nothing,
+        }
+    }
+
+    /// Returns the step to commit instead of beginning `ids` now, or `None` if the rollout must wait or has a report to
+    /// commit first.
+    async fn prepare_begin(
+        &self,
+        ids: Vec<ActionId>,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+        local: &mut LocalProgress,
+    ) -> Option<Step> {
+        let report = self.shards(cluster, record, driver).check(&ids).await;
+        if self.progress.pending_data_loss().is_some() {
+            return None;
+        }
+        if !report.checkpoints.is_empty() {
+            return Some(Step::AddCheckpoints(report.checkpoints));
+        }
+        let since_ms = local.outage.take().map(|wait| wait.since_ms);
+        let previous = local.recovery_wait.take();
+        // A rollback does not wait, so that it can return the slots of the shards that are up.
+        let outage = report.outage.filter(|_| !is_ending(record));
+        match (admit(ids, cluster, record, driver, local).await, outage) {
+            (Ok(step), None) => Some(step),
+            (Ok(_), Some(outage)) => self.wait_for_outage(&outage, since_ms, local),
+            (Err(violations), _) => {
+                local.recovery_wait = RecoveryWait::after_check(previous, violations, self.now_ms());
+                None
+            }
+        }
+    }
+
+    /// Schedules the next check of a shard that is down, or returns the step that blocks the rollout.
+    fn wait_for_outage(&self, outage: &Reason, since_ms: Option<u64>, local: &mut LocalProgress) -> Option<Step> {
+        let now_ms = self.now_ms();
+        let since_ms = since_ms.unwrap_or(now_ms);
+        let cause = outage.to_cause(CauseCode::Outage);
+        if now_ms - since_ms >= OUTAGE_BLOCK_MS && !self.is_rejoining() {
+            return Some(Step::Block(cause));
+        }
+        let cause = (now_ms - since_ms >= OUTAGE_REPORT_MS).then_some(cause);
+        local.outage = Some(OutageWait { since_ms, next_check_ms: now_ms + OUTAGE_CHECK_MS, cause });
+        None
+    }
+
+    /// Marks a failure that an outage explains, so that the rollout continues by itself afterwards.
+    async fn attribute_to_outage(
+        &self,
+        step: Step,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+    ) -> Step {
+        let shards = self.shards(cluster, record, driver);
+        match step {
+            Step::Fail(id, cause) if cause.code == CauseCode::ActionFailed && shards.has_outage(&[id]).await => {
+                Step::Fail(id, Cause { code: CauseCode::Outage, ..cause })
+            }
+            Step::Block(cause) if cause.code == CauseCode::Outage && shards.is_resolved(&cause).await => Step::Retry,
+            // Report the outage instead of the original error, which is often only a symptom, such as `CLUSTERDOWN`
+            // from a healthy node.
+            Step::Block(cause) => Step::Block(match driver.find_outage(&shards.topology).await {
+                Some(outage) if cause.code == CauseCode::ActionFailed => outage.to_cause(CauseCode::Outage),
+                Some(outage) => outage.to_cause(cause.code),
+                None => cause,
+            }),
+            step => step,
+        }
     }
 
     /// Waits for the condition in `wait_for`. `WaitFor::Change` ends when this cluster's state differs from `previous`;
@@ -262,6 +380,7 @@ impl RolloutRunner {
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
                 failed_over: cluster.failovers_during(record, *id),
                 resumed: !local.undispatched.contains(id),
+                checkpoint: checkpoint_at_start(record, *id),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
                 ending,
@@ -278,12 +397,14 @@ impl RolloutRunner {
         }
     }
 
-    fn record_result(&self, (id, direction, result): CallResult, local: &mut LocalProgress) {
+    fn record_result(&self, (id, direction, result): CallResult, record: &PlanRecord, local: &mut LocalProgress) {
         local.executing.remove(&id);
         local.incomplete.remove(&id);
         self.progress.set_waiting(id, None);
         let transfer = self.progress.take_transfer(id);
+        let arrival = self.progress.take_arrival(id);
         let Err(error) = result else {
+            local.arrivals.extend(arrival.iter().flat_map(|arrival| split_arrival(record, id, arrival)));
             local.transfers.extend(transfer.map(|transfer| (transfer.route.clone(), transfer)));
             local.executed.insert(id, self.now_ms());
             return;
@@ -330,14 +451,14 @@ impl RolloutRunner {
         local: &mut LocalProgress,
     ) -> WaitFor {
         if let Step::Begin(ids) = step {
-            let previous = local.recovery_wait.take();
-            step = match admit(ids, cluster, record, driver, local).await {
-                Ok(step) => step,
-                Err(violations) => {
-                    local.recovery_wait = RecoveryWait::after_check(previous, violations, self.now_ms());
-                    return WaitFor::Nothing;
-                }
+            let Some(prepared) = self.prepare_begin(ids, cluster, record, driver, local).await else {
+                return WaitFor::Nothing;
             };
+            step = prepared;
+        }
+        if matches!(step, Step::ReportDataLoss(_)) {
+            // The same fault may have hit finished actions. Find them now, so that the operator sees the entire loss.
+            self.shards(cluster, record, driver).check(&[]).await;
         }
         if step == Step::Complete {
             match self.verify(cluster, record, driver).await {
@@ -349,18 +470,13 @@ impl RolloutRunner {
                 Verification::Failed(cause) => step = Step::Block(cause),
             }
         }
-        if let Step::Block(cause) = &mut step
-            && !is_ending(record)
-            && let Some(outage) = driver.find_outage(&cluster.topology()).await
-        {
-            // Report the node outage instead of the original error, which is often only a symptom, such as
-            // `CLUSTERDOWN` from a healthy node.
-            *cause = outage.to_cause(cause.code);
+        if matches!(step, Step::Block(_) | Step::Fail(..)) && !is_ending(record) {
+            step = self.attribute_to_outage(step, cluster, record, driver).await;
         }
         if !self.is_leader() {
             return WaitFor::Nothing;
         }
-        let result = self.submit(record, step.clone()).await;
+        let result = self.submit(record, step.clone(), &local.arrivals).await;
         // Count the actions as begun even after a timeout, because the commit may still be applied.
         if let (Step::Begin(actions) | Step::BeginMerged(actions), Ok(()) | Err(ControlError::Timeout)) =
             (&step, &result)
@@ -401,7 +517,7 @@ impl RolloutRunner {
                 }
             }
             Step::Block(cause) => (local.block, local.reported) = (None, Some(cause)),
-            Step::SetCause(None) => (local.block, local.reported) = (None, None),
+            Step::SetCause(None) | Step::Retry => (local.block, local.reported) = (None, None),
             Step::Abort(_) => local.abort = None,
             Step::Warn(_) => self.progress.pop_warning(),
             Step::ReportDataLoss(_) => self.progress.pop_data_loss(),
@@ -418,12 +534,23 @@ impl RolloutRunner {
             self.verifying = subject;
             self.verifications = 0;
         }
-        let (result, retries_max, base_delay_ms) = if ending {
+        let (mut result, retries_max, base_delay_ms) = if ending {
             (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
         } else {
-            let check_keys = |()| driver.check_moved_keys(&self.cluster, &record.plan.id, &topology, &self.progress);
-            (driver.verify(&topology).and_then(check_keys).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
+            (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
         };
+        let report = self.shards(cluster, record, driver).check(&[]).await;
+        if let Some(outage) = report.outage.filter(|_| result.is_ok()) {
+            // An abort or a rollback must be able to end while a shard is down. It retries once, because a pooled
+            // connection fails after a restart.
+            match record.plan.body.actions.first().filter(|_| ending && self.verifications > 0) {
+                Some(first) => {
+                    let slots = report.unchecked;
+                    self.progress.warn(first.id, &format!("the moved keys could not be checked in slots {slots}"));
+                }
+                None => result = Err(DriverError::Retry(outage.message.into())),
+            }
+        }
         // Let the scheduler commit what the check has reported. A finished rollout accepts no reports.
         if self.progress.pending_data_loss().is_some() || self.progress.pending_warning().is_some() {
             return Verification::RetryAfter(0);
@@ -442,7 +569,7 @@ impl RolloutRunner {
         let (code, context, hint_suffix) = if ending {
             (CauseCode::SlotsOpen, "cannot end the rollout", "; the rollout then ends automatically")
         } else {
-            (CauseCode::VerificationFailed, "final verification failed", ", then run `rollout resume`")
+            (CauseCode::VerificationFailed, "final verification failed", "; the rollout then continues automatically")
         };
         let mut cause = error.reason().to_cause(code).context(context);
         cause
@@ -459,7 +586,7 @@ impl RolloutRunner {
         warn!(cluster = %self.cluster, %error, failures = self.commit_failures, "could not commit a rollout step");
         if self.commit_failures.is_multiple_of(COMMIT_FAILURES_MAX) && matches!(error, ControlError::Rejected(_)) {
             let cause = Cause::new(CauseCode::CommitRejected, format!("the next rollout step was rejected: {error}"));
-            if let Err(error) = self.submit(record, Step::Block(cause)).await {
+            if let Err(error) = self.submit(record, Step::Block(cause), &BTreeMap::new()).await {
                 warn!(cluster = %self.cluster, %error, "could not block the rollout");
             }
         }
@@ -488,20 +615,31 @@ impl RolloutRunner {
     /// Commits a step that reports why the rollout is blocked or waiting. Errors are only logged, because callers
     /// report again while the condition lasts.
     async fn try_report(&self, record: &PlanRecord, step: Step) {
-        if let Err(error) = self.submit(record, step).await {
+        if let Err(error) = self.submit(record, step, &BTreeMap::new()).await {
             debug!(cluster = %self.cluster, %error, "could not commit the rollout's cause");
         }
     }
 
     /// Submits a step tagged with this term, so that the state machine rejects it after a new leader has taken over.
-    async fn submit(&self, record: &PlanRecord, step: Step) -> Result<(), ControlError> {
+    async fn submit(
+        &self,
+        record: &PlanRecord,
+        step: Step,
+        arrivals: &BTreeMap<ActionId, Arrival>,
+    ) -> Result<(), ControlError> {
         let cluster = self.cluster.clone();
         let plan = record.plan.id.clone();
         let mut caller = self.caller.clone();
         let op = match step {
             Step::Begin(actions) => Op::Begin { cluster, plan, actions },
             Step::BeginMerged(actions) => Op::BeginMerged { cluster, plan, actions },
-            Step::Finish(actions) => Op::Finish { cluster, plan, actions, undone: None },
+            Step::Finish(actions) => {
+                let finished = actions.iter().flat_map(|id| with_merged(record, *id));
+                let arrivals = finished.filter_map(|id| Some((id, arrivals.get(&id)?.clone()))).collect();
+                Op::Finish { cluster, plan, actions, undone: None, arrivals }
+            }
+            Step::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
+            Step::Retry => Op::Retry { cluster, plan },
             Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },
             Step::Block(cause) => Op::Block { cluster, plan, cause },
             Step::Abort(cause) => {
@@ -533,7 +671,7 @@ impl RolloutRunner {
 impl Drop for RolloutRunner {
     fn drop(&mut self) {
         let (Some(plan), Ok(runtime)) = (&self.plan, tokio::runtime::Handle::try_current()) else { return };
-        while let Some(report) = self.pending_data_loss() {
+        while let Some(report) = self.progress.pending_data_loss() {
             self.progress.pop_data_loss();
             let op = Op::ReportDataLoss { cluster: self.cluster.clone(), plan: plan.clone(), report };
             runtime.spawn(forward_report(self.controller.clone(), self.caller.clone(), op));
@@ -607,6 +745,23 @@ fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
         ranges.sort_unstable();
     }
     action
+}
+
+/// Divides the arrival of job `id` among the actions that were merged into it.
+fn split_arrival(record: &PlanRecord, id: ActionId, arrival: &Arrival) -> Vec<(ActionId, Arrival)> {
+    let actions = with_merged(record, id).into_iter().filter_map(|id| record.plan.body.action(id));
+    let share = |action: &Action| {
+        let keys = arrival.keys.iter().copied().filter(|(slot, _)| action.kind.affects_slot(*slot)).collect();
+        (action.id, Arrival { shard: arrival.shard.clone(), checkpoint: arrival.checkpoint.clone(), keys })
+    };
+    actions.map(share).collect()
+}
+
+/// Returns the checkpoint that the receiving shard had when move `id` began.
+fn checkpoint_at_start(record: &PlanRecord, id: ActionId) -> Option<Checkpoint> {
+    let rollout = record.rollout.as_ref()?;
+    let (_, target) = route_of(record.plan.body.action(id)?, is_reverting(record, id))?;
+    rollout.evidence.checkpoint_at(&target, rollout.actions.get(&id)?.since).cloned()
 }
 
 fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind,
-    HealthStatus, Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName,
-    Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
+    Ack, ActionId, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest,
+    DriverKind, HealthStatus, Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal,
+    PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 use super::Precondition;
@@ -200,6 +200,9 @@ pub enum Op {
         /// that contradicts an action's state is rejected. `None` skips this check.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         undone: Option<bool>,
+        /// What the receiving shards held afterwards, for each action that moved keys.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        arrivals: Vec<(ActionId, Arrival)>,
     },
     /// Mark an action as failed. Its slots keep their previous owner.
     Fail {
@@ -238,6 +241,23 @@ pub enum Op {
         plan: PlanId,
         /// The slots and the evidence.
         report: DataLossReport,
+    },
+    /// Record where the write sequences of shards that receive slots stand.
+    AddCheckpoints {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// One checkpoint per shard.
+        checkpoints: Vec<(ShardId, Checkpoint)>,
+    },
+    /// Retry the failed actions and resume a blocked rollout, because its cause is gone. Has no effect if only an
+    /// operator may resume the rollout.
+    Retry {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
     },
     /// Block a rollout because the executor cannot make progress.
     Block {
@@ -598,6 +618,8 @@ impl Op {
             Self::SetCause { .. } => "rollout.set_cause",
             Self::Warn { .. } => "rollout.warn",
             Self::ReportDataLoss { .. } => "rollout.data_loss",
+            Self::AddCheckpoints { .. } => "rollout.checkpoint",
+            Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
@@ -650,6 +672,8 @@ impl Op {
             | Self::SetCause { cluster, .. }
             | Self::Warn { cluster, .. }
             | Self::ReportDataLoss { cluster, .. }
+            | Self::AddCheckpoints { cluster, .. }
+            | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
             | Self::Complete { cluster, .. }
             | Self::ObserveAddresses { cluster, .. }
@@ -699,6 +723,8 @@ impl Op {
             | Self::Eject { .. }
             | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }
+            | Self::AddCheckpoints { .. }
+            | Self::Retry { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
             | Self::ObserveAddresses { .. }

@@ -111,7 +111,13 @@ mod tests {
             Op::Change { cluster: cluster.clone(), changes: Vec::new(), plan: Some(plan) },
             Op::Start { cluster: cluster.clone(), plan: name.clone() },
             Op::Begin { cluster: cluster.clone(), plan: name.clone(), actions: actions(1) },
-            Op::Finish { cluster: cluster.clone(), plan: name.clone(), actions: actions(1), undone: None },
+            Op::Finish {
+                cluster: cluster.clone(),
+                plan: name.clone(),
+                actions: actions(1),
+                undone: None,
+                arrivals: Vec::new(),
+            },
             Op::Begin { cluster, plan: name, actions: actions(2) },
         ] {
             submit(&mut state, op).unwrap();

@@ -112,6 +112,7 @@ fn migration_rules_name_existing_test_modules() {
     let mut rules = 0;
     for (heading, columns) in [
         ("The ownership invariant", 2),
+        ("Confirmation", 2),
         ("Crashes", 4),
         ("Ordering rules", 3),
         ("Replies", 3),

@@ -17,21 +17,22 @@ mod scripted;
 mod progress;
 mod reason;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    Ack, Action, ActionKind, ClusterName, DriverKind, Limits, Node, PlanId, ShardId, SlotSet, Topology,
+    Ack, Action, ActionKind, Checkpoint, ClusterName, DriverKind, Evidence, Limits, Node, PlanId, ShardId, SlotSet,
+    Topology,
 };
-use tracing::{error, warn};
+use tracing::warn;
 
 pub use self::flip::Flip;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
-pub use self::progress::{MigrationCounters, ProgressReporter, Transfer};
+pub use self::progress::{Loss, MigrationCounters, ProgressReporter, Transfer};
 pub use self::reason::{Hint, Reason};
 #[cfg(any(test, feature = "test-util"))]
 pub use self::scripted::{Script, Scripted};
@@ -55,6 +56,8 @@ pub struct Job {
     pub failed_over: BTreeSet<ShardId>,
     /// Whether the driver may have been called for this action before, by this leader or a former one.
     pub resumed: bool,
+    /// The committed checkpoint of the receiving shard from when the action began.
+    pub checkpoint: Option<Checkpoint>,
     /// The plan's rate and concurrency limits.
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
@@ -82,15 +85,42 @@ impl Job {
         self.progress.warn(self.action.id, message);
     }
 
-    /// Reports evidence that keys in `slots` were lost.
+    /// Reports evidence that keys in `slots` were lost, or may have been.
     ///
     /// The executor starts no further action and commits the report before this action's outcome. The rollout is then
     /// blocked until an operator acknowledges the loss or aborts, and it can no longer end as `succeeded`. The action
     /// should still return `Ok` if its slots moved.
-    pub fn report_data_loss(&self, slots: &SlotSet, message: &str) {
-        error!(cluster = %self.cluster, action = %self.action.id, %slots, evidence = message, "data loss detected");
-        self.progress.report_data_loss(self.action.id, self.direction, slots, message);
+    pub fn report_data_loss(&self, loss: Loss, slots: &SlotSet, message: &str) {
+        self.progress.report_data_loss(self.action.id, self.direction, loss, slots, message);
     }
+}
+
+/// The shards that [`Driver::check_shards`] examines.
+#[derive(Debug)]
+pub struct ShardQuery<'a> {
+    /// The current topology.
+    pub topology: &'a Topology,
+    /// The rollout's committed evidence.
+    pub evidence: &'a Evidence,
+    /// The slots that each shard has received in finished actions.
+    pub finished: BTreeMap<ShardId, SlotSet>,
+    /// The shards from which slots are about to move.
+    pub sources: BTreeSet<ShardId>,
+    /// The shards to which slots are about to move.
+    pub targets: BTreeSet<ShardId>,
+    /// Receives the data loss reports.
+    pub progress: &'a ProgressReporter,
+}
+
+/// The result of [`Driver::check_shards`].
+#[derive(Debug, Default)]
+pub struct ShardReport {
+    /// Checkpoints to commit before the next action begins.
+    pub checkpoints: Vec<(ShardId, Checkpoint)>,
+    /// Why no move may begin: a shard has no reachable primary, or does not serve the slots of a finished action.
+    pub outage: Option<Reason>,
+    /// The slots of finished actions whose keys could not be checked because of that.
+    pub unchecked: SlotSet,
 }
 
 /// Load measurements of a node. The executor compares them with the back-off limits in the cluster's policy.
@@ -208,16 +238,10 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Checks that the keys which `plan` has moved are still on their targets, and reports missing ones to `progress`.
-    /// Called before a rollout completes.
-    fn check_moved_keys<'a>(
-        &'a self,
-        _cluster: &'a ClusterName,
-        _plan: &'a PlanId,
-        _topology: &'a Topology,
-        _progress: &'a ProgressReporter,
-    ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(std::future::ready(Ok(())))
+    /// Checks that the shards are up, serve the slots of finished actions and still have their keys. Called before each
+    /// move, before a rollout ends, and periodically while it waits.
+    fn check_shards<'a>(&'a self, _query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
+        Box::pin(std::future::ready(ShardReport::default()))
     }
 
     /// Checks that the nodes agree with the slot table and that no slot is migrating or importing.

@@ -19,9 +19,6 @@ pub trait NodeAdmin: Send + Sync {
     /// both servers while it transfers a key.
     fn big_key_bytes(&self) -> u64;
 
-    /// Returns whether the nodes reject commands from a former leader.
-    fn are_fenced(&self) -> bool;
-
     /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
 

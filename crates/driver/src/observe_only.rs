@@ -39,10 +39,6 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         64 << 20
     }
 
-    fn are_fenced(&self) -> bool {
-        true
-    }
-
     fn discover<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
         unreachable!("unexpected discover")
     }

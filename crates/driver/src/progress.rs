@@ -1,12 +1,13 @@
 //! Reports from running actions to the executor: wait reasons, warnings, data loss and migrated keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ActionId, Route, SlotSet};
+use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Route, SlotSet};
 use tokio::sync::{Notify, watch};
+use tracing::error;
 
 use super::{Direction, Reason};
 
@@ -20,6 +21,8 @@ struct Inner {
     waiting: Mutex<BTreeMap<ActionId, Reason>>,
     reports: Mutex<Reports>,
     transfers: Mutex<BTreeMap<ActionId, Transfer>>,
+    arrivals: Mutex<BTreeMap<ActionId, Arrival>>,
+    acks: Mutex<BTreeSet<Ack>>,
     changed: Notify,
     ending: watch::Sender<bool>,
     migrated: Arc<MigrationCounters>,
@@ -46,13 +49,22 @@ pub struct Transfer {
     pub duration: Duration,
 }
 
+/// How certain a data loss report is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// Keys are missing.
+    Shown,
+    /// A loss can be neither shown nor excluded.
+    Possible,
+}
+
 /// The warnings and data loss reports of a rollout, and how many of each the executor has committed to the Raft log.
 #[derive(Debug, Default)]
 struct Reports {
     warnings: Vec<(ActionId, String)>,
     warnings_committed: usize,
     /// Data loss reports, oldest first.
-    data_loss: Vec<(Direction, (ActionId, SlotSet, String))>,
+    data_loss: Vec<(Direction, DataLossReport)>,
     data_loss_committed: usize,
 }
 
@@ -80,6 +92,17 @@ impl ProgressReporter {
         self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&action)
     }
 
+    /// Records what the receiving shard holds after `action`. The executor commits it with the action's outcome.
+    pub fn record_arrival(&self, action: ActionId, arrival: Arrival) {
+        self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner).insert(action, arrival);
+    }
+
+    /// Removes and returns what `record_arrival` stored for `action`.
+    #[must_use]
+    pub fn take_arrival(&self, action: ActionId) -> Option<Arrival> {
+        self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner).remove(&action)
+    }
+
     /// Sets or clears the reason why an action is waiting.
     pub fn set_waiting(&self, action: ActionId, reason: Option<Reason>) {
         let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,20 +123,29 @@ impl ProgressReporter {
     }
 
     /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
-    pub fn report_data_loss(&self, action: ActionId, direction: Direction, slots: &SlotSet, message: &str) {
-        let report = (direction, (action, slots.clone(), message.to_owned()));
+    pub fn report_data_loss(&self, action: ActionId, direction: Direction, loss: Loss, slots: &SlotSet, message: &str) {
+        let code = if loss == Loss::Shown { CauseCode::DataLoss } else { CauseCode::PossibleDataLoss };
+        let evidence = Cause::new(code, message).for_action(action);
+        let report = (direction, DataLossReport { slots: slots.clone(), evidence });
         let mut state = self.reports();
         if !state.data_loss.contains(&report) {
+            error!(%action, %slots, ?loss, evidence = message, "data loss detected");
             state.data_loss.push(report);
             self.0.changed.notify_one();
         }
     }
 
-    /// Returns the action, slots and message of the oldest uncommitted data loss report.
+    /// Returns the oldest uncommitted data loss report.
     #[must_use]
-    pub fn pending_data_loss(&self) -> Option<(ActionId, SlotSet, String)> {
+    pub fn pending_data_loss(&self) -> Option<DataLossReport> {
         let state = self.reports();
         state.data_loss.get(state.data_loss_committed).map(|(_, report)| report.clone())
+    }
+
+    /// Returns the slots of all uncommitted data loss reports.
+    pub(crate) fn pending_lost_slots(&self) -> SlotSet {
+        let state = self.reports();
+        state.data_loss[state.data_loss_committed..].iter().flat_map(|(_, report)| report.slots.iter()).collect()
     }
 
     /// Marks the report returned by `pending_data_loss` as committed to the Raft log.
@@ -161,6 +193,15 @@ impl ProgressReporter {
     /// Notifies running actions that the rollout is aborting or rolling back.
     pub fn mark_ending(&self) {
         self.0.ending.send_if_modified(|ending| !std::mem::replace(ending, true));
+    }
+
+    /// Tells running actions what an operator has acknowledged so far.
+    pub fn set_acks(&self, acks: &BTreeSet<Ack>) {
+        self.0.acks.lock().unwrap_or_else(PoisonError::into_inner).clone_from(acks);
+    }
+
+    pub(crate) fn has_ack(&self, ack: &Ack) -> bool {
+        self.0.acks.lock().unwrap_or_else(PoisonError::into_inner).contains(ack)
     }
 
     /// Returns whether the rollout is aborting or rolling back.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{ActionId, DriverKind, SlotSet, Topology};
 
-use super::{Direction, Driver, DriverError, Job};
+use super::{Direction, Driver, DriverError, Job, Reason, ShardQuery, ShardReport};
 
 /// Computes a call's result from the job and the number of earlier calls for the same action and direction.
 pub type Script = dyn Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync;
@@ -18,6 +18,7 @@ pub struct Scripted {
     calls: Arc<Mutex<Vec<(ActionId, Direction)>>>,
     verify_result: Arc<Mutex<Result<(), DriverError>>>,
     closed: Arc<Mutex<Result<(), DriverError>>>,
+    outage: Arc<Mutex<Option<Reason>>>,
 }
 
 impl Scripted {
@@ -27,7 +28,14 @@ impl Scripted {
         script: impl Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync + 'static,
     ) -> Self {
         let ok = || Arc::new(Mutex::new(Ok(())));
-        Self { kind, script: Arc::new(script), calls: Arc::default(), verify_result: ok(), closed: ok() }
+        Self {
+            kind,
+            script: Arc::new(script),
+            calls: Arc::default(),
+            verify_result: ok(),
+            closed: ok(),
+            outage: Arc::default(),
+        }
     }
 
     /// Sets the result of future `verify` calls.
@@ -38,6 +46,11 @@ impl Scripted {
     /// Sets the result of future checks for open slots.
     pub fn set_closed(&self, closed: Result<(), DriverError>) {
         *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = closed;
+    }
+
+    /// Sets the outage that future checks of the shards report.
+    pub fn set_outage(&self, outage: Option<Reason>) {
+        *self.outage.lock().unwrap_or_else(PoisonError::into_inner) = outage;
     }
 
     /// Returns all `execute` calls so far.
@@ -69,6 +82,11 @@ impl Driver for Scripted {
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         let closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         Box::pin(std::future::ready(closed))
+    }
+
+    fn check_shards<'a>(&'a self, _query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
+        let outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Box::pin(std::future::ready(ShardReport { outage, ..ShardReport::default() }))
     }
 
     fn verify<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

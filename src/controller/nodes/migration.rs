@@ -1,6 +1,7 @@
 //! Checks with the data nodes that the migrations of a plan, or of its rollback, can run.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use slotkeeper_core::domain::{
     ActionKind, ActionState, DriftKind, PlanBody, Rejection, Rollback, RolloutState, Route, RouteError, ShardId, Slot,
@@ -8,9 +9,13 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_planner::Facts;
+use tokio::time::timeout;
 
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
 use crate::state::SteerVerb;
+
+/// How long a rollback request waits for the nodes. A rollback is often requested because one of them hangs.
+const ROLLBACK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Controller {
     /// Submits a rollout command. A rollback is refused if the slots that have moved cannot move back.
@@ -48,11 +53,14 @@ async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<Ro
             routes.insert((to.clone(), from.clone()));
         }
     }
-    let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
+    let methods = timeout(ROLLBACK_PROBE_TIMEOUT, inspector.nodes().select_methods(&cluster.topology(), &routes)).await;
+    let timed_out = || RouteError::ProbeFailed(format!("a node did not reply within {ROLLBACK_PROBE_TIMEOUT:?}"));
+    let errors: Vec<RouteError> =
+        methods.map_or_else(|_| vec![timed_out()], |methods| methods.into_values().filter_map(Result::err).collect());
     // A migration that is known to be unsupported always prevents the rollback. A failure to query the nodes
     // prevents it only if the plan already warned that it cannot be rolled back.
     let one_way = record.plan.rollback() == Rollback::Refused;
-    methods.into_values().filter_map(Result::err).find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
+    errors.into_iter().find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
 }
 
 /// Asks the nodes whether the plan's slot moves (in both directions) and slot repairs can run. Stores the answers in

@@ -8,3 +8,4 @@ mod migration;
 pub(super) mod monitor;
 pub(super) mod slot_stats;
 pub(super) mod survey;
+pub(super) mod takeover;

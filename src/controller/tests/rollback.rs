@@ -85,7 +85,13 @@ fn observe_rollback(mut state: State, plan: Plan) -> Rollback {
     let driver_fails = cluster(&state).driver == DriverKind::Redis
         && matches!(plan.body.actions[0].kind, ActionKind::AssignSlots { .. });
     let begin = || Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)] };
-    let finish = || Op::Finish { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)], undone: None };
+    let finish = || Op::Finish {
+        cluster: id("main"),
+        plan: id("p-1"),
+        actions: vec![ActionId(1)],
+        undone: None,
+        arrivals: Vec::new(),
+    };
     let roll_back = |acks| Op::Steer { cluster: id("main"), plan: id("p-1"), verb: SteerVerb::RollBack, acks };
 
     let before = layout(&state);

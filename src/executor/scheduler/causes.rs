@@ -34,9 +34,10 @@ impl Scheduler<'_> {
         match self.rollout.state {
             RolloutState::Running | RolloutState::Paused => {
                 let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
+                let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
                 // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They
                 // still affect clients, so report them as something that the rollout is waiting for.
-                let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff);
+                let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff).chain(outage);
                 match &self.rollout.cause {
                     Some(current) if candidates.clone().any(|cause| is_reported(cause, current)) => None,
                     Some(_) => Some(Step::SetCause(candidates.next().cloned())),

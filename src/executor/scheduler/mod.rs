@@ -9,14 +9,14 @@ mod roles;
 mod tests;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, DataLossReport, DriverKind, Instant, Limits, PlanBody,
-    Rollout, RolloutState, RolloutVerb, opens_at,
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, Checkpoint, DataLossReport, DriverKind, Instant,
+    Limits, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, opens_at,
 };
 
 use self::limits::ConcurrencyLimits;
 pub use self::limits::surveys_max;
 pub use self::merge::{MergeCandidates, route_of};
-pub use self::progress::{ATTEMPTS_MAX, LocalProgress};
+pub use self::progress::{ATTEMPTS_MAX, LocalProgress, OutageWait};
 use crate::controller::PlanRecord;
 
 /// Maximum slots per Raft entry, unless a single action has more.
@@ -48,6 +48,10 @@ pub enum Step {
     Warn(Cause),
     /// Commit evidence of lost keys, which blocks the rollout.
     ReportDataLoss(DataLossReport),
+    /// Commit where the write sequences of these shards stand.
+    AddCheckpoints(Vec<(ShardId, Checkpoint)>),
+    /// Retry the failed actions and resume the rollout, because the cause is gone.
+    Retry,
     /// Abort the rollout.
     Abort(Cause),
     /// Verify the nodes, then end the rollout.
@@ -92,6 +96,7 @@ pub fn next_step(
         let window_opens = opens_at(&limits.windows, now).filter(|_| running && scheduler.has_pending());
         if window_opens.is_some() {
             local.recovery_wait = None;
+            local.outage = None;
         }
         let step = scheduler
             .handle_failures(local)
@@ -103,6 +108,8 @@ pub fn next_step(
         if let Some(opens) = window_opens {
             wakeup.at(now_ms + opens.since_ms(now).min(WINDOW_POLL_MS));
         } else if let Some(wait) = local.recovery_wait.as_ref().filter(|wait| wait.next_check_ms > now_ms) {
+            wakeup.at(wait.next_check_ms);
+        } else if let Some(wait) = local.outage.as_ref().filter(|wait| wait.next_check_ms > now_ms) {
             wakeup.at(wait.next_check_ms);
         } else if let Some(step) = scheduler.begin(local, now_ms, &mut wakeup) {
             return step;

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionId, ActionState, Cause, DataLossReport, Instant, Rollout, RolloutState, Route};
+use slotkeeper_core::domain::{
+    ActionId, ActionState, Arrival, Cause, DataLossReport, Instant, Rollout, RolloutState, Route,
+};
 use slotkeeper_driver::Transfer;
 
 use super::limits;
@@ -60,10 +62,23 @@ pub struct LocalProgress {
     pub transfers: BTreeMap<Route, Transfer>,
     /// Set while a node exceeds a back-off limit.
     pub recovery_wait: Option<RecoveryWait>,
+    /// Set while no move may begin because a shard is down.
+    pub outage: Option<OutageWait>,
+    /// What the shards hold after the actions in `executed`.
+    pub arrivals: BTreeMap<ActionId, Arrival>,
     last_state: Option<RolloutState>,
     /// The start of each action in flight, on the wall clock and on the monotonic clock. The latter is negative if the
     /// action began before this leader took over.
     since_ms: BTreeMap<ActionId, (Instant, i64)>,
+}
+
+/// The state of a rollout that waits for a shard.
+#[derive(Debug)]
+pub struct OutageWait {
+    pub since_ms: u64,
+    pub next_check_ms: u64,
+    /// What to report. A brief outage is not reported.
+    pub cause: Option<Cause>,
 }
 
 /// The number of failed attempts at an action, and the earliest time for the next one.
@@ -91,6 +106,8 @@ impl LocalProgress {
             warning: None,
             transfers: BTreeMap::new(),
             recovery_wait: None,
+            outage: None,
+            arrivals: BTreeMap::new(),
             last_state: None,
             abort: None,
             surveys_max: limits::SURVEYS_MAX,
@@ -105,6 +122,7 @@ impl LocalProgress {
             rollout.in_flight().map(|id| (id, rollout.actions[&id].since)).collect();
         self.since_ms.retain(|id, (since, _)| in_flight.get(id) == Some(since));
         self.executed.retain(|id, _| in_flight.contains_key(id));
+        self.arrivals.retain(|id, _| in_flight.contains_key(id));
         self.retries.retain(|id, _| in_flight.contains_key(id));
         self.failed.retain(|id, _| in_flight.contains_key(id));
         self.incomplete.retain(|id, _| in_flight.contains_key(id));
@@ -127,6 +145,7 @@ impl LocalProgress {
             // again if it still applies.
             self.reported = None;
             self.recovery_wait = None;
+            self.outage = None;
             // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
             self.transfers.clear();
         }
@@ -134,7 +153,7 @@ impl LocalProgress {
         if rollout.is_ending() {
             self.abort = None;
         }
-        // The operator has resumed the rollout, so forget the errors that blocked it and retry deferred actions.
+        // The rollout was resumed, so forget the errors that blocked it and retry deferred actions.
         if state_changed && rollout.state == RolloutState::Running {
             self.block = None;
             self.deferred.clear();

@@ -1,12 +1,13 @@
 //! A rollout whose driver reports lost keys.
 
 use slotkeeper_core::domain::{Rejection, SlotSet};
+use slotkeeper_driver::Loss;
 
 use super::*;
 
 fn report_loss(job: &Job) {
     let slots = SlotSet::from_ranges(job.action.kind.ranges().iter().copied()).unwrap();
-    job.report_data_loss(&slots, "7 keys are missing");
+    job.report_data_loss(Loss::Shown, &slots, "7 keys are missing");
 }
 
 /// Starts a rollout that runs one action at a time. For each `(action ID, direction)` in `lossy`, the driver reports
@@ -90,7 +91,7 @@ async fn loss_blocks_a_rollback_and_resume_continues_the_rollback() {
 async fn reports_outlast_the_warning_cap_and_an_abort() {
     let driver = scripted_redis(|job, _| {
         for number in 0..20 {
-            job.report_data_loss(&[Slot::at(number)].into_iter().collect(), "a key is missing");
+            job.report_data_loss(Loss::Shown, &[Slot::at(number)].into_iter().collect(), "a key is missing");
             job.warn(&format!("warning {number}"));
         }
         ready(Ok(()))

@@ -83,7 +83,7 @@ async fn failed_action_does_not_stop_the_others() {
 }
 
 #[tokio::test]
-async fn incomplete_action_blocks_the_rollout_and_is_retried() {
+async fn incomplete_action_blocks_the_rollout_until_a_retry_succeeds() {
     let driver = Arc::new(scripted(|job, earlier| {
         let open = || Err(DriverError::Incomplete("slot 0 is open: node-c is unreachable".into()));
         ready(if job.action.id == ActionId(1) && earlier < 2 { open() } else { Ok(()) })
@@ -99,9 +99,7 @@ async fn incomplete_action_blocks_the_rollout_and_is_retried() {
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Begun));
     fixture.until("closed", |cluster| in_flight(cluster) == 0).await;
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Done));
-    assert_eq!(fixture.rollout().state, RolloutState::Blocked, "only an operator unblocks the rollout");
     assert_eq!(driver.calls().iter().filter(|(id, _)| *id == ActionId(1)).count(), 3);
-    fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 

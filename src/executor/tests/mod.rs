@@ -3,6 +3,7 @@
 mod causes;
 mod data_loss;
 mod failures;
+mod outages;
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -409,7 +410,8 @@ async fn executor_only_completes_an_external_movers_rollout() {
         fixture.controller.submit(&mover, begin).await.unwrap();
         tokio::task::yield_now().await;
         assert_eq!(fixture.rollout().state, RolloutState::Running);
-        let finish = Op::Finish { cluster: cluster.clone(), plan: plan.clone(), actions, undone: None };
+        let finish =
+            Op::Finish { cluster: cluster.clone(), plan: plan.clone(), actions, undone: None, arrivals: Vec::new() };
         fixture.controller.submit(&mover, finish).await.unwrap();
     }
     fixture.until_rollout(RolloutState::Succeeded).await;
@@ -425,10 +427,9 @@ async fn failed_final_verification_blocks_the_rollout() {
     fixture.until_rollout(RolloutState::Blocked).await;
     let cause = fixture.rollout().cause.unwrap();
     let message = "final verification failed: node-b still claims slot 9092";
-    let hint = "run `cluster check` and fix what it reports, then run `rollout resume`";
+    let hint = "run `cluster check` and fix what it reports; the rollout then continues automatically";
     assert_eq!(cause, Cause::new(CauseCode::VerificationFailed, message).with_hint(hint));
     driver.set_verify_result(Ok(()));
-    fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 
@@ -458,7 +459,13 @@ async fn commands_from_a_deposed_leader_are_rejected() {
     fixture
         .until("the new leader has fenced", |_| fixture.group.log().iter().any(|c| c.op == Op::Lead { term: 7 }))
         .await;
-    let finish = Op::Finish { cluster: main_cluster(), plan: id("p-1"), actions: vec![late], undone: None };
+    let finish = Op::Finish {
+        cluster: main_cluster(),
+        plan: id("p-1"),
+        actions: vec![late],
+        undone: None,
+        arrivals: Vec::new(),
+    };
     let late = Op::InTerm { term: 1, what: Box::new(finish) };
     let refused = fixture.controller.submit(&Caller::system("executor"), late).await.unwrap_err();
     assert!(refused.to_string().contains("term 1 is fenced"), "{refused}");

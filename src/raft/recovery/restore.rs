@@ -222,8 +222,8 @@ struct NewGroup {
     members: BTreeMap<MemberId, String>,
     position: Option<LogId>,
     incarnation: Option<String>,
-    /// The first Raft term of the new group. It must exceed every term of the old group, because the `fence_with_acl`
-    /// setting locks leaders with lower terms out of Redis. The old group's last term is unknown, so the Unix time in
+    /// The first Raft term of the new group. It must exceed every term of the old group, because fencing
+    /// locks leaders with lower terms out of Redis. The old group's last term is unknown, so the Unix time in
     /// seconds serves as an upper bound.
     term: u64,
 }

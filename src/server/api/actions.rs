@@ -140,7 +140,13 @@ pub async fn finish_action(
     let MaybeJson(done) = &input.body;
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref());
     let actions = vec![path.action];
-    let op = Op::Finish { cluster: path.cluster.clone(), plan: path.plan.clone(), actions, undone: done.undone };
+    let op = Op::Finish {
+        cluster: path.cluster.clone(),
+        plan: path.plan.clone(),
+        actions,
+        undone: done.undone,
+        arrivals: Vec::new(),
+    };
     app.acknowledge(&caller, path, op).await
 }
 

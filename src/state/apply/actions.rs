@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionProgress, ActionState, Cause, NodeState, PlanId, Rejection, Role, Rollout,
-    RolloutState, ShardId, opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Arrival, Cause, NodeState, PlanId, Rejection, Role,
+    Rollout, RolloutState, ShardId, opens_at, plural,
 };
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle};
@@ -132,6 +132,7 @@ pub(super) fn finish(
     id: &PlanId,
     ids: &[ActionId],
     undone: Option<bool>,
+    arrivals: &[(ActionId, Arrival)],
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, &with_merged(cluster, id, ids), "finish")?;
@@ -162,6 +163,11 @@ pub(super) fn finish(
     }
     for (action, direction) in &steps {
         complete(cluster, context, id, action, *direction)?;
+        let recorded = &mut active_rollout_mut(cluster, id)?.evidence.arrivals;
+        match arrivals.iter().find(|(id, _)| *id == action.id) {
+            Some((_, arrival)) => recorded.insert(action.id, Arc::new(arrival.clone())),
+            None => recorded.remove(&action.id),
+        };
     }
     let audit = [Direction::Forward, Direction::Reverse].into_iter().filter_map(|direction| {
         let actions: Vec<_> = steps.iter().filter(|outcome| outcome.1 == direction).map(|outcome| outcome.0).collect();

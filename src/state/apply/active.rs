@@ -1,7 +1,7 @@
 //! Finds and ends a cluster's active rollout. Both `rollout` and `actions` build on these steps.
 
 use slotkeeper_core::domain::{
-    ActionState, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb,
+    ActionState, Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb,
 };
 
 use super::discard::resolve_pending;
@@ -52,6 +52,7 @@ pub(super) fn finish_rollout(
     rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
     rollout.ended_at = Some(context.now);
     rollout.restored = false;
+    rollout.evidence = Evidence::default();
     rollout.cause = None;
     cluster.active = None;
     std::iter::once(event).chain(resolve_pending(cluster, id)).collect()

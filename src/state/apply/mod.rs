@@ -178,8 +178,11 @@ impl State {
             Op::BeginMerged { cluster, plan, actions } => {
                 self.update_cluster(context, cluster, |cluster| actions::begin_merged(cluster, context, plan, actions))
             }
-            Op::Finish { cluster, plan, actions, undone } => self
-                .update_cluster(context, cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone)),
+            Op::Finish { cluster, plan, actions, undone, arrivals } => {
+                self.update_cluster(context, cluster, |cluster| {
+                    actions::finish(cluster, context, plan, actions, *undone, arrivals)
+                })
+            }
             Op::Fail { cluster, plan, action, error } => {
                 self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
             }
@@ -194,6 +197,12 @@ impl State {
             }
             Op::ReportDataLoss { cluster, plan, report } => {
                 self.update_cluster(context, cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
+            }
+            Op::AddCheckpoints { cluster, plan, checkpoints } => self.update_cluster(context, cluster, |cluster| {
+                rollout::add_checkpoints(cluster, context, plan, checkpoints)
+            }),
+            Op::Retry { cluster, plan } => {
+                self.update_cluster(context, cluster, |cluster| rollout::retry(cluster, context, plan))
             }
             Op::Complete { cluster, plan } => {
                 self.update_cluster(context, cluster, |cluster| rollout::complete(cluster, context, plan))

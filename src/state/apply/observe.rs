@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{
-    ActionState, Address, CauseCode, Instant, Node, NodeId, NodeState, Rejection, RolloutState, ShardState,
-};
+use slotkeeper_core::domain::{Address, Instant, Node, NodeId, NodeState, Rejection, ShardState};
 
 use super::effect::promote;
 use super::nodes::{check_port, set_node_state};
-use super::{Context, Outcome, active, check_revision, rollout};
-use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, SteerVerb};
+use super::{Context, Outcome, check_revision, rollout};
+use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress};
 
 /// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
 ///
@@ -75,33 +73,14 @@ pub(super) fn addresses(
         return Err(Rejection::Exists { what: "address".to_owned(), id: node.value.to_string() });
     }
     let has_moved = audit.iter().any(|event| matches!(event, AuditEvent::NodeMoved { .. }));
-    let retry = if has_moved { retry_rollout(cluster, context)? } else { Outcome::default() };
+    // The old address may have caused the rollout's failures.
+    let retry = match cluster.active.clone().filter(|_| has_moved) {
+        Some(plan) => rollout::retry(cluster, context, &plan)?,
+        None => Outcome::default(),
+    };
     audit.extend(retry.audit);
     let subject = if let [observed] = addresses { Some(observed.node.to_string()) } else { None };
     Ok(Outcome { subject, audit, events: retry.events, ..Outcome::default() })
-}
-
-/// After a node's address has changed, retries failed actions and resumes a blocked rollout, because the old address
-/// may have caused the failure. Does nothing after a pause, a restore from backup or unacknowledged data loss, when
-/// only an operator may resume.
-fn retry_rollout(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, VerificationFailed};
-    let active = cluster.active_plan().and_then(|record| record.rollout.as_ref());
-    let Some(active) = active.filter(|active| !active.restored && active.data_loss.unacknowledged().is_empty()) else {
-        return Ok(Outcome::default());
-    };
-    let plan = active.plan.clone();
-    let has_failures = active.in_state(&[ActionState::Failed]).next().is_some();
-    match (active.state, active.cause.as_ref().map(|cause| cause.code)) {
-        (RolloutState::Blocked, Some(ActionFailed | ActionIncomplete | FencingFailed | VerificationFailed)) => {
-            rollout::steer(cluster, context, &plan, SteerVerb::Resume, &BTreeSet::new())
-        }
-        (RolloutState::Running, _) if has_failures => {
-            active::active_rollout_mut(cluster, &plan)?.actions.forget_failed();
-            Ok(active::rollout_outcome(cluster, &plan, Vec::new()))
-        }
-        _ => Ok(Outcome::default()),
-    }
 }
 
 fn check_observable(cluster: &Cluster) -> Result<(), Rejection> {

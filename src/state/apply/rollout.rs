@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Ack, ActionState, Cause, CheckName, DataLossReport, NodeId, PlanId, PlanVerb, Rejection, Rollout, RolloutState,
-    RolloutVerb,
+    Ack, ActionState, Cause, CauseCode, CheckName, Checkpoint, DataLossReport, NodeId, PlanId, PlanVerb, Rejection,
+    Rollout, RolloutState, RolloutVerb, ShardId,
 };
 
 use super::active::{
@@ -60,7 +60,7 @@ pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<
     let mut outcome = if in_flight.is_empty() {
         end_when_idle(cluster, context, &id, Vec::new())
     } else {
-        actions::finish(cluster, context, &id, &in_flight, None)?
+        actions::finish(cluster, context, &id, &in_flight, None, &[])?
     };
     cluster.undo = undo;
     let discarded = discard_pending(cluster, true, Vec::new());
@@ -123,6 +123,46 @@ pub(super) fn steer(
         events.push(AuditEvent::NodeLossAcknowledged { node });
     }
     Ok(end_when_idle(cluster, context, id, events))
+}
+
+/// Retries failed actions and resumes a blocked rollout. Does nothing after a pause, a restore from backup or
+/// unacknowledged data loss, when only an operator may resume.
+pub(super) fn retry(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, Outage, VerificationFailed};
+    let rollout = active_rollout(cluster, id, "retry")?;
+    if rollout.restored || !rollout.data_loss.unacknowledged().is_empty() {
+        return Ok(Outcome::default());
+    }
+    let has_failures = rollout.in_state(&[ActionState::Failed]).next().is_some();
+    match (rollout.state, rollout.cause.as_ref().map(|cause| cause.code)) {
+        (
+            RolloutState::Blocked,
+            Some(ActionFailed | ActionIncomplete | FencingFailed | Outage | VerificationFailed),
+        ) => steer(cluster, context, id, SteerVerb::Resume, &BTreeSet::new()),
+        (RolloutState::Running, _) if has_failures => {
+            let in_flight = rollout.in_flight().count();
+            active_rollout_mut(cluster, id)?.actions.forget_failed();
+            let event = AuditEvent::RolloutControlled { command: SteerVerb::Resume, in_flight };
+            Ok(rollout_outcome(cluster, id, vec![event]))
+        }
+        _ => Ok(Outcome::default()),
+    }
+}
+
+pub(super) fn add_checkpoints(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    checkpoints: &[(ShardId, Checkpoint)],
+) -> Result<Outcome, Rejection> {
+    active_rollout(cluster, id, "record a checkpoint")?;
+    let evidence = &mut active_rollout_mut(cluster, id)?.evidence;
+    let mut audit = Vec::new();
+    for (shard, checkpoint) in checkpoints {
+        evidence.add_checkpoint(shard, context.now, checkpoint.clone());
+        audit.push(AuditEvent::CheckpointAdded { shard: shard.clone(), node: checkpoint.node.clone() });
+    }
+    Ok(rollout_outcome(cluster, id, audit))
 }
 
 /// Returns the nodes that `acks` declares lost. Each may be given as an unambiguous prefix of its id.
@@ -219,6 +259,7 @@ pub(super) fn report_data_loss(
     }
     let event = AuditEvent::DataLossReported { report: report.clone() };
     let rollout = active_rollout_mut(cluster, id)?;
+    rollout.evidence.forget_keys(&report.slots);
     rollout.data_loss.reports.push(report);
     rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;
     rollout.state = rollout.state.after(RolloutVerb::ReportDataLoss).unwrap_or(rollout.state);

@@ -87,7 +87,13 @@ fn scale_out_completes_with_flip_and_manual_drivers() {
         let actions = vec![ActionId(1), ActionId(2)];
         fixture.accept(Op::Begin { cluster: id("main"), plan: id("p-1"), actions: actions.clone() });
         assert_eq!(fixture.epoch(), Epoch(4));
-        fixture.accept(Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None });
+        fixture.accept(Op::Finish {
+            cluster: id("main"),
+            plan: id("p-1"),
+            actions,
+            undone: None,
+            arrivals: Vec::new(),
+        });
         // With the `flip` driver and an `overlap_ms` of 0, an action finishes as soon as it starts.
         assert_eq!(fixture.epoch(), if driver == DriverKind::Flip { Epoch(4) } else { Epoch(5) });
         fixture.accept(Op::Complete { cluster: id("main"), plan: id("p-1") });
@@ -149,7 +155,13 @@ fn abort_reason_survives_blocking() {
     fixture.accept(Op::SetCause { cluster: id("main"), plan: id("p-1"), cause: None });
     assert_eq!((fixture.rollout().reason.as_deref(), &fixture.rollout().cause), (Some("enough"), &None));
     fixture.accept(block());
-    fixture.accept(Op::Finish { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)], undone: None });
+    fixture.accept(Op::Finish {
+        cluster: id("main"),
+        plan: id("p-1"),
+        actions: vec![ActionId(1)],
+        undone: None,
+        arrivals: Vec::new(),
+    });
     assert_eq!((fixture.rollout().state, fixture.rollout().reason.as_deref()), (RolloutState::Aborted, Some("enough")));
     assert_eq!(fixture.rollout().cause, None);
 }
@@ -218,7 +230,13 @@ fn only_failovers_during_an_action_are_reported() {
     assert_eq!(failed_over(&fixture, 1), [""; 0], "the failover preceded the action");
     fixture.accept(fails_over("r1", "node-a"));
     assert_eq!(failed_over(&fixture, 1), ["a"], "a failover back to the original primary counts");
-    fixture.accept(Op::Finish { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)], undone: None });
+    fixture.accept(Op::Finish {
+        cluster: id("main"),
+        plan: id("p-1"),
+        actions: vec![ActionId(1)],
+        undone: None,
+        arrivals: Vec::new(),
+    });
     fixture.accept(begin(2));
     assert_eq!(failed_over(&fixture, 2), [""; 0]);
 }

@@ -61,6 +61,7 @@ pub enum AuditEvent {
     RolloutBlocked { cause: Cause },
     RolloutWaiting { cause: Option<Cause> },
     RolloutWarning { warning: Cause },
+    CheckpointAdded { shard: ShardId, node: NodeId },
     DataLossReported { report: DataLossReport },
     RolloutCompleted { actions: usize, data_loss: bool },
     RolloutAborted,

@@ -39,7 +39,7 @@ fn mid_rollout_with(driver: DriverKind, others: &[String]) -> (State, Cluster) {
         let (cluster, plan, actions) = (cluster.clone(), plan.clone(), vec![ActionId(action)]);
         accept(&mut state, Op::Begin { cluster: cluster.clone(), plan: plan.clone(), actions: actions.clone() });
         if action == 1 {
-            accept(&mut state, Op::Finish { cluster, plan, actions, undone: None });
+            accept(&mut state, Op::Finish { cluster, plan, actions, undone: None, arrivals: Vec::new() });
         }
     }
     let cluster = Cluster::clone(&state.clusters[&name]);
@@ -217,7 +217,13 @@ fn valid_clusters() -> Vec<Cluster> {
         let steer = |verb| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [id("stale-cache")].into() };
         state.apply(&command(100, steer(crate::state::SteerVerb::RollBack))).outcome.unwrap();
         found.push(Cluster::clone(&state.clusters[&id::<ClusterName>("main")]));
-        let finish = Op::Finish { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(2)], undone: None };
+        let finish = Op::Finish {
+            cluster: id("main"),
+            plan: id("p-1"),
+            actions: vec![ActionId(2)],
+            undone: None,
+            arrivals: Vec::new(),
+        };
         drop(state.apply(&command(101, finish)));
         state.apply(&command(102, steer(crate::state::SteerVerb::Abort))).outcome.unwrap();
         let name: ClusterName = id("main");

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use slotkeeper::raft::{self, Config, FatalHook, Raft, RestoreContext, Tuning};
 use slotkeeper::state::{AuditOnlyOp, COMMAND_VERSION, Change, Command, MemberChange, Op, Place, State, SteerVerb};
 use slotkeeper_core::domain::{
-    ActionId, Cause, CauseCode, DataLossReport, Instant, Principal, PrincipalName, Role, Slot,
+    ActionId, Cause, CauseCode, Checkpoint, DataLossReport, Durability, Fork, Instant, Principal, PrincipalName, Role,
+    Slot,
 };
 use tempfile::TempDir;
 
@@ -63,6 +64,15 @@ fn members_and_terms() -> Vec<Command> {
     let member = |change| (admin.clone(), Op::Member { change });
     let note = |what| (admin.clone(), Op::Note { what });
     let executor = |op| (Principal::system("executor"), op);
+    let checkpoint = Checkpoint {
+        node: "node-a".parse().unwrap(),
+        run_id: "run".into(),
+        replication_id: "new".into(),
+        offset: 900,
+        fork: Some(Fork { replication_id: "old".into(), offset: 700 }),
+        durability: Durability::EverySecond,
+        uptime_ms: 60_000,
+    };
     let all = [
         member(add),
         executor(Op::Lead { term: 2 }),
@@ -85,6 +95,12 @@ fn members_and_terms() -> Vec<Command> {
             plan: "p-1".parse().unwrap(),
             warning: Cause::new(CauseCode::ActionWarning, "the source failed over").for_action(ActionId(1)),
         }),
+        executor(Op::AddCheckpoints {
+            cluster: "main".parse().unwrap(),
+            plan: "p-1".parse().unwrap(),
+            checkpoints: vec![("a".parse().unwrap(), checkpoint)],
+        }),
+        executor(Op::Retry { cluster: "main".parse().unwrap(), plan: "p-1".parse().unwrap() }),
         executor(Op::ReportDataLoss {
             cluster: "main".parse().unwrap(),
             plan: "p-1".parse().unwrap(),
@@ -188,6 +204,8 @@ kinds!(
         SetCause,
         Warn,
         ReportDataLoss,
+        AddCheckpoints,
+        Retry,
         Complete,
         Observe,
         ObserveAddresses,

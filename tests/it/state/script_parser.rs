@@ -150,9 +150,13 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         }
         "begin" => Op::Begin { cluster: name(), plan: plan(), actions: words.actions(3) },
         "begin-merged" => Op::BeginMerged { cluster: name(), plan: plan(), actions: words.actions(3) },
-        "finish" => {
-            Op::Finish { cluster: name(), plan: plan(), actions: words.actions(3), undone: words.get("undone") }
-        }
+        "finish" => Op::Finish {
+            cluster: name(),
+            plan: plan(),
+            actions: words.actions(3),
+            undone: words.get("undone"),
+            arrivals: Vec::new(),
+        },
         "fail" => Op::Fail {
             cluster: name(),
             plan: plan(),

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use slotkeeper_cluster_nodes::{Flag, Health, Role, View};
+use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role, View};
 use slotkeeper_core::domain::{
     Address, Host, NodeId, NodeState, SLOT_COUNT, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard, ranges_of,
 };
 
 use super::claims::Claims;
-use super::{Failover, has_expected_id, members};
+use super::{ExpectedChanges, Failover, has_expected_id, members};
 use crate::nodes::Survey;
 
 /// The maximum number of nodes named in one message.
@@ -226,6 +226,19 @@ impl<'a> SurveyIndex<'a> {
         Some(Failover { shard: shard.id.clone(), from: old.clone(), to: to.clone() })
     }
 
+    /// Whether `node` is a recorded replica of `shard` that owns slots while the recorded primary owns others. That
+    /// happens if a replica is promoted before it has learned of its primary's newest slots.
+    pub fn is_second_primary(&self, shard: &ShardId, node: &NodeId, expected_changes: &ExpectedChanges) -> bool {
+        self.topology.shards.iter().find(|known| known.id == *shard).is_some_and(|shard| {
+            let primary = self.failover(shard).map_or_else(|| shard.primary.id.clone(), |failover| failover.to);
+            self.shard_of(node) == Some(&shard.id)
+                && *node != primary
+                && !expected_changes.roles.contains(node)
+                && self.role(&primary).is_some()
+                && self.claims.has(&primary)
+        })
+    }
+
     /// Returns the number of primaries of which a majority must confirm a failover: the number of reachable primaries
     /// or the number of shards that own slots, whichever is larger.
     fn voters(&self) -> usize {
@@ -233,15 +246,16 @@ impl<'a> SurveyIndex<'a> {
         self.primaries.len().max(serving)
     }
 
-    /// Whether `view` shows that `new` replaced `old` as the primary: `new` owns the shard's slots, or `old` replicates
-    /// `new`. If both are primaries without slots, a node was reset, which is not a failover.
+    /// Whether `view` shows that `new` replaced `old` as the primary: `new` owns more of the shard's slots, or `old`
+    /// replicates `new`. If both are primaries without slots, a node was reset, which is not a failover.
     fn shows_failover(&self, view: &View, shard: &ShardId, new: &NodeId, old: &NodeId) -> bool {
         let Some(current) = view.node(new).filter(|node| node.role == Role::Master) else { return false };
         let mut slots = current.ranges.iter().flat_map(|range| range.slots());
         let serves = slots.any(|slot| self.topology.table.owner(slot) == Some(shard));
+        let slot_count = |node: &NodeEntry| node.ranges.iter().map(|range| range.count()).sum::<usize>();
         match view.node(old) {
             None => serves,
-            Some(old) => old.role == Role::ReplicaOf(new.clone()) || serves && old.ranges.is_empty(),
+            Some(old) => old.role == Role::ReplicaOf(new.clone()) || serves && slot_count(old) < slot_count(current),
         }
     }
 

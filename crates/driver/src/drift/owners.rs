@@ -31,6 +31,7 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
             ([], Some(_)) if index.primaries().next().is_none() => continue,
             ([], Some(_)) => DriftKind::Uncovered,
             _ if shards.len() > 1 || shards.first() == Some(&None) && claimants.len() > 1 => DriftKind::TwoOwners,
+            ([node], Some(owner)) if index.is_second_primary(owner, node, expected_changes) => DriftKind::ForeignClaim,
             _ if shards.first() == Some(&owner) && owner.is_some() => continue,
             _ => DriftKind::ForeignClaim,
         };
@@ -48,6 +49,9 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
             DriftKind::Uncovered => format!("{slot_list}: not owned by any node; recorded owner: {table}"),
             DriftKind::TwoOwners => {
                 format!("{slot_list}: claimed by {}; recorded owner: {table}", names.join(" and "))
+            }
+            _ if claimants.iter().all(|node| owner.is_some() && index.shard_of(node) == owner) => {
+                format!("{slot_list}: owned by {}, a second primary of {table}", names.join(" and "))
             }
             _ => format!("{slot_list}: owned by {}; recorded owner: {table}", names.join(" and ")),
         };

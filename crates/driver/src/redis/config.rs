@@ -122,10 +122,6 @@ pub struct Settings {
     pub big_key_bytes: u64,
     /// The driver sizes its batches of commands so that each one blocks a server for about this long at most.
     pub max_block_time: Duration,
-    /// Whether each Raft leader creates its own ACL user and deletes those of former leaders, so that the servers
-    /// reject their commands. [`Self::credentials`] must be allowed to manage ACL users, and no other tool may
-    /// overwrite the servers' users.
-    pub fence_with_acl: bool,
     /// The default size limit of a reply, in bytes.
     pub reply_bytes: u64,
     /// The timeout for connecting and authenticating.
@@ -148,7 +144,6 @@ impl Default for Settings {
             migration_method: MethodSetting::Auto,
             big_key_bytes: 64 << 20,
             max_block_time: Duration::from_micros(500),
-            fence_with_acl: false,
             reply_bytes: 32 << 20,
             connect_timeout: Duration::from_secs(2),
             call_timeout: Duration::from_secs(5),

@@ -6,6 +6,7 @@ use slotkeeper_core::domain::{CheckName, Node, NodeId, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
 
 use super::conn::error::{ConnectionError, ErrorReply};
+use super::conn::pool::ConnectionPool;
 use super::protocol::Obstacle;
 use crate::drift::hints::restore_owner_command;
 use crate::{DriverError, Hint, Job, Reason};
@@ -16,9 +17,10 @@ pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
 /// The hint that tells the operator to replace the slot table with the servers' current state.
 pub(crate) const REIMPORT: &str =
     "run `cluster import --replace --seed HOST:PORT` to adopt the cluster's current state";
-const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
+pub(crate) const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
 
-pub(crate) const RESUME: &str = ", then run `rollout resume`";
+pub(crate) const CONTINUES: &str = "; the rollout then continues automatically";
+const RESUME: &str = ", then run `rollout resume`";
 /// The hint suffix for a failed action. The other actions keep running, and `rollout resume` is rejected until they
 /// finish.
 const RESUME_LATER: &str = ", then run `rollout resume` after the other actions have finished";
@@ -53,7 +55,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
         }
         ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
         ConnectionError::OtherNode { .. } => abort_and_reimport(),
-        ConnectionError::SteppedDown => Hint::default(),
+        ConnectionError::SteppedDown | ConnectionError::LaterTerm { .. } => Hint::default(),
     }
 }
 
@@ -161,6 +163,23 @@ fn cli_address(address: &str) -> String {
     format!("-h {} -p {port}", host.trim_matches(['[', ']']))
 }
 
+/// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a move
+/// that is already reported as stalled.
+pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
+    let stall = pool.settings().action_timeouts.stall;
+    if job.is_ending() { stall.min(REPORT_AFTER) } else { stall }
+}
+
+/// Returns the hint for a target that holds keys in `slot` although it neither owns nor imports the slot.
+pub(crate) fn for_stray_keys(slot: Slot, source: &NodeId, target: &Node) -> Hint {
+    Hint::fix(format!(
+        "list them with `redis-cli {}`, using CLUSTER SETSLOT {slot} IMPORTING {source} and CLUSTER GETKEYSINSLOT \
+         {slot} 1000; delete each obsolete key with ASKING and DEL, because the others become visible",
+        cli_address(&target.to_string())
+    ))
+    .per_slot()
+}
+
 /// Reports why the action is waiting, once it has stalled for [`REPORT_AFTER`].
 pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Reason) {
     if since.elapsed() >= REPORT_AFTER {
@@ -169,12 +188,15 @@ pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Re
     }
 }
 
-/// Extends the error's hint with what follows the fix: the operator runs `rollout resume`, or the rollout ends by
-/// itself.
+/// Extends the error's hint with what follows the fix: the operator runs `rollout resume`, or the rollout continues or
+/// ends by itself.
 pub(crate) fn add_follow_up(job: &Job, error: DriverError) -> DriverError {
-    let (if_blocked, if_failed) = if is_ending(job) { (ENDS, "") } else { (RESUME, RESUME_LATER) };
+    let (if_incomplete, if_blocked, if_failed) =
+        if is_ending(job) { (ENDS, ENDS, "") } else { (CONTINUES, RESUME, RESUME_LATER) };
     match error {
-        DriverError::Incomplete(reason) => DriverError::Incomplete(with_default_hint(reason).followed_by(if_blocked)),
+        DriverError::Incomplete(reason) => {
+            DriverError::Incomplete(with_default_hint(reason).followed_by(if_incomplete))
+        }
         DriverError::Pause(reason) => DriverError::Pause(with_default_hint(reason).followed_by(if_blocked)),
         DriverError::Failed(reason) => DriverError::Failed(reason.followed_by(if_failed)),
         error @ (DriverError::Retry(_) | DriverError::Abort(_)) => error,

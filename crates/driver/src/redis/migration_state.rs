@@ -7,6 +7,7 @@ use std::time::Duration;
 use slotkeeper_core::domain::{ClusterName, NodeId, Slot};
 use tokio::time::Instant;
 
+use super::confirm::Window;
 use super::throttle::BatchSizer;
 use crate::Job;
 
@@ -16,6 +17,7 @@ pub(crate) struct MigrationState {
     pub(crate) in_doubt: InDoubtSlots,
     pub(crate) batch_sizes: BatchSizes,
     pub(crate) repair_locks: RepairLocks,
+    windows: Mutex<BTreeMap<NodeId, Arc<Window>>>,
 }
 
 impl MigrationState {
@@ -24,6 +26,12 @@ impl MigrationState {
         locked(&self.in_doubt.slots).clear();
         locked(&self.batch_sizes.0).clear();
         locked(&self.repair_locks.0).clear();
+        locked(&self.windows).clear();
+    }
+
+    /// Returns the window of unconfirmed keys of `target`.
+    pub(crate) fn window(&self, target: &NodeId) -> Arc<Window> {
+        Arc::clone(locked(&self.windows).entry(target.clone()).or_default())
     }
 }
 

@@ -1,15 +1,16 @@
 //! The driver for Redis Cluster and Valkey.
 //!
 //! [`protocol`] is the pure state machine for migrating one slot. `actions` executes plan actions, `keys` sends
-//! `MIGRATE`, and `conn` manages connections. `docs/internals/redis-protocol.md` explains the safety rules.
+//! `MIGRATE`, `confirm` waits for replicas, and `conn` manages connections.
+//! `docs/internals/redis-protocol.md` explains the safety rules.
 
 mod actions;
 mod capabilities;
 mod config;
+mod confirm;
 mod conn;
 mod deadline;
 mod failpoints;
-mod fence;
 mod hints;
 mod keys;
 mod method;
@@ -37,10 +38,10 @@ use self::actions::assign::{AssignmentKind, SlotAssignment};
 use self::actions::atomic::capability::DialectCache;
 use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
 use self::actions::classic::{ClassicMigration, RetryState};
+use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
-use self::actions::moved_keys::MovedKeys;
-use self::actions::roles;
+use self::actions::{arrivals, roles};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls,
 };
@@ -54,7 +55,12 @@ pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
 use self::throttle::ByteRateLimiter;
 use crate::nodes::{LeaseGuard, NodesError};
-use crate::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, ProgressReporter, Reason, Vitals};
+use crate::{
+    Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
+};
+
+/// How often one attempt hands slots over, if the target keeps losing them in failovers.
+const HAND_OVERS_MAX: u32 = 3;
 
 /// Moves slots with their data between Redis or Valkey servers.
 #[derive(Debug)]
@@ -78,7 +84,6 @@ struct PlanState {
     /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
     /// when the scheduler retries an action, it may merge other moves into it, which changes its slots.
     loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
-    moved_keys: Arc<MovedKeys>,
 }
 
 impl Redis {
@@ -115,8 +120,10 @@ impl Redis {
                 self.assignment(job, find_shard(to)?, lost).run(AssignmentKind::Assign(&slots_of(ranges))).await
             }
             ActionKind::RepairSlot { slot, owner } => {
-                self.assignment(job, find_shard(owner)?, None).run(AssignmentKind::Repair(*slot)).await?;
-                self.verify_keys(job, find_shard(owner)?).await
+                let owner = find_shard(owner)?;
+                self.recover(job, owner, owner, &[*slot]).await?;
+                self.assignment(job, owner, None).run(AssignmentKind::Repair(*slot)).await?;
+                self.complete(job, owner, &[*slot], &self.loss_check(job)).await?.into_result()
             }
             ActionKind::Promote { shard: id, from, to } => {
                 roles::promote(&self.pool, job, find_shard(id)?, if is_rollback { from } else { to }).await
@@ -149,7 +156,7 @@ impl Redis {
         })
     }
 
-    /// Moves slots between two shards and checks that their keys arrived.
+    /// Moves slots between two shards and confirms the move.
     async fn move_slots(
         &self,
         job: &Job,
@@ -158,27 +165,51 @@ impl Redis {
         slots: &[Slot],
     ) -> Result<(), DriverError> {
         let loss_check = self.loss_check(job);
-        let moved_keys = self.moved_keys(job);
-        // The migration handles an unreachable shard itself, and the check runs again before the rollout ends.
-        for shard in [from, to].into_iter().filter(|_| !job.is_ending()) {
-            drop(moved_keys.check(&self.pool, &job.cluster, shard, &job.progress).await);
+        let mut attempts = 0;
+        loop {
+            self.hand_over(job, (from, to), slots, &loss_check).await?;
+            attempts += 1;
+            match self.complete(job, to, slots, &loss_check).await? {
+                // The target failed over to a replica that had not learned of the slots.
+                Verdict::NotOwned(_) if attempts < HAND_OVERS_MAX => {}
+                verdict => return verdict.into_result(),
+            }
         }
-        moved_keys.forget(slots);
+    }
+
+    /// Makes the target's primary the owner of `slots`.
+    async fn hand_over(
+        &self,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<(), DriverError> {
         self.recover(job, from, to, slots).await?;
-        let mut result = self.migrate(job, (from, to), slots, &loss_check).await;
+        let mut result = self.migrate(job, (from, to), slots, loss_check).await;
         // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
         // so, move those slots to the target and try once more.
         if result.is_err() && self.recover(job, from, to, slots).await? {
-            result = self.migrate(job, (from, to), slots, &loss_check).await;
+            result = self.migrate(job, (from, to), slots, loss_check).await;
         }
-        match result {
-            Ok(()) => return self.verify_keys(job, to).await,
-            // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
-            // finish even if the source is unreachable.
-            Err(DriverError::Failed(_)) => drop(loss_check.compare(&self.pool, job, from).await),
-            Err(_) => {}
+        // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
+        // finish even if the source is unreachable.
+        if matches!(result, Err(DriverError::Failed(_)))
+            && let Ok(source) = probe_primary(&self.pool, Some(&job.cluster), from, &from.primary.id, slots).await
+        {
+            drop(loss_check.compare(&self.pool, job, &source).await);
         }
         result
+    }
+
+    async fn complete(
+        &self,
+        job: &Job,
+        owner: &TopologyShard,
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<Verdict, DriverError> {
+        Completion { pool: &self.pool, job, owner, slots, loss_check }.run().await
     }
 
     /// Finds those of `slots` that a former primary still owns after a failover, and migrates them to the target.
@@ -193,9 +224,16 @@ impl Redis {
         let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
+        if let Some(before) = job.checkpoint.as_ref().filter(|before| before.node == node.id)
+            && !recovery.checkpoint.continues(before)
+            && !recovery.checkpoint.has_reloaded(before)
+        {
+            let message = format!("{node} restarted while it had the only copy of the slots");
+            job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
+        }
         // Run the recovery as a rollback job, so that an abort cannot cancel it and leave the slots on the former
         // primary.
-        let job = &Job { direction: Direction::Back, ending: false, ..job.clone() };
+        let job = &Job { direction: Direction::Back, ending: false, checkpoint: None, ..job.clone() };
         let incomplete = |reason: &Reason| {
             DriverError::Incomplete(reason.context(format_args!("cannot recover slots from former primary {node}")))
         };
@@ -203,7 +241,9 @@ impl Redis {
         recovery.redirect_imports(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
         let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
         result.map_err(|error| incomplete(error.reason()))?;
-        loss_check.verify(&self.pool, job, &recovery.to).await.map_err(|error| incomplete(error.reason()))?;
+        let verdict = self.complete(job, &recovery.to, &recovery.slots, &loss_check).await;
+        loss_check.transit.finish(job);
+        verdict.and_then(Verdict::into_result).map_err(|error| incomplete(error.reason()))?;
         if let Err(error) = recovery.reattach(&self.pool, job).await {
             info!(cluster = %job.cluster, %node, reason = %error.reason(), "could not reattach the former primary");
         }
@@ -256,19 +296,6 @@ impl Redis {
         self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
     }
 
-    fn moved_keys(&self, job: &Job) -> Arc<MovedKeys> {
-        self.with_plan(job, |state| Arc::clone(&state.moved_keys))
-    }
-
-    async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
-        let result = self.loss_check(job).verify(&self.pool, job, owner).await;
-        let context = |error: NodeError| error.reason().context("cannot verify that the keys arrived");
-        if let Some(arrival) = result.map_err(context).map_err(DriverError::Incomplete)? {
-            self.moved_keys(job).record(&owner.id, arrival);
-        }
-        Ok(())
-    }
-
     fn assignment<'a>(
         &'a self,
         job: &'a Job,
@@ -319,7 +346,6 @@ impl Redis {
             limiter: Arc::new(ByteRateLimiter::new()),
             retries: BTreeMap::new(),
             loss_checks: BTreeMap::new(),
-            moved_keys: Arc::default(),
         };
         let state = plans.entry(job.cluster.clone()).or_insert_with(new);
         if state.plan != job.plan {
@@ -340,7 +366,13 @@ impl Driver for Redis {
         topology: &'a Topology,
         lease: &'a Lease,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(fence::fence(&self.pool, cluster, topology, lease))
+        Box::pin(async move {
+            lease.held().await;
+            self.pool
+                .fence(cluster, topology, lease)
+                .await
+                .map_err(|error| DriverError::Retry(error.to_string().into()))
+        })
     }
 
     fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
@@ -355,8 +387,10 @@ impl Driver for Redis {
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move {
             let result = self.execute_action(job).await;
-            if !matches!(result, Err(DriverError::Incomplete(_))) {
-                self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)));
+            if !matches!(result, Err(DriverError::Incomplete(_)))
+                && let Some(loss_check) = self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)))
+            {
+                loss_check.transit.finish(job);
             }
             result.map_err(|error| hints::add_follow_up(job, error))
         })
@@ -382,22 +416,8 @@ impl Driver for Redis {
         Box::pin(verify::find_outage(&self.pool, topology))
     }
 
-    fn check_moved_keys<'a>(
-        &'a self,
-        cluster: &'a ClusterName,
-        plan: &'a PlanId,
-        topology: &'a Topology,
-        progress: &'a ProgressReporter,
-    ) -> BoxFuture<'a, Result<(), DriverError>> {
-        let plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
-        let state = plans.get(cluster).filter(|state| state.plan == *plan);
-        let moved_keys = state.map(|state| Arc::clone(&state.moved_keys)).unwrap_or_default();
-        Box::pin(async move {
-            for shard in &topology.shards {
-                moved_keys.check(&self.pool, cluster, shard, progress).await?;
-            }
-            Ok(())
-        })
+    fn check_shards<'a>(&'a self, query: &'a ShardQuery<'a>) -> BoxFuture<'a, ShardReport> {
+        Box::pin(arrivals::check_shards(&self.pool, query))
     }
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

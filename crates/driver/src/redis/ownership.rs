@@ -19,7 +19,7 @@ use super::deadline::{self, deadline_ms};
 use super::probe::{NodeError, NodeProbe, members};
 use super::protocol::SlotState;
 use super::setslot::{SetSlot, set_slot};
-use crate::{Hint, Job, Reason};
+use crate::{Hint, Job, Loss, Reason};
 
 /// The reason why claiming a slot could delete keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +76,11 @@ pub(crate) async fn authorize_claim(
         }
     }
     if !abandoned.is_empty() {
-        job.report_data_loss(&abandoned, "the slots were taken from an unreachable node, as the operator acknowledged");
+        job.report_data_loss(
+            Loss::Shown,
+            &abandoned,
+            "the slots were taken from an unreachable node, as the operator acknowledged",
+        );
     }
     Ok(())
 }
@@ -162,11 +166,12 @@ fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
     })
 }
 
-fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
-    is_declared_lost(job, node) || job.acks.contains(&Ack::LostNode(node.clone()))
+pub(crate) fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
+    let ack = Ack::LostNode(node.clone());
+    is_declared_lost(job, node) || job.acks.contains(&ack) || job.progress.has_ack(&ack)
 }
 
-fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
+pub(crate) fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
     job.topology.shards.iter().flat_map(members).find(|node| node.id == *id)
 }
 

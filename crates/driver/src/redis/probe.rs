@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Flag, Health, NodeEntry, Role, View};
-use slotkeeper_core::domain::{ClusterName, Node, NodeId, NodeState, ShardId, Slot, Topology, TopologyShard};
+use slotkeeper_core::domain::{
+    Checkpoint, ClusterName, Durability, Fork, Node, NodeId, NodeState, ShardId, Slot, Topology, TopologyShard,
+};
 use tokio::time::{Instant, timeout};
 
 use super::conn::connection::Connection;
@@ -14,7 +16,7 @@ use super::conn::error::{ConnectionError, Reply};
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{bytes, command, field, list, number, text};
 use super::protocol::SlotState;
-use super::{hints, method};
+use super::{hints, method, nodes};
 use crate::drift::live_shards;
 use crate::{DriverError, Hint, Reason};
 
@@ -25,6 +27,16 @@ pub(crate) const LOST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A cluster bus ping that is outstanding for this long indicates lost contact.
 const PING_OVERDUE_MS: u64 = 1000;
+
+/// The commands of a probe, before its key counts. Before Redis 7, `INFO` accepts only one section.
+const QUERIES: [&[&str]; 6] = [
+    &["CLUSTER", "NODES"],
+    &["ROLE"],
+    &["INFO", "server"],
+    &["INFO", "replication"],
+    &["INFO", "persistence"],
+    &["CONFIG", "GET", "appendfsync"],
+];
 
 /// A failed operation on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +84,8 @@ pub struct NodeProbe {
     /// It consists of `run_id` and `second_repl_offset`, which changes on promotion (see `shiftReplicationId` in Redis
     /// 7.0). The replication id is unsuitable, because it also changes when the first replica attaches.
     pub history: String,
+    /// Where the sequence of the server's writes stood after it had reported `view`.
+    pub checkpoint: Checkpoint,
     /// Whether the server is Valkey.
     pub is_valkey: bool,
     /// Whether the server notifies all nodes immediately when it takes ownership of a slot, as Redis 6.2 and later do.
@@ -93,9 +107,7 @@ impl NodeProbe {
     /// # Errors
     /// Fails if the node is unreachable, rejects a command or sends a malformed reply.
     pub async fn fetch(conn: &Connection, node: &Node, slots: &[Slot]) -> Result<Self, NodeError> {
-        // Before Redis 7, `INFO` accepts only one section.
-        let queries = [&["CLUSTER", "NODES"][..], &["ROLE"], &["INFO", "server"], &["INFO", "replication"]];
-        let mut commands: Vec<Cmd> = queries.into_iter().map(command).collect();
+        let mut commands: Vec<Cmd> = QUERIES.into_iter().map(command).collect();
         for slot in slots {
             let mut count = command(&["CLUSTER", "COUNTKEYSINSLOT"]);
             count.arg(slot.get());
@@ -141,8 +153,13 @@ impl NodeProbe {
         let history = format!("{run_id} {}", field(replication, "second_repl_offset").unwrap_or_default());
         let is_primary = role == "master" && myself.role == Role::Master;
         let id = myself.id.clone();
+        let persistence = value(4, "INFO").ok().and_then(text).unwrap_or_default();
+        let appendfsync = value(5, "CONFIG").ok().and_then(list).and_then(|pair| text(pair.get(1)?));
+        let durability = nodes::durability(field(persistence, "aof_enabled") == Some("1"), appendfsync, None);
+        let checkpoint = parse_checkpoint(&id, info, replication, durability);
+        let checkpoint = checkpoint.ok_or_else(|| malformed("a replication ID and offset"))?;
         let mut keys = BTreeMap::new();
-        for (index, slot) in (4..).zip(slots) {
+        for (index, slot) in (QUERIES.len()..).zip(slots) {
             let count = number(value(index, "COUNTKEYSINSLOT")?).ok_or_else(|| malformed("a key count"))?;
             keys.insert(*slot, count);
         }
@@ -152,6 +169,7 @@ impl NodeProbe {
             is_primary,
             run_id,
             history,
+            checkpoint,
             is_valkey,
             broadcasts_claims,
             version: numbers,
@@ -192,6 +210,17 @@ impl NodeProbe {
     /// Returns whether the server has never been promoted from replica to primary since its process started.
     pub(crate) fn was_never_promoted(&self) -> bool {
         self.history.ends_with(" -1")
+    }
+
+    /// Describes how this node came to be the primary after `earlier`, which it does not continue.
+    pub(crate) fn describe_change(&self, topology: &Topology, earlier: &Checkpoint) -> String {
+        if self.id != earlier.node {
+            format!("{} failed over to {}", find_address(topology, &earlier.node), self.node)
+        } else if self.run_id == earlier.run_id {
+            format!("{} was replaced by its replica and promoted again", self.node)
+        } else {
+            format!("{} restarted", self.node)
+        }
     }
 
     /// Returns whether `slot` is `MIGRATING` on this node.
@@ -319,6 +348,27 @@ impl NodeProbe {
         let fails_over = entry.health == Health::Failed && members(shard).count() > 1;
         fails_over.then(|| format!("{} reports that {} failed", other.node, self.node))
     }
+}
+
+/// Builds a checkpoint from the `INFO` sections `server` and `replication`.
+fn parse_checkpoint(node: &NodeId, server: &str, replication: &str, durability: Durability) -> Option<Checkpoint> {
+    let number = |info, name| field(info, name)?.parse::<u64>().ok();
+    // `second_repl_offset` is -1 without a fork. Otherwise it is the first byte that the server does not share.
+    let fork = field(replication, "master_replid2").zip(number(replication, "second_repl_offset"));
+    Some(Checkpoint {
+        node: node.clone(),
+        run_id: field(server, "run_id")?.to_owned(),
+        replication_id: field(replication, "master_replid")?.to_owned(),
+        offset: number(replication, "master_repl_offset")?,
+        fork: fork.map(|(id, next)| Fork { replication_id: id.to_owned(), offset: next.saturating_sub(1) }),
+        durability,
+        uptime_ms: number(server, "uptime_in_seconds").unwrap_or(0).saturating_mul(1000),
+    })
+}
+
+/// Returns the node's address, or its id if it is not in the topology.
+pub(crate) fn find_address(topology: &Topology, id: &NodeId) -> String {
+    topology.nodes().find(|node| node.id == *id).map_or_else(|| id.to_string(), ToString::to_string)
 }
 
 /// Returns whether a server holds keys in any database, including slots that it does not own.

@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::{Flag, Health, Open};
 use slotkeeper_core::domain::{
-    Node, NodeId, NodeState, SLOT_COUNT, Slot, SlotSet, Topology, UNASSIGNED, differing_owners, ranges_of,
+    Node, NodeId, NodeState, SLOT_COUNT, Slot, SlotSet, Topology, TopologyShard, UNASSIGNED, differing_owners,
+    ranges_of,
 };
 
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{command, field, text};
-use super::probe::{NodeError, NodeProbe, member_ids, members, probe_primary, probe_topology};
+use super::probe::{NodeError, NodeProbe, find_address, member_ids, members, probe_primary, probe_topology};
 use crate::{Hint, Reason};
 
-/// The shard index for nodes that are not in the topology.
+/// The shard index for nodes that are not the recorded primary of a shard.
 const UNKNOWN_SHARD: u16 = UNASSIGNED - 1;
 
-/// Checks that every primary agrees with the slot table, has no open slots and reports a healthy cluster.
-pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result<(), NodeError> {
+/// Checks that every primary attributes each slot to the recorded primary of its shard, has no open slots and reports a
+/// healthy cluster.
+pub(crate) async fn verify<'a>(pool: &ConnectionPool, topology: &'a Topology) -> Result<(), NodeError> {
     let mut probes = Vec::new();
     let mut is_covered = topology.table.unassigned_count() == 0;
     for (shard, probe) in probe_topology(pool, None, topology, None, &[]).await {
@@ -30,9 +32,8 @@ pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result
             Err(error) => return Err(error),
         }
     }
-    let shard_indexes = topology.shards.iter().filter_map(|shard| Some((shard, topology.table.index_of(&shard.id)?)));
-    let shard_indexes =
-        shard_indexes.flat_map(|(shard, index)| members(shard).map(move |node| (&node.id, index))).collect();
+    let primary_index = |shard: &'a TopologyShard| Some((&shard.primary.id, topology.table.index_of(&shard.id)?));
+    let shard_indexes = topology.shards.iter().filter_map(primary_index).collect();
     for probe in &probes {
         if let Some(open) = probe.view.myself().and_then(|myself| myself.open.first()) {
             return Err(NodeError::Transient(
@@ -70,7 +71,7 @@ pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> O
         let error = result.as_ref().err().filter(|_| shard.primary.state != NodeState::Lost)?;
         let mut entries = results.iter().filter_map(|(_, peer)| peer.as_ref().ok()?.view.node(&shard.primary.id));
         let is_down = entries.any(|entry| entry.health != Health::Good && !entry.ranges.is_empty());
-        is_down.then(|| error.reason().clone().followed_by(super::hints::RESUME))
+        is_down.then(|| error.reason().clone().followed_by(super::hints::CONTINUES))
     })
 }
 
@@ -137,12 +138,12 @@ fn find_mismatch(probe: &NodeProbe, topology: &Topology, shard_indexes: &BTreeMa
     let wrong = differing_owners(topology.table.owners(), &reported).map(Slot::at);
     let same_owner = wrong.filter(|slot| probe.view.owner(*slot).map(|entry| &entry.id) == owner);
     let ranges: Vec<String> = ranges_of(same_owner).iter().take(4).map(ToString::to_string).collect();
-    let display = |owner: Option<&str>| owner.unwrap_or("no node").to_owned();
+    let recorded = topology.shards.iter().find(|shard| topology.table.owner(first) == Some(&shard.id));
     Some(format!(
-        "{} reports that {} owns slot {}, but the slot table assigns it to {}",
+        "{} reports that {} owns slot {}, but the topology assigns it to {}",
         probe.node,
-        display(owner.map(NodeId::as_str)),
+        owner.map_or_else(|| "no node".to_owned(), |owner| find_address(topology, owner)),
         ranges.join(","),
-        display(topology.table.owner(first).map(slotkeeper_core::domain::ShardId::as_str)),
+        recorded.map_or_else(|| "no node".to_owned(), |shard| shard.primary.to_string()),
     ))
 }

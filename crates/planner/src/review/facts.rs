@@ -15,8 +15,6 @@ pub struct Facts {
     pub sample: Sample,
     /// A reviewer must acknowledge a plan that migrates a key larger than this many bytes.
     pub big_key_bytes: u64,
-    /// Whether the nodes reject commands from a controller that is no longer the Raft leader.
-    pub fenced: bool,
     /// The migration method for each (source, target) shard pair of the plan, and for the reverse pair that a rollback
     /// would use.
     pub methods: RouteMethods,

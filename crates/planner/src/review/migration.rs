@@ -40,7 +40,10 @@ fn method(routes: &BTreeSet<Route>, facts: &Facts) -> Option<Check> {
             if *count < routes.len() { format!(" for {count} of {} shard pairs", routes.len()) } else { String::new() };
         format!("{method}{scope}: {}", choice.reason)
     });
-    let text = summarize(&descriptions.collect())?;
+    let mut text = summarize(&descriptions.collect())?;
+    if choices.keys().any(|choice| choice.method == MigrationMethod::Classic) {
+        text.push_str("; while a slot moves key by key, reads from a replica of its source miss the moved keys");
+    }
     let verified = choices.keys().all(|choice| choice.verified);
     Some(if verified {
         Check::ok(CheckName::MigrationMethod, text)

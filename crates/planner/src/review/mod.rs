@@ -65,7 +65,6 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
         statistics::missing_slots(review),
         all_replicas_replaced(review),
         stale_cache(review),
-        unfenced(review),
         unenforced(review),
         Some(coverage(review)),
         windows(review),
@@ -277,15 +276,6 @@ fn stale_cache(review: &ReviewInput<'_>) -> Option<Check> {
         )
     } else {
         Check::ok(CheckName::StaleCache, "a rollback could expose stale cached values and requires an acknowledgement")
-    })
-}
-
-fn unfenced(review: &ReviewInput<'_>) -> Option<Check> {
-    review.facts.filter(|facts| !facts.fenced).map(|_| {
-        Check::warn(
-            CheckName::Unfenced,
-            "fencing disabled: a stalled former leader may still send commands; set redis.fence_with_acl",
-        )
     })
 }
 

@@ -45,6 +45,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
         durability(&participants),
         permissions(&participants),
     ];
+    findings.extend(less_durable(&participants, body, facts));
     findings.extend(alive(body, shards, facts));
     findings.extend(stale_replicas(body, facts));
     findings.extend(unready_replicas(body, shards, facts));
@@ -274,6 +275,42 @@ fn durability(participants: &Participants<'_>) -> Check {
     }
     let text = format!("a crash can lose writes: {}", format_list(names.iter().map(String::as_str)));
     Check::warn(CheckName::Durability, text)
+}
+
+/// Requires an acknowledgement if keys move to a shard that protects them less than their source does, or whose
+/// replicas cannot confirm them.
+fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let replicas = |id: &ShardId| {
+        let ids = participants.shards.get(id).map_or(&[][..], |shard| &shard.replicas);
+        ids.iter().filter_map(|id| facts.nodes.get(id)).filter(|node| !node.lost)
+    };
+    let has_replica = |id: &ShardId| replicas(id).any(|node| node.unreachable.is_none());
+    let gains_replica = |id: &ShardId| {
+        body.actions.iter().any(|action| matches!(&action.kind, ActionKind::SetReplicaOf { shard, .. } if shard == id))
+    };
+    let mut messages = BTreeMap::new();
+    for (from, to) in body.routes() {
+        let (Some(source), Some(target)) = (participants.sources.get(&from), participants.targets.get(&to)) else {
+            continue;
+        };
+        let mut add = |what: &'static str, detail: String| {
+            messages.entry((&target.address, what)).or_insert_with(|| format!("{} {what}{detail}", target.address));
+        };
+        let unlike_source = || format!(", unlike its source {}", source.address);
+        if !has_replica(&to) && !gains_replica(&to) {
+            if replicas(&to).next().is_some() {
+                add("has no reachable replica", String::new());
+            } else if has_replica(&from) {
+                add("has no replica", unlike_source());
+            }
+        }
+        if source.durability > Durability::None && target.durability == Durability::None {
+            add("has no persistence", unlike_source());
+        }
+    }
+    let messages: Vec<String> = messages.into_values().collect();
+    let text = || format!("one failure can lose all keys that have moved: {}", summarize(&messages));
+    (!messages.is_empty()).then(|| Check::ack(CheckName::LessDurable, text()))
 }
 
 fn permissions(participants: &Participants<'_>) -> Check {

@@ -189,12 +189,7 @@ async fn collect_observations(
     })
     .await;
     let big_key_bytes = inspector.nodes().big_key_bytes();
-    let fenced = inspector.nodes().are_fenced();
-    Observations {
-        facts: Facts { nodes, drift, sample, big_key_bytes, fenced, ..Facts::default() },
-        repairs,
-        node_repairs,
-    }
+    Observations { facts: Facts { nodes, drift, sample, big_key_bytes, ..Facts::default() }, repairs, node_repairs }
 }
 
 /// Queries all nodes and returns their replies and the drift found. Retries for up to [`GOSSIP_TIMEOUT`] while any of

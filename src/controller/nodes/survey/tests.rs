@@ -28,7 +28,10 @@ fn replica_move_is_not_drift_in_any_overlapping_survey() {
     let pending = apply(&mut state, Op::Start { cluster: id("main"), plan: id("p-1") });
     let actions = vec![ActionId(1)];
     let begun = apply(&mut state, Op::Begin { cluster: id("main"), plan: id("p-1"), actions: actions.clone() });
-    let done = apply(&mut state, Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None });
+    let done = apply(
+        &mut state,
+        Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None, arrivals: Vec::new() },
+    );
 
     let changing = BTreeSet::from([id::<NodeId>("r")]);
     assert_eq!(expected_changes(&begun).roles, changing);

@@ -4,6 +4,7 @@
 //! setting `SLOTKEEPER_PROOF_ALL`, `SLOTKEEPER_PROOF_KEYS`, `SLOTKEEPER_PROOF_BIG_MB` and `SLOTKEEPER_PROOF_PART`.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
@@ -13,7 +14,6 @@ use super::load::DataSize;
 use super::matrix::{CrashPoint, run_matrix};
 use super::report::{Case, select_cases};
 use crate::redis::cluster::Cluster;
-use crate::redis::resp::Reply;
 use crate::redis::server::Options;
 use crate::support::harness::eventually;
 
@@ -147,26 +147,26 @@ async fn crash_matrix_classic() {
     run_matrix("Redis", size, &options, FAILPOINTS.map(ClassicCrashPoint).into(), |_| ()).await;
 }
 
-/// Returns the leader's term if every server has the ACL user of that term and of no other.
+/// Returns the leader's term if every server has connections of that term and of no other.
 fn fencing_term(cluster: &Cluster) -> Option<u64> {
     let terms = cluster.servers.iter().flat_map(|server| {
-        let users = server.query(&["ACL", "USERS"]).array().into_iter().map(Reply::text);
-        let terms = users.filter_map(|user| user.strip_prefix("slotkeeper-default-t")?.parse::<u64>().ok());
-        terms.collect::<Vec<u64>>()
+        let clients = server.query(&["CLIENT", "LIST"]).text();
+        let names = clients.split(' ').filter(|word| word.starts_with("name=slotkeeper:"));
+        names.map(|name| name.rsplit(':').next().unwrap().parse().unwrap()).collect::<BTreeSet<u64>>()
     });
     let terms: Vec<u64> = terms.collect();
     let is_uniform = terms.len() == cluster.servers.len() && terms.iter().all(|term| *term == terms[0]);
     is_uniform.then(|| terms[0])
 }
 
-/// The new leader must finish the migration with its own ACL user.
+/// The new leader must finish the migration on connections of its own term.
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_crash_with_acl_fencing_keeps_all_keys() {
+async fn leader_crash_with_a_password_keeps_all_keys() {
     let size = DataSize { big_mb: 0, ..size(3000, 0) };
     let case = Case::new("Redis, fenced: Controller killed in-drain".to_owned(), size, 1, 1);
     let extra_args = "--user admin on >canary ~* &* +@all".split(' ').map(str::to_owned).collect();
     let mut fixture = CrashFixture::new(size, &Options { extra_args, ..Options::default() }, None).await;
-    fixture.fence("admin", "canary");
+    fixture.set_credentials("admin", "canary");
     fixture.arm_failpoint("in-drain").await;
     let id = fixture.cluster.servers[0].id();
     let plan = fixture.start(json!({"drain": [id], "goal": {"kind": "budget", "max_moves": 400}})).await;
@@ -178,7 +178,7 @@ async fn leader_crash_with_acl_fencing_keeps_all_keys() {
     };
     fixture.crash_when(Victim::Controller, 0, record_term, |_| ()).await;
     fixture.wait_for_success(&plan).await;
-    eventually("only the new leader has an ACL user", || async {
+    eventually("only the new leader is connected", || async {
         fencing_term(&fixture.cluster).filter(|term| *term > killed_term.get())
     })
     .await;

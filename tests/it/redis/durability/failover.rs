@@ -1,8 +1,10 @@
 //! Black-box test of scale-out and drain with replicas, client writes and failovers.
 //!
-//! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary. Keys that were
-//! replicated beforehand and never written again must survive. The concurrent writes are not checked, because
-//! asynchronous replication can lose them in any failover.
+//! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary, shortly after a
+//! disturbance that makes the fault worse. Keys that were replicated beforehand and never written again must survive,
+//! except that a target whose replica was held back can lose the window or one transfer. The rollout must name those
+//! slots, and must need no operator for anything else. The concurrent writes are not checked, because asynchronous
+//! replication can lose them in any failover.
 //!
 //! `SLOTKEEPER_FAILOVER_SEED` selects the fault schedule. Node ids and process timing still vary between runs.
 
@@ -28,7 +30,11 @@ use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
 const KEYS: u32 = 30_000;
-const SLOTS_PER_ROLLOUT: usize = 480;
+const SLOTS_PER_ROLLOUT: usize = 720;
+const SLOTS_PER_SECOND: usize = 128;
+/// The documented limit on unconfirmed keys.
+const WINDOW_KEYS: usize = 200;
+const DISTURBANCE_TIME: Duration = Duration::from_millis(1500);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(120);
 const NEW_SHARD: &str = "new";
 
@@ -44,8 +50,22 @@ enum FaultKind {
     ManualFailover,
 }
 
+/// What happens before a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disturbance {
+    /// The victim's replica loses its replication link.
+    CutReplication,
+    /// The victim's replica drops the cluster bus messages that announce new owners.
+    CutBus,
+    /// SIGSTOP of the victim's replica, which cuts both.
+    FreezeReplica,
+    /// The controller is killed and restarted, which begins a new term.
+    ChangeLeader,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Fault {
+    disturbance: Disturbance,
     kind: FaultKind,
     /// Whether the fault hits the source of an action rather than its target.
     on_source: bool,
@@ -64,7 +84,11 @@ fn generate_faults(seed: u64) -> [Fault; 4] {
     kinds.shuffle(&mut rng);
     let mut on_source = [true, false, true, false];
     on_source.chunks_mut(2).for_each(|pair| pair.shuffle(&mut rng));
+    let mut disturbances =
+        [Disturbance::CutReplication, Disturbance::CutBus, Disturbance::FreezeReplica, Disturbance::ChangeLeader];
+    disturbances.shuffle(&mut rng);
     std::array::from_fn(|index| Fault {
+        disturbance: disturbances[index],
         kind: kinds[index],
         on_source: on_source[index],
         after_actions: rng.random_range(1..5),
@@ -162,7 +186,7 @@ impl Scenario {
     /// Starts a rollout and returns its URL path.
     async fn start_rollout(&self, mut request: Value) -> String {
         // Small, rate-limited actions keep the rollout from finishing before the fault.
-        request["limits"] = json!({"slots_per_move": 16, "slots_per_second": 192});
+        request["limits"] = json!({"slots_per_move": 16, "slots_per_second": SLOTS_PER_SECOND});
         let plan = self.fixture.propose(request).await;
         self.wait_for_replicas();
         self.fixture.approve(&plan).await;
@@ -193,9 +217,36 @@ impl Scenario {
         .await
     }
 
+    /// Begins or ends a disturbance of the shard with these servers.
+    fn disturb(&mut self, disturbance: Disturbance, (primary, replica): (usize, usize), is_on: bool) {
+        let servers = &self.fixture.cluster.servers;
+        match (disturbance, is_on) {
+            (Disturbance::CutReplication, true) => {
+                servers[replica].query(&["CONFIG", "SET", "masteruser", "none", "masterauth", "wrong"]);
+                servers[primary].query(&["CLIENT", "KILL", "TYPE", "replica"]);
+            }
+            (Disturbance::CutReplication, false) => {
+                servers[replica].query(&["CONFIG", "SET", "masteruser", "", "masterauth", ""]);
+            }
+            // Packet type 1 is `PONG`.
+            (Disturbance::CutBus, _) => {
+                servers[replica].query(&["DEBUG", "DROP-CLUSTER-PACKET-FILTER", if is_on { "1" } else { "-1" }]);
+            }
+            (Disturbance::FreezeReplica, _) => servers[replica].signal(if is_on { "STOP" } else { "CONT" }),
+            (Disturbance::ChangeLeader, true) => {
+                self.fixture.member.kill_9();
+                self.fixture.member.start();
+            }
+            (Disturbance::ChangeLeader, false) => {}
+        }
+    }
+
     /// Injects the fault and brings the old primary back. Returns whether the replica was promoted during the rollout.
     async fn inject(&mut self, path: &str, fault: Fault) -> bool {
         let (primary, replica) = self.select_victim(path, fault).await;
+        self.disturb(fault.disturbance, (primary, replica), true);
+        sleep(DISTURBANCE_TIME).await;
+        self.fixture.member.ready().await;
         sleep(fault.jitter).await;
         let servers = &mut self.fixture.cluster.servers;
         match fault.kind {
@@ -203,6 +254,8 @@ impl Scenario {
             FaultKind::Pause => servers[primary].signal("STOP"),
             FaultKind::ManualFailover => {}
         }
+        self.disturb(fault.disturbance, (primary, replica), false);
+        let servers = &mut self.fixture.cluster.servers;
         let mut promoted_in_rollout = false;
         if fault.kind != FaultKind::Restart {
             let mut next_request = Instant::now();
@@ -231,19 +284,19 @@ impl Scenario {
         promoted_in_rollout
     }
 
-    /// Resumes the rollout whenever it blocks. Returns it, without its actions, once it stops or times out.
+    /// Acknowledges each data loss report. Returns it, without its actions, once it stops or times out.
     async fn finish_rollout(&self, path: &str) -> Value {
         let deadline = Instant::now() + ROLLOUT_TIMEOUT;
         loop {
             let mut rollout = self.fixture.member.get(path).await.expect(200);
             rollout.as_object_mut().unwrap().remove("actions");
             match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
-                Some("running") => sleep(Duration::from_millis(200)).await,
-                Some("blocked") => {
-                    let response = self.fixture.member.post(&format!("{path}/resume"), json!({})).await;
+                Some("blocked") if rollout["required_ack"].is_string() => {
+                    let body = json!({"acks": [rollout["required_ack"]]});
+                    let response = self.fixture.member.post(&format!("{path}/resume"), body).await;
                     self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
-                    sleep(Duration::from_secs(1)).await;
                 }
+                Some("running" | "blocked") => sleep(Duration::from_millis(200)).await,
                 _ => {
                     self.log(&format!("result: {rollout}"));
                     return rollout;
@@ -252,7 +305,7 @@ impl Scenario {
         }
     }
 
-    fn assert_keys_intact(&self) {
+    fn find_lost_keys(&self) -> Vec<Vec<u8>> {
         // A late election can still change the roles, so retry after a redirect. A missing key is never retried.
         let replies = until("the owners serve all slots", || {
             self.fixture.cluster.wait_for_agreement();
@@ -263,16 +316,40 @@ impl Scenario {
                 None => Ok(replies),
             }
         });
-        let lost: Vec<_> = replies.iter().filter(|(key, reply)| *reply != Reply::Bulk(value_of(key))).collect();
-        let slots: BTreeSet<u16> = lost.iter().map(|(key, _)| slot_of(key)).collect();
-        assert!(lost.is_empty(), "{} of {KEYS} keys are missing or changed, in slots {slots:?}", lost.len());
+        replies.into_iter().filter(|(key, reply)| *reply != Reply::Bulk(value_of(key))).map(|(key, _)| key).collect()
     }
+
+    /// Checks what `fault` has cost against the guarantees, and writes the lost keys again.
+    fn assert_bounded_loss(&self, flavor: Flavor, fault: Fault, rollout: &Value) {
+        let lost = self.find_lost_keys();
+        let slots: BTreeSet<u64> = lost.iter().map(|key| slot_of(key).into()).collect();
+        let reports = rollout["data_loss"].as_array().cloned().unwrap_or_default();
+        let ranges = reports.iter().flat_map(|report| report["slots"].as_array().unwrap());
+        let named: BTreeSet<u64> =
+            ranges.flat_map(|range| range[0].as_u64().unwrap()..=range[1].as_u64().unwrap()).collect();
+        self.log(&format!("{} keys are lost in {} slots; {} slots are named", lost.len(), slots.len(), named.len()));
+        assert!(slots.is_subset(&named), "keys are lost in slots {slots:?}: {rollout:#}");
+        // A merged transfer has at most the slots of one second.
+        let fits = if flavor == Flavor::Redis7 { lost.len() <= WINDOW_KEYS } else { slots.len() <= SLOTS_PER_SECOND };
+        assert!(fits, "{} keys are lost in slots {slots:?}", lost.len());
+        let was_held_back = matches!(fault.disturbance, Disturbance::CutReplication | Disturbance::FreezeReplica);
+        assert!(lost.is_empty() || was_held_back && !fault.on_source, "keys are lost in slots {slots:?}");
+        let expected = if reports.is_empty() || fault.on_source { "succeeded" } else { "completed_with_data_loss" };
+        assert_eq!(rollout["state"], expected, "{rollout:#}");
+        write_keys(&self.fixture.cluster, lost);
+    }
+}
+
+fn write_keys(cluster: &Cluster, keys: Vec<Vec<u8>>) {
+    let writes = keys.into_iter().map(|key| (key.clone(), vec![b"SET".to_vec(), key.clone(), value_of(&key)]));
+    assert!(pipeline(cluster, writes.collect()).iter().all(|(_, reply)| matches!(reply, Reply::Simple(_))));
 }
 
 async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     let seed = std::env::var("SLOTKEEPER_FAILOVER_SEED").map_or(1, |seed| seed.parse().expect("an integer seed"));
     let faults = generate_faults(seed);
-    let extra_args = ["--cluster-replica-validity-factor", "0"].map(str::to_owned).into();
+    let extra_args =
+        ["--cluster-replica-validity-factor", "0", "--enable-debug-command", "yes"].map(str::to_owned).into();
     let options = Options { binary: flavor.binary(), node_timeout_ms: 2000, extra_args, ..Options::default() };
     let dir = tempfile::tempdir().unwrap().keep();
     println!("SLOTKEEPER_FAILOVER_SEED={seed}; after a failure, logs and data remain in {}", dir.display());
@@ -281,8 +358,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     }
 
     let mut cluster = Cluster::start(&dir, 3, 1, &options);
-    let writes = (0..KEYS).map(key_name).map(|key| (key.clone(), vec![b"SET".to_vec(), key.clone(), value_of(&key)]));
-    assert!(pipeline(&cluster, writes.collect()).iter().all(|(_, reply)| matches!(reply, Reply::Simple(_))));
+    write_keys(&cluster, (0..KEYS).map(key_name).collect());
     let writes = start_writer(&cluster);
     let added = [cluster.add_server(), cluster.add_server()];
     let nodes = json!([
@@ -309,8 +385,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
         failovers += u32::from(scenario.inject(&path, fault).await);
         let rollout = scenario.finish_rollout(&path).await;
         scenario.reattach_old_primaries().await;
-        scenario.assert_keys_intact();
-        assert_eq!(rollout["state"], "succeeded", "{rollout:#}");
+        scenario.assert_bounded_loss(flavor, fault, &rollout);
         assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
         scenario.wait_for_replicas();
         let primaries = scenario.fixture.cluster.primaries();
@@ -320,7 +395,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     // `Kill` and `Pause` stall the rollout until the promotion. A manual failover may complete after the rollout.
     assert!(failovers >= 2, "only {failovers} failovers happened during a rollout");
     drop(writes);
-    scenario.assert_keys_intact();
+    assert_eq!(scenario.find_lost_keys().len(), 0);
     drop(scenario);
     std::fs::remove_dir_all(dir).unwrap();
 }

@@ -23,6 +23,7 @@ struct PausedRollout {
 }
 
 impl PausedRollout {
+    /// If there are replicas, that of the target receives nothing, and the rollout is told not to wait for it.
     async fn start(dir: &Path, options: &Options, replicas: usize) -> Self {
         let fixture = Fixture { cluster: Cluster::start(dir, 2, replicas, options), member: controller(dir, "").await };
         fixture.import(0).await;
@@ -42,6 +43,12 @@ impl PausedRollout {
         let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
         fixture.member.post(&path, json!({})).await.expect(201);
         let rollout = Self { fixture, path, slot };
+        if replicas > 0 {
+            let waiting = rollout.wait_for("the action waits", |rollout| rollout["cause"].is_object()).await;
+            let ack = format!("lost-node:{}", rollout.fixture.cluster.servers[TARGET_REPLICA].id());
+            assert!(waiting["cause"]["hint"].as_str().unwrap().contains(&ack), "{waiting}");
+            rollout.post("resume", json!({"acks": [ack]})).await;
+        }
         rollout.wait_for("the first action is done", |rollout| rollout["progress"]["actions_done"] != 0).await;
         rollout.post("pause", json!({})).await;
         rollout.wait_for("no action is in flight", |rollout| rollout["actions"] == json!([])).await;
@@ -71,7 +78,7 @@ impl PausedRollout {
     }
 
     async fn assert_loss_is_reported(&self) {
-        let blocked = self.resume(json!({})).await;
+        let blocked = self.wait_for("the loss is found", |rollout| rollout["state"] != "paused").await;
         assert_eq!(
             (&blocked["state"], &blocked["cause"]["code"]),
             (&json!("blocked"), &json!("data-loss")),
@@ -87,7 +94,11 @@ async fn restart_without_persistence_is_data_loss(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { binary: flavor.binary(), durable: false, ..Options::default() };
     let mut rollout = PausedRollout::start(dir.path(), &options, 0).await;
+    // The next leader must find the loss from the committed evidence.
+    rollout.fixture.member.kill_9();
     rollout.restart(TARGET);
+    rollout.fixture.member.start();
+    rollout.fixture.member.ready().await;
     rollout.assert_loss_is_reported().await;
 }
 

@@ -1,5 +1,6 @@
 //! The size of atomic transfers, and the limits that make a rollout back off.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -105,22 +106,22 @@ async fn key_loss_in_a_merged_move_blocks_the_rollout(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let (mut fixture, hold_file) = (filled(dir.path(), flavor, 2, 0).await, dir.path().join("hold"));
     restart_controller(&mut fixture, "after-task:2", &hold_file).await;
+    fixture.cluster.servers[1].query(&["SAVE"]);
     let path = start_move(&fixture).await;
     eventually("the second transfer ends", || async { hold_file.exists().then_some(()) }).await;
     assert_eq!(fixture.member.get(&path).await.expect(200)["progress"]["actions_in_flight"], 7);
-    // The middle of the moved range belongs neither to the first transfer nor to the first action of the second.
+    // The target returns to its snapshot, which no server statistic records.
+    fixture.cluster.servers[1].query(&["DEBUG", "RELOAD", "NOSAVE"]);
     let moved: Vec<u16> = fixture.cluster.primaries()[1].1.slots.iter().copied().filter(|slot| *slot < 8192).collect();
-    let key = (0..KEYS).map(|n| format!("key:{n}")).find(|key| moved[192..320].contains(&slot_of(key.as_bytes())));
-    let (key, target) = (key.unwrap(), &fixture.cluster.servers[1]);
-    assert_eq!(target.query(&["DEL", &key]).number(), 1);
-    // Without its counter, the deletion looks like a loss.
-    target.query(&["CONFIG", "RESETSTAT"]);
     std::fs::remove_file(&hold_file).unwrap();
 
     let rollout = wait_for(&fixture, &path, "the rollout stops", |rollout| rollout["state"] != "running").await;
     assert!(rollout["state"] == "blocked" && rollout["cause"]["code"] == "data-loss", "{rollout}");
-    let slot = slot_of(key.as_bytes());
-    assert_eq!(rollout["data_loss"][0]["slots"], json!([[slot, slot]]));
+    let ranges: Vec<[u16; 2]> = serde_json::from_value(rollout["data_loss"][0]["slots"].clone()).unwrap();
+    let is_named = |slot: &u16| ranges.iter().any(|[first, last]| (first..=last).contains(&slot));
+    let filled: BTreeSet<u16> = (0..KEYS).map(|n| slot_of(format!("key:{n}").as_bytes())).collect();
+    // The middle of the moved range belongs neither to the first transfer nor to the first action of the second.
+    assert!(moved[192..320].iter().all(|slot| is_named(slot) == filled.contains(slot)), "{rollout}");
     fixture.member.post(&format!("{path}/resume"), json!({"acks": [rollout["required_ack"]]})).await.expect(200);
     wait_for(&fixture, &path, "the rollout ends", |rollout| rollout["state"] == "completed_with_data_loss").await;
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::domain::{Address, Host, ShardId, Slot};
 
 /// The observed state of one node.
@@ -85,7 +87,8 @@ pub struct Endpoints {
 }
 
 /// A server's persistence level, from weakest to strongest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Durability {
     /// The persistence settings could not be read.
     #[default]

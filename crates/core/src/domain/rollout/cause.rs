@@ -17,6 +17,8 @@ pub enum CauseCode {
     BackingOff,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,
+    /// A node that the rollout needs is down. The rollout continues when the node is back.
+    Outage,
     /// An action is partly applied on the nodes. The executor keeps retrying it.
     ActionIncomplete,
     /// The state machine refused to begin an action, because the cluster changed after planning.
@@ -43,6 +45,8 @@ pub enum CauseCode {
     Restored,
     /// The driver found evidence of lost keys.
     DataLoss,
+    /// The driver can neither show nor exclude that keys were lost.
+    PossibleDataLoss,
 }
 
 /// A condition to show to the operator. Code may branch on `code` and `action`, never on the text.

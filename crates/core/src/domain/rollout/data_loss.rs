@@ -47,6 +47,8 @@ impl DataLoss {
     /// Summarizes all reports as one cause.
     pub(super) fn summary(&self) -> Cause {
         let slots: SlotSet = self.reports.iter().flat_map(|report| report.slots.iter()).collect();
-        Cause::new(CauseCode::DataLoss, format!("data loss detected in slots {slots}"))
+        let is_shown = self.reports.iter().any(|report| report.evidence.code == CauseCode::DataLoss);
+        let verdict = if is_shown { "detected" } else { "cannot be excluded" };
+        Cause::new(CauseCode::DataLoss, format!("data loss {verdict} in slots {slots}"))
     }
 }

@@ -3,6 +3,7 @@
 mod backoff;
 mod cause;
 mod data_loss;
+mod evidence;
 mod key_size;
 mod migration;
 mod progress;
@@ -11,6 +12,7 @@ mod window;
 pub use backoff::BackoffLimits;
 pub use cause::{Cause, CauseCode};
 pub use data_loss::{DataLoss, DataLossReport};
+pub use evidence::{Arrival, Checkpoint, Evidence, Fork};
 pub use key_size::{MIGRATE_BYTES_PER_MS, max_safe_key_bytes};
 pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Route, RouteError, RouteMethods};
 pub use progress::{ActionProgress, ActionState, Rollout, RolloutActions, RolloutState, RolloutVerb};

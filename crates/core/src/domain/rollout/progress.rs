@@ -6,7 +6,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, Cause, CauseCode, DataLoss, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap,
+    ActionId, Cause, CauseCode, DataLoss, Evidence, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap,
 };
 
 /// The lifecycle state of a rollout.
@@ -17,7 +17,7 @@ pub enum RolloutState {
     Running,
     /// No new actions start. In-flight actions continue.
     Paused,
-    /// The rollout cannot continue until an operator intervenes.
+    /// The rollout cannot continue until its cause is gone. A decision about data needs an operator.
     Blocked,
     /// Waiting for in-flight actions before stopping.
     Aborting,
@@ -39,7 +39,7 @@ pub enum RolloutState {
 pub enum RolloutVerb {
     /// An operator paused the rollout.
     Pause,
-    /// An operator resumed the rollout. Failed actions are retried.
+    /// An operator resumed the rollout, or its cause is gone. Failed actions are retried.
     Resume,
     /// The executor cannot make progress.
     Block,
@@ -180,6 +180,9 @@ pub struct Rollout {
     /// Reports of lost keys. The rollout cannot continue or roll back until an operator has acknowledged all of them.
     #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
     pub data_loss: DataLoss,
+    /// What the leader needs to detect the loss of moved keys.
+    #[serde(default, skip_serializing_if = "Evidence::is_empty")]
+    pub evidence: Evidence,
     /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rollback_interrupted: bool,
@@ -283,6 +286,7 @@ impl Rollout {
             cause: None,
             reason: None,
             data_loss: DataLoss::default(),
+            evidence: Evidence::default(),
             rollback_interrupted: false,
             started_by,
             started_at,

@@ -559,6 +559,7 @@ impl SlotAssignment<'_> {
         let nodes: Vec<_> = survey.all().filter(is_involved).map(|probe| &probe.node).collect();
         self.loss_check.record(self.pool, self.job, &nodes, &[slot]).await?;
         let target = &survey.target;
+        self.loss_check.transit.follow(self.job, target, []);
         let next_step = survey.next_step();
         if !matches!(next_step, RepairStep::Withdraw(..))
             && survey.key_holder().is_none()
@@ -756,9 +757,12 @@ impl SlotAssignment<'_> {
     async fn fetch(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
         self.open(slot, from, to).await?;
         let returns_keys = from.slot_state(slot).owner.as_ref() != Some(&from.id);
+        let window = self.migrations.window(&to.id);
         let migrator = KeyMigrator {
             pool: self.pool,
             in_doubt: &self.migrations.in_doubt,
+            window: &window,
+            transit: &self.loss_check.transit,
             job: self.job,
             source: from,
             target: to,

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use slotkeeper_cluster_nodes::{Flag, Open};
-use slotkeeper_core::domain::{NodeId, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{NodeId, Slot, SlotSet, TopologyShard, plural};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::loss_check::LossCheck;
+use crate::redis::confirm::Replicas;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
@@ -24,7 +25,7 @@ use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_k
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
 use crate::redis::migration_state::MigrationState;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
-use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, members, probe_primary};
+use crate::redis::probe::{NodeError, NodeProbe, find_address, has_absorbed, member_ids, probe_primary};
 use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
 use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
 use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
@@ -179,7 +180,7 @@ impl<'a> ClassicMigration<'a> {
             if stall.clean {
                 return Err(self.fail_cleanly(stall.reason));
             }
-            if !self.job.ending {
+            if !self.job.ending && !self.job.is_ending() {
                 return Err(DriverError::Incomplete(stall.reason));
             }
             debug!(cluster = %self.job.cluster, action = %self.job.action.id, reason = %stall.reason, "rolling back");
@@ -265,9 +266,11 @@ impl<'a> ClassicMigration<'a> {
                 Err(error) => last_error = Some(error),
             }
             let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
-            if since.elapsed() >= self.pool.settings().action_timeouts.stall
-                || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT
-            {
+            let stall_timeout = match destination {
+                Destination::Target => hints::stall_timeout(self.pool, self.job),
+                Destination::Source => self.pool.settings().action_timeouts.stall,
+            };
+            if since.elapsed() >= stall_timeout || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
                 return Err(self.stall(&remaining, last_error.as_ref(), &obstacles));
             }
             hints::report_wait(self.job, since, || self.stall(&remaining, last_error.as_ref(), &obstacles).reason);
@@ -294,7 +297,7 @@ impl<'a> ClassicMigration<'a> {
     ) -> StepGroups {
         let from = member_ids(self.from);
         let to = member_ids(self.to);
-        let address_of = |id: &NodeId| self.address_of(id);
+        let address_of = |id: &NodeId| find_address(&self.job.topology, id);
         let mut steps = StepGroups::new();
         remaining.retain(|slot| {
             let mut source = pair.source.slot_state(*slot);
@@ -365,12 +368,6 @@ impl<'a> ClassicMigration<'a> {
         });
     }
 
-    /// Returns the node's address, or its id if it is not in the topology.
-    fn address_of(&self, id: &NodeId) -> String {
-        let mut nodes = self.job.topology.shards.iter().flat_map(members);
-        nodes.find(|node| node.id == *id).map_or_else(|| id.to_string(), ToString::to_string)
-    }
-
     fn stall(&self, remaining: &[Slot], last_error: Option<&NodeError>, obstacles: &PendingObstacles) -> Stall {
         const REASONS_MAX: usize = 3;
         let clean = self.unclean.is_empty();
@@ -408,7 +405,8 @@ impl<'a> ClassicMigration<'a> {
     }
 
     /// Probes both primaries and checks that each still regards the other as its shard's primary. Returns `None` if the
-    /// slots have moved and the emptied node has become a replica (`cluster-allow-replica-migration`).
+    /// slots have moved and the emptied node has become a replica (`cluster-allow-replica-migration`), or if stray keys
+    /// block all of them.
     async fn probe_pair(&mut self, slots: &[Slot], destination: Destination) -> Result<Option<ProbePair>, NodeError> {
         let pool = self.pool;
         let cluster = Some(&self.job.cluster);
@@ -442,8 +440,13 @@ impl<'a> ClassicMigration<'a> {
             }
         }
         self.loss_check.record(pool, self.job, &[&source.node, &target.node], slots).await?;
+        if let Some(reason) = self.find_stray_keys(slots, &source, &target) {
+            self.unclean.clear();
+            self.blocked.extend(slots.iter().map(|slot| (*slot, reason.clone())));
+            return Ok(None);
+        }
         self.probed_both = true;
-        self.warn_of_failover(slots, &source, &target);
+        self.follow_keys(slots, destination, &source, &target);
         if destination == Destination::Target {
             self.warn_of_hidden_keys(slots, &source, &target);
         }
@@ -534,27 +537,92 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Warns if the target failed over while slots were open, including slots that an earlier leader opened.
-    fn warn_of_failover(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
-        // If the topology has already recorded the failover, only the source's `MIGRATING` flags still name the former
-        // primary.
-        let flagged = slots.iter().find_map(|slot| match source.view.flag(*slot) {
-            Some(Flag::Migrating(to)) if *to != target.id && member_ids(self.to).contains(to) => Some(to),
-            _ => None,
-        });
-        let previous = flagged.unwrap_or(&self.last_primaries.1);
-        // After a failover of the target, a Valkey source updates its `MIGRATING` flag to name the new primary.
-        let is_previous = |to: &NodeId| to == previous || target.is_valkey && *to == target.id;
-        let is_open = |slot: &Slot| matches!(source.view.flag(*slot), Some(Flag::Migrating(to)) if is_previous(to));
-        if *previous != target.id && (self.opened || slots.iter().any(is_open)) {
-            let slots = hints::format_slots(slots);
-            let previous = self.address_of(previous);
-            let current = &target.node;
-            self.job.warn(&format!(
-                "{slots}: the target {previous} failed over to {current} during the migration; keys that had \
-             not reached its replica are lost"
-            ));
+    /// Reports the keys that a restart or a failover of the receiving node may have lost.
+    fn follow_keys(&self, slots: &[Slot], destination: Destination, source: &NodeProbe, target: &NodeProbe) {
+        let transit = &self.loss_check.transit;
+        let is_inherited = self.job.resumed && transit.is_new();
+        let inherited =
+            slots.iter().copied().filter(|slot| is_inherited && !source.slot_state(*slot).is_stable_owner());
+        transit.follow(self.job, target, inherited);
+        if destination == Destination::Source {
+            transit.follow(self.job, source, []);
         }
+    }
+
+    /// Returns whether no earlier attempt and no failover can have left keys of the action on the target.
+    fn is_first_attempt(&self) -> bool {
+        !self.job.resumed && self.job.failed_over.is_empty() && !self.opened
+    }
+
+    /// Finds keys that the target holds from before the action, if no slot is open yet. They may have been deleted or
+    /// changed on the source since, and opening their slot would show them to clients.
+    fn find_stray_keys(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> Option<Reason> {
+        if !self.is_first_attempt() || !slots.iter().all(|slot| source.slot_state(*slot).is_stable_owner()) {
+            return None;
+        }
+        let is_closed = |slot: &Slot| target.view.flag(*slot).is_none() && !target.owns(*slot);
+        describe_stray_keys(&slots.iter().copied().filter(is_closed).collect::<Vec<_>>(), source, target)
+    }
+
+    /// Like [`Self::find_stray_keys`], for a target that counts keys only in slots that it imports. `slots` were just set
+    /// to `IMPORTING`. If there are keys, closes the slots again and blocks them.
+    async fn reject_hidden_keys(
+        &mut self,
+        slots: &[Slot],
+        source: &NodeProbe,
+        target: &NodeProbe,
+    ) -> Result<bool, NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &target.node).await?;
+        let counted = NodeProbe::fetch(&conn, &target.node, slots).await?;
+        let Some(reason) = describe_stray_keys(slots, source, &counted) else { return Ok(false) };
+        for slot in self.set(target, slots.to_vec(), SetSlot::Stable, "close-target").await? {
+            self.unclean.remove(&slot);
+        }
+        self.blocked.extend(slots.iter().map(|slot| (*slot, reason.clone())));
+        Ok(true)
+    }
+
+    /// Waits until the replicas of `primary` have everything that it has received.
+    async fn confirm_keys(&self, primary: &NodeProbe) -> Result<(), NodeError> {
+        let replicas = Replicas::of(self.pool, self.job, primary);
+        if !replicas.is_empty() {
+            let confirmed = self.migrations.window(&primary.id).confirm(&replicas).await?;
+            self.loss_check.transit.confirm(self.job, primary, &confirmed);
+        }
+        Ok(())
+    }
+
+    /// Sets `slots` to `IMPORTING` on the target, and returns those that it accepted.
+    async fn import(
+        &mut self,
+        source: &NodeProbe,
+        target: &NodeProbe,
+        slots: Vec<Slot>,
+    ) -> Result<Vec<Slot>, NodeError> {
+        let is_new =
+            |slot: &Slot| source.slot_state(*slot).is_stable_owner() && target.slot_state(*slot).is_untouched();
+        let new: Vec<Slot> = slots.iter().copied().filter(is_new).collect();
+        // Open new slots only if their keys can be confirmed. A slot that is partly migrated must not wait, because
+        // clients cannot reach its moved keys until it is open again.
+        if !self.opened && !new.is_empty() && new.len() == slots.len() {
+            self.confirm_keys(target).await?;
+        }
+        // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it.
+        // Importing such a slot therefore needs the same safety check as an explicit claim.
+        let implicit: Vec<Slot> = slots.iter().copied().filter(|slot| !source.owns(*slot)).collect();
+        authorize_claim(self.pool, self.job, target, &[source], &implicit).await?;
+        // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
+        // failover of the source, it would keep the failed primary as the owner and report the cluster as down.
+        let stale = slots.iter().filter(|slot| target.slot_state(**slot).owner.as_ref() != Some(&source.id));
+        self.set(target, stale.copied().collect(), SetSlot::Node(&source.id), "import").await?;
+        let may_hide_keys = self.is_first_attempt() && target.hides_unowned_keys() && !new.is_empty();
+        self.mark_opened(&slots);
+        let mut imported = self.set(target, slots, SetSlot::Importing(&source.id), "import").await?;
+        if may_hide_keys && self.reject_hidden_keys(&new, source, target).await? {
+            imported.retain(|slot| !new.contains(slot));
+        }
+        self.loss_check.transit.find_doubtful(self.pool, self.job, &[target, source]).await?;
+        Ok(imported)
     }
 
     /// Warns about partly migrated slots that the source no longer redirects. Redis does not replicate the `MIGRATING`
@@ -642,6 +710,9 @@ impl<'a> ClassicMigration<'a> {
             let own = if mode == Mode::Reverse { self.require_no_opposite_moves(source, target, own) } else { own };
             let own = self.retain_last_slot(mode, source, own);
             claimed |= !own.is_empty();
+            if !own.is_empty() {
+                self.confirm_keys(target).await?;
+            }
             let release = slots_at(Step::Release);
             authorize_claim(self.pool, self.job, target, &[source], &[&own[..], &release].concat()).await?;
             let owned = self.set(target, own, SetSlot::Node(&target.id), "own").await?;
@@ -676,17 +747,7 @@ impl<'a> ClassicMigration<'a> {
             }
             self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, "close-target").await?;
 
-            let importing = slots_at(Step::Import);
-            // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it.
-            // Importing such a slot therefore needs the same safety check as an explicit claim.
-            let implicit: Vec<Slot> = importing.iter().copied().filter(|slot| !source.owns(*slot)).collect();
-            authorize_claim(self.pool, self.job, target, &[source], &implicit).await?;
-            // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
-            // failover of the source, it would keep the failed primary as the owner and report the cluster as down.
-            let stale = importing.iter().filter(|slot| target.slot_state(**slot).owner.as_ref() != Some(&source.id));
-            self.set(target, stale.copied().collect(), SetSlot::Node(&source.id), "import").await?;
-            self.mark_opened(&importing);
-            let imported = self.set(target, importing, SetSlot::Importing(&source.id), "import").await?;
+            let imported = self.import(source, target, slots_at(Step::Import)).await?;
             if mode == Mode::ReturnKeys {
                 // The source still owns these slots, so the keys move from the target to the source.
                 let returning = [imported, slots_at(Step::MoveKeys)].concat();
@@ -749,6 +810,10 @@ impl<'a> ClassicMigration<'a> {
             } else {
                 self.rejections.insert(slot, "waiting for other slots to roll back".into());
             }
+        }
+        // Hide keys only if they can move back without waiting for a replica.
+        if hidden > 0 {
+            self.confirm_keys(source).await?;
         }
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &selected).await?;
         let closed = self.set(source, selected, SetSlot::Stable, "close-source").await?;
@@ -833,9 +898,12 @@ impl<'a> ClassicMigration<'a> {
         failpoints.reach("before-drain").await;
         let mut listings = std::mem::take(&mut self.listings);
         let mut sizer = self.migrations.batch_sizes.get(&source.id, self.pool.settings().max_block_time);
+        let window = self.migrations.window(&target.id);
         let migrator = KeyMigrator {
             pool: self.pool,
             in_doubt: &self.migrations.in_doubt,
+            window: &window,
+            transit: &self.loss_check.transit,
             job: self.job,
             source,
             target,
@@ -968,6 +1036,20 @@ impl<'a> ClassicMigration<'a> {
         drop(timeout(ANNOUNCE_TIMEOUT, join_all(announcements)).await);
         failpoints.reach("after-announce").await;
     }
+}
+
+/// Describes the keys that `target` holds in `slots`, if any.
+fn describe_stray_keys(slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> Option<Reason> {
+    let stray: Vec<Slot> = slots.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
+    let hint = hints::for_stray_keys(*stray.first()?, &source.id, &target.node);
+    let keys: u64 = stray.iter().map(|slot| target.slot_state(*slot).keys).sum();
+    let message = format!(
+        "{} already holds {} in {} without owning it, and the move could bring back deleted keys",
+        target.node,
+        plural(keys, "key"),
+        hints::format_slots(&stray)
+    );
+    Some(Reason::new(message, hint))
 }
 
 fn failpoint_before(step: &str) -> &'static str {

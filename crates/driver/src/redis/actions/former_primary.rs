@@ -5,7 +5,7 @@
 //! driver recovers such slots with an ordinary migration whose source is the former primary.
 
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
+use slotkeeper_core::domain::{Checkpoint, Node, NodeId, Slot, TopologyShard};
 
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
@@ -22,6 +22,8 @@ pub(crate) struct Recovery {
     /// The target shard without the former primary.
     pub(crate) to: TopologyShard,
     pub(crate) slots: Vec<Slot>,
+    /// Where the former primary's writes stand.
+    pub(crate) checkpoint: Checkpoint,
     target: NodeProbe,
     /// The node that replaced the former primary.
     successor: NodeId,
@@ -68,6 +70,7 @@ impl Recovery {
                     ..to.clone()
                 },
                 slots,
+                checkpoint: owner.checkpoint.clone(),
                 target: target.clone(),
                 successor: successor.id.clone(),
             })

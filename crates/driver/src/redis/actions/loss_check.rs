@@ -6,33 +6,23 @@
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
 //! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys. It
-//! raises no false alarms while the servers keep running, but heavy write traffic can hide a loss. A server that
-//! restarts loses its counters, so its deletions are estimated from its earlier rate. If that estimate explains the
-//! missing keys, the check only warns.
+//! applies while both servers keep running. Restarts and failovers are judged by checkpoints instead: see `transit` and
+//! `arrivals`.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use futures::future::join_all;
 use redis::Value;
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{ActionId, ClusterName, Node, NodeId, Slot, SlotSet, TopologyShard};
-use tokio::time::{Instant, sleep};
+use slotkeeper_core::domain::{ClusterName, Node, NodeId, Slot, SlotSet};
 
-use crate::Job;
+use super::transit::Transit;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, list, text};
-use crate::redis::hints;
-use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
-
-/// How long the check waits for the owner of the slots to become reachable.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(25);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// After a server restart, normal key removals are estimated as the average rate times the action's duration. This
-/// margin is added to the duration to allow for bursts.
-const BURST_MARGIN: Duration = Duration::from_secs(60);
+use crate::redis::probe::{NodeError, NodeProbe};
+use crate::{Job, Loss};
 
 /// The `INFO stats` counters for expiry and eviction. Each increment accounts for at most one removed key.
 const REMOVAL_COUNTERS: [&str; 4] = ["expired_keys", "evicted_keys", "expired_subkeys", "expired_fields"];
@@ -43,49 +33,26 @@ const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd ge
     hsetnx incr incrby incrbyfloat linsert lpush lset migrate mset msetnx pfadd psetex restore restore-asking rpush \
     sadd set setbit setex setnx setrange xadd zadd zincrby";
 
-/// The key counts and server statistics from before one action. They are kept across retries, but lost when the leader
-/// changes.
+/// What the leader knows about the keys of one action. It is kept across retries, but lost when the leader changes.
 #[derive(Debug, Default)]
-pub(crate) struct LossCheck(OnceLock<Baseline>);
+pub(crate) struct LossCheck {
+    baseline: OnceLock<Baseline>,
+    pub(crate) transit: Transit,
+}
 
-/// Key counts and server statistics at one point in time.
+/// Key counts and server statistics from before an action.
 #[derive(Debug)]
-pub(super) struct Baseline {
-    pub(super) recorded_at: Instant,
-    pub(super) keys: BTreeMap<Slot, u64>,
-    pub(super) nodes: Vec<(Node, Counters)>,
+struct Baseline {
+    keys: BTreeMap<Slot, u64>,
+    nodes: Vec<(Node, Counters)>,
     /// Whether an earlier attempt, for example by a former leader, may have moved keys before the baseline was read.
-    pub(super) is_late: bool,
-}
-
-/// What a primary held when an action had moved slots to it.
-#[derive(Debug)]
-pub(crate) struct Arrival {
-    pub(super) action: ActionId,
-    pub(super) node: Node,
-    /// The primary's [`NodeProbe::history`].
-    pub(super) history: String,
-    /// The key counts of the slots, and the statistics of the primary and the source.
-    pub(super) baseline: Baseline,
-}
-
-impl Arrival {
-    /// Records what `owner` holds in the slots of `before`. `counters` are its current statistics.
-    pub(super) fn new(action: ActionId, before: &Baseline, owner: &NodeProbe, counters: Counters) -> Self {
-        let slots = before.keys.keys().filter(|slot| owner.owns(**slot));
-        let keys = slots.map(|slot| (*slot, owner.slot_state(*slot).keys)).collect();
-        let others = before.nodes.iter().filter(|(node, _)| node.id != owner.id).cloned();
-        let nodes = others.chain([(owner.node.clone(), counters)]).collect();
-        let baseline = Baseline { recorded_at: Instant::now(), keys, nodes, is_late: false };
-        Self { action, node: owner.node.clone(), history: owner.history.clone(), baseline }
-    }
+    is_late: bool,
 }
 
 /// Cumulative statistics of one server process.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Counters {
+struct Counters {
     run_id: String,
-    uptime_seconds: u64,
     /// Keys removed by expiry or eviction.
     removed: u64,
     rejected_writes: u64,
@@ -96,7 +63,7 @@ pub(super) struct Counters {
 /// An upper bound on the keys that expiry, eviction and client commands removed. Missing keys within this bound do not
 /// count as lost.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Allowance {
+struct Allowance {
     /// The number of keys that may have been removed individually, for example by expiry, from any slot.
     keys: u64,
     /// The number of executed commands that can delete keys. Each can delete any number of keys, but from only one
@@ -114,11 +81,10 @@ impl LossCheck {
         nodes: &[&Node],
         slots: &[Slot],
     ) -> Result<(), NodeError> {
-        if self.0.get().is_some() {
+        if self.baseline.get().is_some() {
             return Ok(());
         }
-        let mut baseline =
-            Baseline { recorded_at: Instant::now(), keys: BTreeMap::new(), nodes: Vec::new(), is_late: job.resumed };
+        let mut baseline = Baseline { keys: BTreeMap::new(), nodes: Vec::new(), is_late: job.resumed };
         for &node in nodes {
             let conn = pool.shared(&job.cluster, node).await?;
             // Read the statistics before counting keys. `compare` uses the opposite order, so the statistics cover
@@ -134,47 +100,21 @@ impl LossCheck {
                 }
             }
         }
-        self.0.get_or_init(|| baseline);
+        self.baseline.get_or_init(|| baseline);
         Ok(())
     }
 
     /// Returns the key count of each slot before the action, or nothing if there is no baseline.
     pub(crate) fn key_counts(&self) -> impl Iterator<Item = (Slot, u64)> {
-        self.0.get().into_iter().flat_map(|baseline| &baseline.keys).map(|(slot, keys)| (*slot, *keys))
+        self.baseline.get().into_iter().flat_map(|baseline| &baseline.keys).map(|(slot, keys)| (*slot, *keys))
     }
 
-    /// Runs [`Self::compare`], waiting for `owner` if it is unreachable.
-    pub(crate) async fn verify(
-        &self,
-        pool: &ConnectionPool,
-        job: &Job,
-        owner: &TopologyShard,
-    ) -> Result<Option<Arrival>, NodeError> {
-        let started = Instant::now();
-        loop {
-            job.lease.held().await;
-            match self.compare(pool, job, owner).await {
-                Err(NodeError::Transient(reason)) if started.elapsed() < OWNER_TIMEOUT => {
-                    hints::report_wait(job, started, || reason);
-                }
-                result => return result,
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Compares the current key counts on `owner` with those from before the action, and reports any evidence of lost
-    /// keys to the rollout. Returns what `owner` holds now, or `None` if there is no baseline.
-    pub(crate) async fn compare(
-        &self,
-        pool: &ConnectionPool,
-        job: &Job,
-        owner: &TopologyShard,
-    ) -> Result<Option<Arrival>, NodeError> {
-        let Some(baseline) = self.0.get() else { return Ok(None) };
-        let slots: Vec<Slot> = baseline.keys.keys().copied().collect();
-        let owner = probe_primary(pool, Some(&job.cluster), owner, &owner.primary.id, &slots).await?;
-        let missing = baseline.missing_keys(&owner);
+    /// Compares the key counts in `owner`, a probe of the action's slots, with those from before the action, and reports
+    /// any evidence of lost keys to the rollout.
+    pub(crate) async fn compare(&self, pool: &ConnectionPool, job: &Job, owner: &NodeProbe) -> Result<(), NodeError> {
+        let Some(baseline) = self.baseline.get() else { return Ok(()) };
+        let slots: SlotSet = baseline.keys.keys().copied().collect();
+        let missing = baseline.missing_keys(owner);
         let shrunk: SlotSet = missing.keys().copied().collect();
         let total: u64 = missing.values().sum();
         let conn = pool.shared(&job.cluster, &owner.node).await?;
@@ -188,90 +128,53 @@ impl LossCheck {
                  these slots hold {total} fewer keys than before",
                 owner.node
             );
-            job.report_data_loss(&slots.into_iter().collect(), &message);
+            job.report_data_loss(Loss::Shown, &slots, &message);
         } else if total > 0 {
-            let (mut allowance, is_complete) = baseline.allowance(pool, &job.cluster, &owner.node).await;
-            if !is_complete {
-                allowance = allowance.plus(baseline.estimate_removals(&conn).await?);
-            }
-            let message = format!("{} holds {total} fewer keys than the slots had before the action", owner.node);
-            let gap = if is_complete { "" } else { "; a server restarted, failed over or did not report statistics" };
-            if allowance.unexplained(missing.into_values().collect()) > 0 {
-                let message = format!("{message}, which deletes, expiry and eviction do not explain{gap}");
-                job.report_data_loss(&shrunk, &message);
-            } else if !is_complete {
-                job.warn(&format!("slots {shrunk}: key counts could not be verified: {message}{gap}"));
+            let allowance = baseline.allowance(pool, &job.cluster, &owner.id).await;
+            if allowance.is_some_and(|allowance| allowance.unexplained(missing.into_values().collect()) > 0) {
+                let message = format!(
+                    "{} holds {total} fewer keys than the slots had before the action, which deletes, expiry and \
+                     eviction do not explain",
+                    owner.node
+                );
+                job.report_data_loss(Loss::Shown, &shrunk, &message);
             }
         } else if baseline.is_late && counters.rejected_writes > 0 && !owner.is_valkey {
-            job.warn(&format!(
-                "slots {}: keys may be missing: {} has rejected {} imported writes (unexpected_error_replies), and \
-                 the key counts from before this action are unknown because it was interrupted",
-                slots.into_iter().collect::<SlotSet>(),
-                owner.node,
-                counters.rejected_writes
-            ));
+            let message = format!(
+                "{} has rejected {} imported writes (unexpected_error_replies), and the key counts from before this \
+                 action are unknown because it was interrupted",
+                owner.node, counters.rejected_writes
+            );
+            job.report_data_loss(Loss::Possible, &slots, &message);
         }
-        Ok(Some(Arrival::new(job.action.id, baseline, &owner, counters)))
+        Ok(())
     }
 }
 
 impl Baseline {
     /// Returns how many keys are missing from each slot that `owner` owns and that has shrunk.
-    pub(super) fn missing_keys(&self, owner: &NodeProbe) -> BTreeMap<Slot, u64> {
+    fn missing_keys(&self, owner: &NodeProbe) -> BTreeMap<Slot, u64> {
         let counts = self.keys.iter().filter(|(slot, _)| owner.owns(**slot));
         let decreases = counts.map(|(slot, before)| (*slot, before.saturating_sub(owner.slot_state(*slot).keys)));
         decreases.filter(|(_, missing)| *missing > 0).collect()
     }
 
-    pub(super) fn counters(&self, id: &NodeId) -> Option<&Counters> {
+    fn counters(&self, id: &NodeId) -> Option<&Counters> {
         self.nodes.iter().find(|(node, _)| node.id == *id).map(|(_, counters)| counters)
     }
 
     /// Returns an upper bound on the keys that expiry, eviction and clients have removed on the involved nodes since
-    /// the action began. The flag is `false` if a node's statistics do not cover that entire time.
-    async fn allowance(&self, pool: &ConnectionPool, cluster: &ClusterName, owner: &Node) -> (Allowance, bool) {
-        let mut pending = vec![self.node_allowance(pool, cluster, owner)];
-        for (node, _) in &self.nodes {
-            if node.id != owner.id {
-                pending.push(self.node_allowance(pool, cluster, node));
-            }
+    /// the action began, or `None` if the statistics of `owner` or another node do not cover that entire time.
+    async fn allowance(&self, pool: &ConnectionPool, cluster: &ClusterName, owner: &NodeId) -> Option<Allowance> {
+        self.counters(owner)?;
+        let mut pending = Vec::new();
+        for (node, earlier) in &self.nodes {
+            pending.push(async move {
+                let conn = pool.shared(cluster, node).await.ok()?;
+                Counters::read(&conn).await.ok()?.since(Some(earlier))?.allowance(&conn).await
+            });
         }
-        let mut sum = Allowance::default();
-        let mut all_complete = true;
-        for result in join_all(pending).await {
-            let (allowance, is_complete) = result.unwrap_or_default();
-            sum = sum.plus(allowance);
-            all_complete &= is_complete;
-        }
-        (sum, all_complete)
-    }
-
-    async fn node_allowance(
-        &self,
-        pool: &ConnectionPool,
-        cluster: &ClusterName,
-        node: &Node,
-    ) -> Result<(Allowance, bool), NodeError> {
-        let conn = pool.shared(cluster, node).await?;
-        Counters::read(&conn).await?.allowance_since(self.counters(&node.id), &conn).await
-    }
-
-    /// Estimates how many keys expiry, eviction and clients have removed since this baseline, from the nodes'
-    /// average rates before it. Assumes that each deleting command removes one key.
-    ///
-    /// The estimate adds up the rates of all nodes, because client traffic moves with the slots to a target that may
-    /// have been idle before.
-    pub(super) async fn estimate_removals(&self, conn: &Connection) -> Result<Allowance, NodeError> {
-        let seconds = (self.recorded_at.elapsed() + BURST_MARGIN).as_secs();
-        let mut estimate = 0_u64;
-        for (_, counters) in &self.nodes {
-            let calls = counters.classify_calls(conn).await?.into_iter();
-            let deletes = calls.filter_map(|(_, calls, can_delete)| can_delete?.then_some(calls));
-            let total = deletes.fold(counters.removed, u64::saturating_add);
-            let share = total.saturating_mul(seconds).div_ceil(counters.uptime_seconds.max(seconds));
-            estimate = estimate.saturating_add(share);
-        }
-        Ok(Allowance { keys: estimate, commands: 0 })
+        join_all(pending).await.into_iter().try_fold(Allowance::default(), |sum, node| Some(sum.plus(node?)))
     }
 }
 
@@ -282,7 +185,7 @@ fn has_write_flag(reply: &Value) -> Option<bool> {
 }
 
 impl Counters {
-    pub(super) async fn read(conn: &Connection) -> Result<Self, NodeError> {
+    async fn read(conn: &Connection) -> Result<Self, NodeError> {
         let queries = ["server", "stats", "commandstats"].map(|section| command(&["INFO", section]));
         let mut info = String::new();
         for reply in conn.pipeline(queries.into(), conn.timeout()).await? {
@@ -297,42 +200,25 @@ impl Counters {
         });
         Ok(Self {
             run_id: field(&info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?.to_owned(),
-            uptime_seconds: counter("uptime_in_seconds"),
             removed: REMOVAL_COUNTERS.into_iter().map(counter).fold(0, u64::saturating_add),
             rejected_writes: counter("unexpected_error_replies"),
             calls: calls.collect(),
         })
     }
 
-    /// Returns an upper bound on the keys that this server has removed since `earlier`. The flag is `false` if the
-    /// statistics do not cover that entire time.
-    pub(super) async fn allowance_since(
-        &self,
-        earlier: Option<&Self>,
-        conn: &Connection,
-    ) -> Result<(Allowance, bool), NodeError> {
-        let increase = self.since(earlier);
-        let mut is_complete = increase.is_some();
-        let counters = increase.as_ref().unwrap_or(self);
+    /// Returns an upper bound on the keys that the counted events have removed, or `None` if the server does not report
+    /// the flags of a command.
+    async fn allowance(mut self, conn: &Connection) -> Option<Allowance> {
+        self.calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));
+        let queries = self.calls.keys().map(|name| command(&["COMMAND", "INFO", name])).collect();
+        let replies = conn.pipeline(queries, conn.timeout()).await.ok()?;
         let mut commands = 0_u64;
-        for (name, calls, can_delete) in counters.classify_calls(conn).await? {
-            is_complete &= can_delete.is_some();
-            if can_delete != Some(false) {
+        for ((name, calls), reply) in self.calls.into_iter().zip(replies) {
+            if has_write_flag(&reply.ok()?)? {
                 commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(calls) };
             }
         }
-        Ok((Allowance { keys: counters.removed, commands }, is_complete))
-    }
-
-    /// Returns `(name, number of calls, can delete keys)` for each executed command that is not in
-    /// `NON_DELETING_WRITES`. The last value is `None` if the server does not report the command's flags.
-    async fn classify_calls(&self, conn: &Connection) -> Result<Vec<(String, u64, Option<bool>)>, NodeError> {
-        let mut calls = self.calls.clone();
-        calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));
-        let queries = calls.keys().map(|name| command(&["COMMAND", "INFO", name])).collect();
-        let replies = conn.pipeline(queries, conn.timeout()).await?;
-        let flags = replies.into_iter().map(|reply| reply.ok().as_ref().and_then(has_write_flag));
-        Ok(calls.into_iter().zip(flags).map(|((name, calls), is_write)| (name, calls, is_write)).collect())
+        Some(Allowance { keys: self.removed, commands })
     }
 
     /// Returns the increase since `earlier`, or `None` if the server has restarted or reset its statistics.
@@ -350,12 +236,12 @@ impl Counters {
 }
 
 impl Allowance {
-    pub(super) const fn plus(self, other: Self) -> Self {
+    const fn plus(self, other: Self) -> Self {
         Self { keys: self.keys.saturating_add(other.keys), commands: self.commands.saturating_add(other.commands) }
     }
 
     /// Returns the minimum number of lost keys, given the decrease in the key count of each slot.
-    pub(super) fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
+    fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
         decreases.sort_unstable();
         let emptied = usize::try_from(self.commands).unwrap_or(usize::MAX);
         decreases.iter().rev().skip(emptied).sum::<u64>().saturating_sub(self.keys)

@@ -1,9 +1,11 @@
 //! Executes each kind of plan action and checks that no keys were lost.
 
+pub(super) mod arrivals;
 pub(super) mod assign;
 pub(super) mod atomic;
 pub(super) mod classic;
+pub(super) mod completion;
 pub(super) mod former_primary;
 pub(super) mod loss_check;
-pub(super) mod moved_keys;
+pub(super) mod transit;
 pub(super) mod roles;

@@ -133,6 +133,14 @@ pub enum ConnectionError {
     /// The Raft leader term in which the connection was opened has ended.
     #[error("this member is no longer the leader")]
     SteppedDown,
+    /// The leader of a later Raft term is connected to the server. No command was sent.
+    #[error("the leader of the later term {term} is connected to {address}")]
+    LaterTerm {
+        /// The server's `host:port`.
+        address: String,
+        /// The other leader's term.
+        term: u64,
+    },
     /// The server returned an error reply.
     #[error("{address} replied: {reply}")]
     Server {
@@ -148,7 +156,7 @@ impl ConnectionError {
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::Lost { .. } | Self::Timeout { .. } => true,
+            Self::Unreachable { .. } | Self::Lost { .. } | Self::Timeout { .. } | Self::LaterTerm { .. } => true,
             Self::Server { reply, .. } => reply.is_transient(),
             Self::Address { .. } | Self::Denied { .. } | Self::OtherNode { .. } | Self::SteppedDown => false,
         }

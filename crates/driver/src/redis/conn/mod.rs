@@ -1,6 +1,6 @@
 //! Connections to Redis and Valkey servers.
 
-pub(super) mod acl;
+pub(super) mod fence;
 pub(super) mod connection;
 pub(super) mod error;
 mod outages;

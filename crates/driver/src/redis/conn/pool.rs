@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures::future::join_all;
 use slotkeeper_core::domain::{Address, ClusterName, Host, Node, NodeId, Topology};
 use tokio::sync::watch;
+use tracing::warn;
 
-use super::acl::{TermUser, install_user};
 use super::connection::{Connection, format_address};
 use super::error::ConnectionError;
+use super::fence::Fence;
 use super::outages::Outages;
+use crate::Lease;
 use crate::redis::capabilities::CapabilityCache;
-use crate::redis::config::{Credentials, Settings};
+use crate::redis::config::Settings;
 
 /// The cluster and the server's `host:port`.
 type Key = (Option<ClusterName>, String);
@@ -26,7 +29,7 @@ pub struct ConnectionPool {
     pub(crate) outages: Outages,
 }
 
-/// The connections and ACL users of the current Raft leader term. They are dropped when the leader steps down.
+/// The connections of the current Raft leader term. They are dropped when the leader steps down.
 #[derive(Debug)]
 struct Term {
     ended: watch::Sender<bool>,
@@ -34,11 +37,8 @@ struct Term {
     idle: BTreeMap<Key, Vec<Connection>>,
     /// The current node addresses of each cluster that has had a rollout.
     addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,
-    /// This term's ACL user for each cluster in which fencing has finished. New connections authenticate as this user.
-    users: BTreeMap<ClusterName, TermUser>,
-    /// This term's ACL user for each cluster in which fencing has started. It is kept so that a retry uses the same
-    /// password.
-    pending_users: BTreeMap<ClusterName, TermUser>,
+    /// The fence that applies to each new connection of a cluster.
+    fences: BTreeMap<ClusterName, Fence>,
 }
 
 impl Term {
@@ -48,8 +48,7 @@ impl Term {
             shared: BTreeMap::new(),
             idle: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            users: BTreeMap::new(),
-            pending_users: BTreeMap::new(),
+            fences: BTreeMap::new(),
         }
     }
 }
@@ -171,49 +170,42 @@ impl ConnectionPool {
         self.dial(Some(cluster), &node.host, node.port).await
     }
 
-    /// Returns the credentials for `node`: this Raft term's ACL user if the cluster has one (`fence_with_acl`),
-    /// otherwise the configured credentials.
-    #[must_use]
-    pub fn credentials(&self, cluster: &ClusterName, node: &Node) -> Option<Credentials> {
-        let user = self.user(cluster).map(|user| user.credentials);
-        user.or_else(|| self.settings.access(&node.host, node.port).0.cloned())
-    }
-
-    /// Returns whether the driver uses a per-term ACL user in `cluster`.
-    pub(crate) fn is_fenced(&self, cluster: &ClusterName) -> bool {
-        self.user(cluster).is_some()
-    }
-
-    /// Returns the ACL user for a cluster and term, generating its password on first use.
-    pub(crate) fn term_user(&self, cluster: &ClusterName, in_term: u64) -> TermUser {
+    /// Fences former leaders on all nodes that are reachable now. Any other node is fenced before it is used.
+    ///
+    /// # Errors
+    /// Fails if the lease has expired or a later leader is connected to a node.
+    pub(crate) async fn fence(
+        &self,
+        cluster: &ClusterName,
+        topology: &Topology,
+        lease: &Lease,
+    ) -> Result<(), ConnectionError> {
+        let fence = Fence::new(&topology.cluster_id, lease);
         self.locked(|term| {
-            let existing = term.pending_users.get(cluster).filter(|user| user.is_of(in_term)).cloned();
-            existing.unwrap_or_else(|| {
-                let user = TermUser::new(cluster, in_term);
-                term.pending_users.insert(cluster.clone(), user.clone());
-                user
-            })
-        })
-    }
-
-    /// Authenticates as `user` in `cluster` for the rest of the term.
-    pub(crate) fn switch_user(&self, cluster: &ClusterName, user: TermUser) {
-        self.locked(|term| {
-            let name = user.credentials.username.clone();
-            let before = term.users.insert(cluster.clone(), user);
-            if before.is_some_and(|before| before.credentials.username == name) {
-                return;
+            let name = fence.name();
+            if term.fences.insert(cluster.clone(), fence).is_none_or(|previous| previous.name() != name) {
+                term.shared.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
+                term.idle.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
             }
-            term.shared.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
-            term.idle.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
         });
+        let mut connections = Vec::new();
+        for node in topology.nodes() {
+            connections.push(self.shared_at(Some(cluster), &node.host, node.port));
+        }
+        for error in join_all(connections).await.into_iter().filter_map(Result::err) {
+            if matches!(error, ConnectionError::SteppedDown | ConnectionError::LaterTerm { .. }) {
+                return Err(error);
+            }
+            warn!(%cluster, term = lease.term(), %error, "could not fence node; deferring until it is used");
+        }
+        Ok(())
     }
 
-    /// Opens a connection outside the pool with the configured credentials, never with a per-term ACL user.
+    /// Opens a connection outside the pool for queries. It is not fenced.
     ///
     /// # Errors
     /// Fails if the connection cannot be established.
-    pub async fn dial_as_configured(&self, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
+    pub async fn dial_unfenced(&self, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
         let ended = self.locked(|term| term.ended.subscribe());
         Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await
     }
@@ -226,22 +218,12 @@ impl ConnectionPool {
     }
 
     async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
-        let ended = self.locked(|term| term.ended.subscribe());
-        let Some(user) = cluster.and_then(|cluster| self.user(cluster)) else {
-            return Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await;
-        };
-        match Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended.clone()).await {
-            // The server lacks this term's ACL user: it was unreachable during fencing, or lost its users in a restart.
-            Err(ConnectionError::Denied { .. }) => {
-                install_user(&self.dial_as_configured(host, port).await?, &user).await?;
-                Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended).await
-            }
-            result => result,
+        let fence = cluster.and_then(|cluster| self.locked(|term| term.fences.get(cluster).cloned()));
+        let conn = self.dial_unfenced(host, port).await?;
+        if let Some(fence) = fence {
+            fence.apply(&conn, self.settings.connect_timeout).await?;
         }
-    }
-
-    fn user(&self, cluster: &ClusterName) -> Option<TermUser> {
-        self.locked(|term| term.users.get(cluster).cloned())
+        Ok(conn)
     }
 
     fn locked<T>(&self, f: impl FnOnce(&mut Term) -> T) -> T {

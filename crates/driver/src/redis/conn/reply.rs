@@ -62,6 +62,11 @@ pub(crate) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim_end)
 }
 
+/// Returns the value of `name=value` in a line of `CLIENT LIST`.
+pub(crate) fn client_field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+}
+
 /// Quotes, escapes and truncates a binary key for use in messages.
 pub(crate) fn format_key(key: &[u8]) -> String {
     const MAX_BYTES: usize = 128;

@@ -23,7 +23,7 @@ use crate::Job;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply};
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, number, text};
+use crate::redis::conn::reply::{client_field, command, number, text};
 use crate::redis::deadline::{deadline_check, deadline_ms, pipeline_asking};
 use crate::redis::hints::format_slots;
 use crate::redis::migration_state::{InDoubtSlot, InDoubtSlots, locked};
@@ -405,17 +405,17 @@ async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(
     let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
     let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;
     let is_older = |line: &&str| {
-        let id = field_of(line, "id").and_then(|id| id.parse::<u64>().ok());
+        let id = client_field(line, "id").and_then(|id| id.parse::<u64>().ok());
         newest.is_none_or(|newest| id.is_some_and(|id| id < newest))
     };
     let is_from =
-        |line: &&str| field_of(line, "addr").and_then(|address| address.rsplit_once(':')).map(|(ip, _)| ip) == from;
+        |line: &&str| client_field(line, "addr").and_then(|address| address.rsplit_once(':')).map(|(ip, _)| ip) == from;
     let restoring: Vec<&str> = clients.lines().filter(|line| is_restore_client(line)).filter(is_older).collect();
     let is_known = restoring.iter().any(is_from);
     let kills: Vec<Cmd> = restoring
         .into_iter()
         .filter(|line| !is_known || is_from(line))
-        .filter_map(|line| field_of(line, "id"))
+        .filter_map(|line| client_field(line, "id"))
         .map(|id| command(&["CLIENT", "KILL", "ID", id]))
         .collect();
     for reply in conn.pipeline(kills, conn.timeout()).await? {
@@ -432,13 +432,9 @@ async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(
 /// Returns whether a `CLIENT LIST` line belongs to a `MIGRATE` connection. Either its last command was a restore, or it
 /// has buffered input and has run nothing except `AUTH` and `SELECT`.
 fn is_restore_client(line: &str) -> bool {
-    let last = field_of(line, "cmd").unwrap_or_default().to_lowercase();
+    let last = client_field(line, "cmd").unwrap_or_default().to_lowercase();
     let is_starting = ["null", "auth", "select"].contains(&last.as_str());
-    last == "restore-asking" || is_starting && field_of(line, "qbuf").is_some_and(|bytes| bytes != "0")
-}
-
-fn field_of<'a>(line: &'a str, name: &str) -> Option<&'a str> {
-    line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+    last == "restore-asking" || is_starting && client_field(line, "qbuf").is_some_and(|bytes| bytes != "0")
 }
 
 /// Deletes keys in a `MIGRATING` or `IMPORTING` slot. The server rejects the deletes if they arrive late, so that they

@@ -16,6 +16,8 @@ use tokio::time::sleep;
 use super::compare::dump_key;
 use super::in_doubt::{self, GuardOutcome, MigrateGuard};
 use super::listing::{BYTES_MAX, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
+use crate::redis::actions::transit::Transit;
+use crate::redis::confirm::{Replicas, Reservation, WINDOW_KEYS, Window, window_share};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -49,6 +51,8 @@ pub(crate) enum SlotOutcome {
 pub(crate) struct KeyMigrator<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
     pub(crate) in_doubt: &'a InDoubtSlots,
+    pub(crate) window: &'a Window,
+    pub(crate) transit: &'a Transit,
     pub(crate) job: &'a Job,
     pub(crate) source: &'a NodeProbe,
     pub(crate) target: &'a NodeProbe,
@@ -167,8 +171,9 @@ impl KeyMigrator<'_> {
             Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(conn).await?.unwrap_or(NODE_TIMEOUT_MS),
             _ => NODE_TIMEOUT_MS,
         };
+        let share_max = if self.replicas().is_empty() { u64::MAX } else { WINDOW_KEYS };
         while !batches.is_empty() {
-            let group = next_group(&mut batches, outcomes, sizer);
+            let group = next_group(&mut batches, outcomes, sizer, share_max);
             if group.is_empty() {
                 break;
             }
@@ -210,13 +215,6 @@ impl KeyMigrator<'_> {
                     MigrateErrorKind::Unknown | MigrateErrorKind::Retry => {
                         outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&error_reply)));
                     }
-                    // Retry a failed login if per-term ACL users are enabled. The target loses that user when it
-                    // restarts, and the next probe creates it again.
-                    MigrateErrorKind::Denied
-                        if !error_reply.text().contains("NOPERM") && self.pool.is_fenced(&self.job.cluster) =>
-                    {
-                        outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&error_reply)));
-                    }
                     MigrateErrorKind::Denied => {
                         outcomes.insert(batch.slot, SlotOutcome::Blocked(self.describe_error(&error_reply)));
                     }
@@ -243,11 +241,13 @@ impl KeyMigrator<'_> {
         let bytes = group.iter().map(KeyBatch::bytes).sum();
         let wait_ms: u64 = group.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
         self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
+        let reservation = self.reserve(group).await?;
         self.job.lease.held().await;
         let commands = group.iter().map(|batch| self.migrate(target, batch, node_timeout_ms, false)).collect();
         let started = Instant::now();
         let rtt = conn.rtt();
         let replies = conn.pipeline(commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
+        drop(reservation);
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;
@@ -261,6 +261,20 @@ impl KeyMigrator<'_> {
         let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
         sizer.record(BatchSample { commands, weight, elapsed, rtt }, stats);
         Ok(replies)
+    }
+
+    fn replicas(&self) -> Replicas<'_> {
+        Replicas::of(self.pool, self.job, self.target)
+    }
+
+    /// Waits until the target's window has room for `batches`. A target without replicas needs no window.
+    async fn reserve(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
+        let replicas = self.replicas();
+        let share = batches.iter().map(|batch| window_share(batch.keys.len(), batch.bytes())).sum();
+        let reservation = if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, share).await?) };
+        let confirmed = reservation.as_ref().map(|reservation| &*reservation.confirmed);
+        self.transit.record(self.job, self.target, confirmed, batches);
+        Ok(reservation)
     }
 
     fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
@@ -293,7 +307,7 @@ impl KeyMigrator<'_> {
         if replace {
             migrate.arg("REPLACE");
         }
-        if let Some(credentials) = self.pool.credentials(&self.job.cluster, to) {
+        if let Some(credentials) = self.pool.settings().access(&to.host, to.port).0 {
             match &credentials.username {
                 Some(username) => migrate.arg("AUTH2").arg(username).arg(credentials.password.expose()),
                 None => migrate.arg("AUTH").arg(credentials.password.expose()),
@@ -330,14 +344,16 @@ fn classify(error_reply: &ErrorReply) -> MigrateErrorKind {
 }
 
 /// Takes the keys for the next `MIGRATE` pipeline from the front of `batches`: either some keys of one slot, or the
-/// keys of several small slots.
+/// keys of several small slots that together take at most `share_max` of the window.
 fn next_group(
     batches: &mut VecDeque<KeyBatch>,
     outcomes: &BTreeMap<Slot, SlotOutcome>,
     sizer: &BatchSizer,
+    share_max: u64,
 ) -> Vec<KeyBatch> {
     let mut group = Vec::new();
     let mut group_weight = 0;
+    let mut group_share = 0;
     while let Some(batch) = batches.front_mut() {
         // Skip the remaining keys of a slot that has failed.
         if matches!(outcomes.get(&batch.slot), Some(SlotOutcome::Retry(_) | SlotOutcome::Blocked(_))) {
@@ -345,10 +361,11 @@ fn next_group(
             continue;
         }
         let (count, weight) = batch.next_size(sizer.weight_max());
-        if !group.is_empty() && group_weight + weight > sizer.group_weight_max() {
+        group_weight += weight;
+        group_share += window_share(count, batch.keys[..count].iter().map(|key| key.bytes).sum());
+        if !group.is_empty() && (group_weight > sizer.group_weight_max() || group_share > share_max) {
             break;
         }
-        group_weight += weight;
         group.push(batch.take(count));
         if batch.keys.is_empty() {
             batches.pop_front();
@@ -417,9 +434,13 @@ impl KeyMigrator<'_> {
             self.sent.fetch_add(u64::from(!equal.is_empty()), Ordering::Relaxed);
             return Ok(None);
         }
+        let reservation = self.reserve(std::slice::from_ref(batch)).await?;
+        self.job.lease.held().await;
         let replace = self.migrate(target, batch, node_timeout_ms, true);
         let wait = conn.timeout() + Duration::from_millis(4 * migrate_timeout_ms(batch.bytes(), node_timeout_ms));
-        Ok(match conn.request(&replace, wait).await? {
+        let reply = conn.request(&replace, wait).await?;
+        drop(reservation);
+        Ok(match reply {
             Ok(reply) => {
                 self.record_progress(batch, &reply);
                 None

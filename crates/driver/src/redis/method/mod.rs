@@ -42,14 +42,14 @@ impl ProbedServer {
 
     /// Probes a server on a dedicated connection, including whether it accepts writes.
     async fn connect(pool: &ConnectionPool, address: &Address) -> Result<Self, ConnectionError> {
-        let conn = pool.dial_as_configured(&address.host, address.port).await?;
+        let conn = pool.dial_unfenced(&address.host, address.port).await?;
         let mut server = Self::read(pool, &conn, address.clone()).await?;
         probe::probe_writes(&conn, &mut server.capabilities).await?;
         Ok(server)
     }
 
     async fn check_login(&self, pool: &ConnectionPool, server: &Address, commands: &[&str]) -> Result<(), Unmet> {
-        let conn = pool.dial_as_configured(&self.address.host, self.address.port).await;
+        let conn = pool.dial_unfenced(&self.address.host, self.address.port).await;
         let conn = conn.map_err(|error| Unmet::Unknown(error.to_string()))?;
         probe::check_login(pool.settings(), &conn, &self.address, server, commands).await
     }

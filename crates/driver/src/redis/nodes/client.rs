@@ -48,7 +48,7 @@ impl<'a> NodeClient<'a> {
 
     /// Opens a private connection to the server and selects `database` on it.
     pub async fn connect_to_database(&self, database: u32) -> Result<Connection, NodesError> {
-        let link = self.links.dial_as_configured(&self.address.host, self.address.port).await;
+        let link = self.links.dial_unfenced(&self.address.host, self.address.port).await;
         let link = link.map_err(|error| to_nodes_error(&error))?;
         let args = ["SELECT", &database.to_string()];
         self.check_reply(link.request(&command(&args), self.timeout).await, &args)?;
@@ -61,8 +61,7 @@ impl<'a> NodeClient<'a> {
         })
     }
 
-    /// Runs a command that changes the server, after confirming that this controller is still the leader. With
-    /// `fence_with_acl`, the command runs as this Raft term's ACL user.
+    /// Runs a command that changes the server, after confirming that this controller is still the leader.
     pub async fn execute(
         &self,
         guard: &LeaseGuard,

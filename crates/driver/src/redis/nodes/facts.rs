@@ -12,7 +12,7 @@ pub(super) const SETTINGS: [&str; 4] =
 
 /// The commands needed to migrate slots and change roles, with sample arguments for `ACL DRYRUN`. Includes those that
 /// `MIGRATE` runs on the target. Commands that a server does not support are ignored.
-pub(super) const REQUIRED_COMMANDS: [&str; 23] = [
+pub(super) const REQUIRED_COMMANDS: [&str; 24] = [
     "CLUSTER NODES",
     "CLUSTER SETSLOT 0 STABLE",
     "CLUSTER GETKEYSINSLOT 0 1",
@@ -30,6 +30,7 @@ pub(super) const REQUIRED_COMMANDS: [&str; 23] = [
     "EVAL return 0",
     "TIME",
     "UNLINK k",
+    "CLIENT SETNAME k",
     "CLIENT LIST",
     "CLIENT KILL ID 0",
     "SELECT 0",
@@ -50,6 +51,7 @@ pub(super) fn command_of(words: &str) -> String {
 pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeFacts {
     let number = |name: &str| field(info, name).and_then(|text| text.parse().ok());
     let flag = |name: &str| field(info, name) == Some("1");
+    let setting = |name: &str| settings.get(name).map(String::as_str);
     let is_replica = field(info, "role") == Some("slave");
     let (server, version) = match field(info, "valkey_version") {
         Some(version) => ("valkey", Some(version)),
@@ -71,7 +73,7 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeF
         offset: offset.unwrap_or(0),
         link_up: is_replica.then(|| field(info, "master_link_status") == Some("up")),
         link_lost_ms: link_lost_ms(info),
-        durability: durability(flag("aof_enabled"), settings),
+        durability: durability(flag("aof_enabled"), setting("appendfsync"), setting("save")),
         replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),
         node_timeout_ms: settings.get("cluster-node-timeout").and_then(|value| value.parse().ok()),
         unknown: unknown(info, settings),
@@ -109,9 +111,9 @@ pub(super) fn databases(info: &str) -> BTreeMap<u32, u64> {
     databases.collect()
 }
 
-fn durability(aof_enabled: bool, settings: &BTreeMap<&'static str, String>) -> Durability {
-    let setting = |name: &str| settings.get(name).map(String::as_str);
-    match (aof_enabled, setting("appendfsync"), setting("save")) {
+/// Derives the persistence level from the settings `appendfsync` and `save`, which are `None` if they are unknown.
+pub(in super::super) fn durability(aof_enabled: bool, appendfsync: Option<&str>, save: Option<&str>) -> Durability {
+    match (aof_enabled, appendfsync, save) {
         (true, None, _) | (false, _, None) => Durability::Unknown,
         (true, Some("always"), _) => Durability::Always,
         (true, Some("no"), _) => Durability::System,
@@ -173,7 +175,8 @@ mod tests {
             (false, vec![("save", "")], Durability::None),
             (false, vec![], Durability::Unknown),
         ] {
-            assert_eq!(durability(aof_enabled, &settings(&pairs)), expected, "{aof_enabled} {pairs:?}");
+            let info = format!("aof_enabled:{}", u8::from(aof_enabled));
+            assert_eq!(of(&info, &settings(&pairs)).durability, expected, "{aof_enabled} {pairs:?}");
         }
     }
 

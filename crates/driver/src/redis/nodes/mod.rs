@@ -22,7 +22,7 @@ use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, S
 use tokio::time::timeout;
 
 use self::client::NodeClient;
-pub(super) use self::facts::link_lost_ms;
+pub(super) use self::facts::{durability, link_lost_ms};
 pub(super) use self::vitals::read_vitals;
 use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
@@ -99,10 +99,6 @@ impl Servers {
 impl NodeAdmin for Servers {
     fn big_key_bytes(&self) -> u64 {
         self.links.settings().big_key_bytes
-    }
-
-    fn are_fenced(&self) -> bool {
-        self.links.settings().fence_with_acl
     }
 
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {

@@ -9,6 +9,8 @@ use redis::cmd;
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, Server, key_in};
+use crate::Job;
+use crate::redis::{ConnectionPool, Settings, probe_primary};
 
 const KEYS: usize = 12;
 /// `AT_STEP[n]` is the slot whose migration stops after step `n`.
@@ -102,16 +104,19 @@ async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
+    let target = topology.shards.iter().find(|shard| shard.id == cluster.shard(2)).unwrap();
+    let pool = ConnectionPool::new(Settings::default());
+    let checkpoint = probe_primary(&pool, None, target, &target.primary.id, &[]).await.unwrap().checkpoint;
+    let job = Job { resumed: true, checkpoint: Some(checkpoint), ..job };
     prepare_all_steps(&cluster, 0, 2);
     let promoted = cluster.fail_over(2);
     cluster.execute(&job).await.unwrap();
+    // Another leader moved the keys, so this one cannot tell whether the replica had them all.
+    let report = job.progress.pending_data_loss().expect("the possible loss is reported");
     let [before, after] = [2, promoted].map(|index: usize| cluster.servers[index].port);
     let failover = format!("127.0.0.1:{before} failed over to 127.0.0.1:{after}");
-    let warning = format!(
-        "action a-1: slots 600-606: the target {failover} during the migration; \
-         keys that had not reached its replica are lost"
-    );
-    assert_eq!(job.progress.warning(), Some(warning), "expected a warning although another driver opened the slots");
+    assert!(report.evidence.message.starts_with(&failover), "{}", report.evidence);
+    assert_eq!(report.slots.to_string(), "602-606");
     assert_moved(&cluster, promoted);
 }
 test_on!(target_failover_after_each_step_keeps_keys: redis7, redis8, valkey);
@@ -131,7 +136,7 @@ async fn restart_with_aof_after_each_step_keeps_keys(flavor: Flavor) {
         cluster.servers[0].restart();
         cluster
     });
-    let (new_driver, settings) = (super::fixture::driver, crate::redis::Settings::default());
+    let (new_driver, settings) = (super::fixture::driver, Settings::default());
     let result = crate::Driver::execute(&new_driver(settings), &job).await;
     let cluster = restart.join().unwrap();
     result.unwrap();

@@ -193,10 +193,10 @@ async fn repair_takes_no_slot_from_unreachable_unknown_node() {
     );
 }
 
-/// The topology lists the slot's owner as a replica, and a repair does not collect keys from replicas. The owner would
-/// therefore delete its keys if the repair assigned the slot to another node.
+/// The topology lists the slot's owner as a replica. The owner would delete its keys if the repair assigned the slot
+/// to another node without migrating them first.
 #[tokio::test(flavor = "multi_thread")]
-async fn repair_takes_no_slot_from_primary_listed_as_replica() {
+async fn repair_migrates_keys_from_primary_listed_as_replica() {
     let cluster = cluster_with_key_on_server_3().await;
     let mut topology = cluster.topology();
     let (owner, misplaced) = (cluster.shard(0), cluster.shard(3));
@@ -204,10 +204,9 @@ async fn repair_takes_no_slot_from_primary_listed_as_replica() {
     let misplaced = topology.shards.remove(index).primary;
     topology.shards.iter_mut().find(|shard| shard.id == owner).unwrap().replicas.push(misplaced);
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner };
-    let reason = cluster.wait_reason(&cluster.job_for(&Arc::new(topology), repair)).await;
-    assert!(reason.contains("is not the primary of its shard"), "{reason}");
-    cluster.assert_owned(SLOT, 3);
-    assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
+    cluster.execute(&cluster.job_for(&Arc::new(topology), repair)).await.unwrap();
+    cluster.assert_owned(SLOT, 0);
+    assert_eq!(cluster.servers[0].keys_in(SLOT), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

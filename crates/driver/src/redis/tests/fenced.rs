@@ -1,16 +1,14 @@
-//! Leases and per-term ACL users prevent a deposed leader from adding or removing nodes.
+//! Leases and fencing prevent a deposed leader from changing the servers.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
-use slotkeeper_core::domain::{Address, ClusterName, Node, NodeState};
+use slotkeeper_core::domain::{Address, Node};
+use slotkeeper_test_support::{Flavor, test_on};
 
-use super::fixture::{Cluster, Server, driver, topology_from};
-use super::forbidden_commands::parse;
+use super::fixture::{Cluster, Server, driver};
 use crate::nodes::{Candidate, LeaseGuard, NodesError};
-use crate::redis::{Credentials, Failpoints, Redis, Secret, Settings};
+use crate::redis::{ConnectionError, ConnectionPool, Credentials, Failpoints, Redis, Secret, Settings};
 use crate::{Driver as _, Lease};
 
 fn address(server: &Server) -> Address {
@@ -24,15 +22,6 @@ fn lease_guard(cluster: &Cluster, lease: Lease) -> LeaseGuard {
 /// How many nodes each server knows, itself included.
 fn known_node_counts(servers: &[Server]) -> Vec<usize> {
     servers.iter().map(|server| server.text(&["CLUSTER", "NODES"]).lines().count()).collect()
-}
-
-/// Creates an admin user on the servers and returns settings that use it for ACL fencing.
-fn fencing_settings<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Settings {
-    for server in servers {
-        server.call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
-    }
-    let admin = Credentials { username: Some("admin".to_owned()), password: Secret::new("canary") };
-    Settings { credentials: Some(admin), fence_with_acl: true, ..Settings::default() }
 }
 
 /// Returns a driver and a lease that expires when the driver reaches `failpoint`.
@@ -101,12 +90,11 @@ async fn expired_lease_prevents_adding_and_removing_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acl_fence_prevents_adding_and_removing_nodes() {
+async fn fence_prevents_adding_and_removing_nodes() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let (topology, new_node) = (cluster.topology(), Server::start(&[]));
-    let settings = fencing_settings(cluster.servers.iter().chain([&new_node]));
-    let (old, new) = (driver(settings.clone()), driver(settings));
-    // Both leases appear valid, so only the ACL fence can stop the old leader.
+    let (old, new) = (driver(Settings::default()), driver(Settings::default()));
+    // Both leases appear valid, so only the fence can stop the old leader.
     let (lease, next) = (Lease::new(4, || true), Lease::new(5, || true));
     old.fence(&cluster.name, &topology, &lease).await.unwrap();
     let candidate = old.nodes().unwrap().inspect(&topology, &address(&new_node), &[]).await.unwrap();
@@ -125,40 +113,63 @@ async fn acl_fence_prevents_adding_and_removing_nodes() {
         (known_node_counts(&cluster.servers), known_node_counts(std::slice::from_ref(&new_node))),
         (vec![4; 4], vec![1])
     );
-    assert!(!format!("{:?}", new_node.call(&["ACL", "USERS"])).contains("-t4"));
 
     new.nodes().unwrap().admit(&new_guard, &topology, &candidate, None).await.unwrap();
     cluster.wait("all nodes know the new node", || known_node_counts(&cluster.servers) == [5; 4]);
     new.nodes().unwrap().forget(&new_guard, &topology, &leaving).await.unwrap();
     cluster.wait("the removed node is forgotten", || known_node_counts(&cluster.servers[..3]) == [4; 3]);
-    // Fencing again in the same term must not change the user. Sort the reply, because servers list subcommands in hash
-    // table order.
-    let users = || {
-        let user = format!("{:?}", cluster.servers[0].call(&["ACL", "GETUSER", "slotkeeper-live-t5"]));
-        let words = user.split(|c: char| !c.is_alphanumeric() && !"|+-@~*&".contains(c)).map(str::to_owned);
-        let mut words: Vec<String> = words.collect();
-        words.sort();
-        words
-    };
-    let first = users();
+    // Fencing again in the same term keeps that term's connections.
+    let before = leader_connections(&cluster.servers[0]);
     new.fence(&cluster.name, &topology, &new_guard.lease).await.unwrap();
-    assert_eq!(users(), first);
+    assert_eq!(leader_connections(&cluster.servers[0]), before);
 }
 
-/// An unrelated server without the controller's ACL user now listens on a lost node's address. It must not make fencing
-/// fail.
+/// Returns the ID and the name of each named connection.
+fn leader_connections(server: &Server) -> Vec<String> {
+    let clients = server.text(&["CLIENT", "LIST"]);
+    let is_identity = |word: &&str| word.starts_with("id=") || word.starts_with("name=");
+    let named = clients.lines().filter(|line| line.contains("name=slotkeeper:"));
+    named.map(|line| line.split(' ').filter(is_identity).collect::<Vec<_>>().join(" ")).collect()
+}
+
+/// The old leader has checked its lease and stalls before it sends a claim. The new leader may have ended meanwhile.
+async fn stalled_command_does_not_reach_the_server(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    let topology = cluster.topology();
+    let old = ConnectionPool::new(Settings::default());
+    let is_leader = Arc::new(AtomicBool::new(true));
+    let lease = Lease::new(4, {
+        let is_leader = Arc::clone(&is_leader);
+        move || is_leader.load(Ordering::Relaxed)
+    });
+    old.fence(&cluster.name, &topology, &lease).await.unwrap();
+    let target = topology.nodes().find(|node| node.port == cluster.servers[1].port).unwrap();
+    let conn = old.shared(&cluster.name, target).await.unwrap();
+
+    is_leader.store(false, Ordering::Relaxed);
+    let new = driver(Settings::default());
+    new.fence(&cluster.name, &topology, &Lease::new(5, || true)).await.unwrap();
+    drop(new);
+    cluster.wait("the new leader has disconnected", || leader_connections(&cluster.servers[1]).is_empty());
+    let claim = conn.call(redis::cmd("CLUSTER").arg(&["SETSLOT", "0", "NODE", target.id.as_str()])).await;
+    assert!(matches!(claim, Err(ConnectionError::Lost { .. })), "{claim:?}");
+    assert_eq!(old.shared(&cluster.name, target).await.unwrap_err(), ConnectionError::SteppedDown);
+    cluster.assert_owned(0, 0);
+}
+test_on!(stalled_command_does_not_reach_the_server: redis7, redis8, valkey);
+
+/// A server that cannot be fenced does not stop the others from being used, and receives no command itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn fencing_skips_lost_nodes() {
-    let (cluster, new_node) = (Cluster::start(3, 0, 0, &[]), Server::start(&[]));
-    let settings = fencing_settings(&cluster.servers);
-    for (state, fenced) in [(NodeState::Active, false), (NodeState::Lost, true)] {
-        let mut topology = cluster.topology();
-        let shard = &mut topology.shards[0];
-        let lost = Node { id: new_node.id(), port: new_node.port, state, ..shard.primary.clone() };
-        shard.replicas.push(lost);
-        let result = driver(settings.clone()).fence(&cluster.name, &topology, &Lease::new(4, || true)).await;
-        assert_eq!(result.is_ok(), fenced, "{result:?}");
-    }
+async fn unfenced_server_is_not_used() {
+    let (cluster, other) = (Cluster::start(2, 0, 0, &[]), Server::start(&[]));
+    other.call(&["ACL", "SETUSER", "default", "-client"]);
+    let mut topology = cluster.topology();
+    let node = Node { id: other.id(), port: other.port, ..topology.shards[0].primary.clone() };
+    topology.shards[0].replicas.push(node.clone());
+    let pool = ConnectionPool::new(Settings::default());
+    pool.fence(&cluster.name, &topology, &Lease::new(4, || true)).await.unwrap();
+    let result = pool.shared(&cluster.name, &node).await;
+    assert!(matches!(result, Err(ConnectionError::Denied { .. })), "{result:?}");
 }
 
 /// Returns the error with which Redis 6.2 rejects ACL rules that name an unknown command, if any. It does not validate
@@ -174,53 +185,24 @@ fn redis_6_acl_error(rules: &[&str]) -> Option<String> {
     Some(format!("-ERR Error in ACL SETUSER modifier '{unknown}': Unknown command or category name in ACL\r\n"))
 }
 
-/// Starts a server that emulates `ACL SETUSER` of Redis 6.2. Returns its port and the names of the created users.
-fn start_fake_redis_6() -> (u16, Arc<Mutex<Vec<String>>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, users) = (listener.local_addr().unwrap().port(), Arc::new(Mutex::new(Vec::new())));
-    let created = Arc::clone(&users);
-    std::thread::spawn(move || {
-        for mut client in listener.incoming().map_while(Result::ok) {
-            let (mut bytes, mut chunk) = (Vec::new(), [0; 4096]);
-            while let Ok(count @ 1..) = client.read(&mut chunk) {
-                bytes.extend_from_slice(&chunk[..count]);
-                while let Some((command, used)) = parse(&bytes) {
-                    bytes.drain(..used);
-                    let args: Vec<&str> = command.iter().map(|word| std::str::from_utf8(word).unwrap()).collect();
-                    let reply = match args.as_slice() {
-                        ["ACL", "USERS"] => "*1\r\n$7\r\ndefault\r\n".to_owned(),
-                        ["ACL", "SETUSER", name, rules @ ..] => redis_6_acl_error(rules).unwrap_or_else(|| {
-                            created.lock().unwrap().push((*name).to_owned());
-                            "+OK\r\n".to_owned()
-                        }),
-                        _ => "+OK\r\n".to_owned(),
-                    };
-                    client.write_all(reply.as_bytes()).unwrap();
-                }
-            }
-        }
-    });
-    (port, users)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn redis_6_accepts_the_term_user() {
-    let (port, users) = start_fake_redis_6();
-    let nodes = format!("{} 127.0.0.1:{port}@1 myself,master - 0 0 1 connected 0-16383\n", "a".repeat(40));
-    let driver = driver(Settings { fence_with_acl: true, ..Settings::default() });
-    let (cluster, lease) = (ClusterName::new("live").unwrap(), Lease::new(4, || true));
-    driver.fence(&cluster, &topology_from(&nodes), &lease).await.unwrap();
-    assert_eq!(*users.lock().unwrap(), ["slotkeeper-live-t4"]);
-}
-
 /// Checks both documented variants of the `ACL SETUSER` command.
-#[test]
-fn servers_accept_the_documented_acl() {
+#[tokio::test(flavor = "multi_thread")]
+async fn documented_acl_permits_a_fenced_move() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/how-to/adopt.md")).unwrap();
     let commands = page.lines().map(str::trim_start).filter(|line| line.starts_with("ACL SETUSER slotkeeper "));
     let commands: Vec<Vec<&str>> = commands.map(|line| line.split(' ').collect()).collect();
     let [current, legacy] = commands.as_slice() else { panic!("{commands:?}") };
-    Server::start(&[]).call(current);
+    let cluster = Cluster::start(2, 0, 1, &[]);
+    for server in &cluster.servers {
+        server.call(current);
+    }
+    cluster.servers[0].call(&["SET", "{06S}key", "value"]);
+    let credentials = Credentials { username: Some("slotkeeper".to_owned()), password: Secret::new("PASSWORD") };
+    let driver = driver(Settings { credentials: Some(credentials), ..Settings::default() });
+    let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(0, 0)]);
+    driver.fence(&cluster.name, &job.topology, &job.lease).await.unwrap();
+    driver.execute(&job).await.unwrap();
+    assert_eq!(cluster.servers[3].keys_in(0), 1);
     assert_eq!(redis_6_acl_error(&legacy[3..]), None);
     assert!(redis_6_acl_error(&current[3..]).is_some());
 }

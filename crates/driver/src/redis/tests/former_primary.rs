@@ -5,11 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redis::cmd;
-use slotkeeper_core::domain::{ActionKind, NodeId, Slot};
+use slotkeeper_core::domain::{ActionKind, NodeId, Slot, Topology};
 use slotkeeper_test_support::{Flavor, test_on};
 
-use super::fixture::{Cluster, Server, key_in};
-use crate::{Direction, DriverError, Job};
+use super::fixture::{Cluster, Server, driver, key_in};
+use crate::drift::{self, ExpectedChanges};
+use crate::nodes::Depth;
+use crate::redis::Settings;
+use crate::{Direction, Driver as _, DriverError, Job};
 
 const SOURCE: usize = 0;
 const FORMER: usize = 2;
@@ -95,6 +98,30 @@ async fn rollback_recovers_slots(flavor: Flavor) {
 }
 test_on!(rollback_recovers_slots: redis7, redis8, valkey);
 
+async fn repair_resolves_two_primaries(flavor: Flavor) {
+    let (cluster, job) = split_target_shard(flavor);
+    // The slots belong to the shard, as after a finished action.
+    let mut topology = Topology::clone(&job.topology);
+    topology.table.assign("0-2".parse().unwrap(), Some(&job.action.kind.target().unwrap().clone())).unwrap();
+    let driver = driver(Settings::default());
+    let expected = ExpectedChanges::default();
+    let survey = driver.nodes().unwrap().survey(&topology, Depth::Views).await;
+    let failovers = drift::failovers(&topology, &survey, &expected);
+    assert_eq!(failovers.iter().map(|failover| &failover.to).collect::<Vec<_>>(), [&cluster.servers[PROMOTED].id()]);
+    let shard = topology.shards.iter_mut().find(|shard| shard.id == failovers[0].shard).unwrap();
+    std::mem::swap(&mut shard.primary, &mut shard.replicas[0]);
+    assert!(driver.verify(&topology).await.is_err(), "a rollout must not succeed with two primaries");
+
+    let topology = Arc::new(topology);
+    for (slot, owner) in drift::repairs(&topology, &survey, &expected) {
+        driver.execute(&cluster.job_for(&topology, ActionKind::RepairSlot { slot, owner })).await.unwrap();
+    }
+    cluster.assert_owned(2, PROMOTED);
+    assert_keys_readable(&cluster);
+    assert!(!cluster.servers[FORMER].is_primary());
+}
+test_on!(repair_resolves_two_primaries: redis7, redis8, valkey);
+
 async fn assert_blocked(cluster: &Cluster, job: &Job) {
     let result = cluster.execute(job).await;
     assert!(matches!(&result, Err(DriverError::Incomplete(cause)) if cause.contains("lost-node:")), "{result:?}");
@@ -122,6 +149,6 @@ async fn unreachable_owner_loses_slots_only_when_acknowledged() {
         .execute(&Job { acks: Arc::new([format!("lost-node:{former}").parse().unwrap()].into()), ..job.clone() })
         .await
         .unwrap();
-    assert_eq!(job.progress.pending_data_loss().unwrap().1.to_string(), "0-2");
+    assert_eq!(job.progress.pending_data_loss().unwrap().slots.to_string(), "0-2");
     cluster.assert_owned(0, PROMOTED);
 }

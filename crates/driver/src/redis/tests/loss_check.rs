@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redis::{Connection, cmd};
+use slotkeeper_core::domain::{Cause, CauseCode, DataLossReport};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
@@ -64,7 +65,8 @@ async fn unexplained_loss_names_the_slots(flavor: Flavor) {
         run(target, "GET a");
     })
     .await;
-    let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
+    let DataLossReport { slots, evidence: Cause { message, .. } } =
+        job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100");
     assert!(message.contains("20 fewer keys"), "{message}");
 }
@@ -105,32 +107,20 @@ async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
 }
 test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
 
-/// The test uses `CONFIG RESETSTAT` to simulate a restart, which resets the server's delete and expiry counters.
+/// Without its counters, the check cannot tell deletes from loss. The server has kept running, so it lost nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_counters_are_estimated_from_earlier_deletes() {
+async fn deletes_with_reset_statistics_are_not_loss() {
     let cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &[]);
-    for (slot, failpoints, server, removed) in
-        [(100, BEFORE, SOURCE, 2), (200, AFTER, TARGET, 2), (300, AFTER, TARGET, 15)]
-    {
+    for (slot, failpoints, server) in [(100, BEFORE, SOURCE), (200, AFTER, TARGET)] {
         fill(&cluster, slot, &[]);
-        for number in KEYS - 3..KEYS {
-            cmd("DEL").arg(key_in(slot, number)).exec(&mut cluster.servers[SOURCE].connect().unwrap()).unwrap();
-        }
         let job = migrate_with(&cluster, slot, failpoints, server, move |connection| {
-            for number in 0..removed {
+            for number in 0..15 {
                 cmd("DEL").arg(key_in(slot, number)).exec(connection).unwrap();
             }
             run(connection, "CONFIG RESETSTAT");
         })
         .await;
-        if removed == 2 {
-            assert_eq!(job.progress.pending_data_loss(), None);
-            let warning = format!("{:?}", job.progress.warning());
-            assert!(warning.contains("key counts could not be verified"), "{warning}");
-        } else {
-            let (_, _, message) = job.progress.pending_data_loss().expect("six earlier deletes do not explain 15");
-            assert!(message.contains("15 fewer keys"), "{message}");
-        }
+        assert_eq!((job.progress.pending_data_loss(), job.progress.warning()), (None, None));
     }
 }
 
@@ -144,7 +134,8 @@ async fn rejected_import_is_reported_on_redis8() {
     let job =
         migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;
     assert_eq!(cluster.servers[TARGET].keys_in(100), 0);
-    let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
+    let DataLossReport { slots, evidence: Cause { message, .. } } =
+        job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100-101");
     assert!(message.contains("unexpected_error_replies"), "{message}");
 }
@@ -152,7 +143,7 @@ async fn rejected_import_is_reported_on_redis8() {
 /// The target rejects an import while there is no leader, so the next leader has no key counts from before it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires Redis 8"]
-async fn resumed_action_warns_of_rejected_imports_on_redis8() {
+async fn resumed_action_reports_rejected_imports_on_redis8() {
     let cluster = Cluster::start_with(&Flavor::Redis8.binary(), (2, 0, 0), &[]);
     fill(&cluster, 100, &[]);
     let job =
@@ -160,26 +151,6 @@ async fn resumed_action_warns_of_rejected_imports_on_redis8() {
     cluster.servers[TARGET].call(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     let job = Job { resumed: true, progress: ProgressReporter::default(), ..job };
     cluster.execute(&job).await.unwrap();
-    let warning = job.progress.warning().expect("the possible loss is reported");
-    assert!(warning.contains("slots 100-101: keys may be missing"), "{warning}");
-}
-
-/// No later action involves the target, so only the check at the end of the rollout can find the loss.
-#[tokio::test(flavor = "multi_thread")]
-async fn restart_after_the_last_action_is_reported_once() {
-    let mut cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &["--appendonly", "no"]);
-    fill(&cluster, 100, &[]);
-    let (driver, job) =
-        (driver(Settings::default()), cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 101)]));
-    driver.execute(&job).await.unwrap();
-    cluster.servers[TARGET].kill_9();
-    cluster.servers[TARGET].restart();
-    cluster.settle();
-    for expected in [Some("100".to_owned()), None] {
-        let (topology, progress) = (cluster.topology(), ProgressReporter::default());
-        let check = || driver.check_moved_keys(&job.cluster, &job.plan, &topology, &progress);
-        // The first attempt can use a connection from before the restart.
-        assert!(check().await.is_ok() || check().await.is_ok());
-        assert_eq!(progress.pending_data_loss().map(|(_, slots, _)| slots.to_string()), expected);
-    }
+    let report = job.progress.pending_data_loss().expect("the possible loss is reported");
+    assert_eq!((report.slots.to_string().as_str(), report.evidence.code), ("100-101", CauseCode::PossibleDataLoss));
 }

@@ -48,13 +48,13 @@ async fn keys_deleted_during_target_stall_stay_deleted() {
     assert_deletes_persist(false).await;
 }
 
-/// Repeats the test with the per-term ACL user, to show that its limited permissions are enough to remove stale copies.
+/// Repeats the test with a password, which must not appear in the slow log.
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_deleted_during_target_stall_stay_deleted_with_acl_fence() {
+async fn keys_deleted_during_target_stall_stay_deleted_with_a_password() {
     assert_deletes_persist(true).await;
 }
 
-async fn assert_deletes_persist(fenced: bool) {
+async fn assert_deletes_persist(has_password: bool) {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
     let topology = Arc::new(cluster.topology());
     let mut connection = cluster.servers[0].connect().unwrap();
@@ -91,8 +91,8 @@ async fn assert_deletes_persist(fenced: bool) {
         }
         Box::pin(std::future::ready(()))
     });
-    let mut settings = Settings { failpoints, fence_with_acl: fenced, ..Settings::default() };
-    if fenced {
+    let mut settings = Settings { failpoints, ..Settings::default() };
+    if has_password {
         for server in &cluster.servers {
             server.call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
             server.call(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100000"]);
@@ -103,11 +103,11 @@ async fn assert_deletes_persist(fenced: bool) {
     let (driver, job) = (driver(settings), cluster.job(&topology, 0, 1, &[(SLOT, SLOT)]));
     driver.fence(&cluster.name, &topology, &job.lease).await.unwrap();
     driver.execute(&job).await.unwrap();
-    if fenced {
+    if has_password {
         let log = format!("{:?}", cluster.servers[0].call(&["SLOWLOG", "GET", "-1"]));
-        // Detect the ACL user's password in the slow log by its length: it has 64 hex digits, whereas node ids have 40.
-        let digits = log.split(|letter: char| !letter.is_ascii_hexdigit()).map(str::len).max();
-        assert!(log.contains("local now") && digits < Some(64), "the slow log must show scripts but no password");
+        let scripts = log.split("EVAL").skip(1);
+        assert!(log.contains("local now"), "the slow log must show scripts");
+        assert!(scripts.into_iter().all(|entry| !entry.contains("canary")), "the slow log must show no password");
     }
     client.lock().unwrap().take().unwrap().join().unwrap();
     assert_eq!(*popped.lock().unwrap(), vec![Some("task".to_owned()); KEYS]);

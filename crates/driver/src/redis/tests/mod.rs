@@ -3,6 +3,7 @@
 mod atomic_real;
 mod atomic_scripted;
 mod binaries;
+mod confirmation;
 mod connection;
 mod crashes;
 mod delayed_commands;

@@ -29,7 +29,8 @@ async fn replica_is_promoted_demoted_and_reassigned(flavor: Flavor) {
     driver.execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_primary());
     driver.execute(&job).await.unwrap();
-    driver.verify(&topology).await.unwrap();
+    assert!(driver.verify(&topology).await.is_err(), "the topology names the former primary");
+    driver.verify(&cluster.topology()).await.unwrap();
     // A migration finds the new primary despite the outdated topology.
     cmd("SET").arg(key_in(6000, 1)).arg(1).exec(&mut cluster.servers[4].connect().unwrap()).unwrap();
     driver.execute(&cluster.job(&topology, 1, 2, &[(6000, 6000)])).await.unwrap();
@@ -287,15 +288,10 @@ async fn repair_consolidates_slot_on_one_owner(flavor: Flavor) {
 }
 test_on!(repair_consolidates_slot_on_one_owner: redis7, redis8, valkey);
 
-async fn acl_fence_rejects_deposed_leader(flavor: Flavor) {
+async fn fence_rejects_deposed_leader(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
-    for server in &cluster.servers {
-        server.call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
-    }
     let topology = Arc::new(cluster.topology());
-    let admin = Credentials { username: Some("admin".to_owned()), password: Secret::new("canary") };
-    let settings = Settings { credentials: Some(admin), fence_with_acl: true, ..Settings::default() };
-    let (old, new) = (driver(settings.clone()), driver(settings));
+    let (old, new) = (driver(Settings::default()), driver(Settings::default()));
     let lease = |term| Lease::new(term, || true);
     old.fence(&cluster.name, &topology, &lease(4)).await.unwrap();
     for number in 0..20 {
@@ -305,33 +301,29 @@ async fn acl_fence_rejects_deposed_leader(flavor: Flavor) {
     old.execute(&job(900, 900)).await.unwrap();
     assert_eq!(cluster.servers[1].keys_in(900), 20);
     let clients = cluster.servers[0].text(&["CLIENT", "LIST"]);
-    assert!(clients.contains("user=slotkeeper-live-t4"), "{clients}");
+    assert!(clients.contains("name=slotkeeper:live-1:4"), "{clients}");
     new.fence(&cluster.name, &topology, &lease(5)).await.unwrap();
     new.execute(&job(901, 901)).await.unwrap();
-    // The old leader can neither migrate slots nor recreate the ACL user of its Raft term.
+    // The old leader can neither migrate slots nor fence again.
     let result = old.execute(&job(902, 902)).await;
     assert!(result.is_err(), "{result:?}");
     cluster.assert_owned(902, 0);
     let result = old.fence(&cluster.name, &topology, &lease(4)).await;
     assert!(matches!(result, Err(DriverError::Retry(_))), "{result:?}");
-    let users = format!("{:?}", cluster.servers[0].call(&["ACL", "USERS"]));
-    assert!(!users.contains("t4"), "{users}");
-    // The current leader recreates its ACL user on a server that lost the user in a restart.
+    // The current leader names its new connections after a restart too.
     cluster.servers[1].kill_9();
     cluster.servers[1].restart();
-    cluster.servers[1].call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
     cluster.settle();
     let job = cluster.job(&topology, 0, 1, &[(903, 903)]);
     new.execute(&job).await.unwrap();
     cluster.assert_owned(903, 1);
+    assert!(cluster.servers[1].text(&["CLIENT", "LIST"]).contains("name=slotkeeper:live-1:5"));
     new.step_down();
 }
-test_on!(acl_fence_rejects_deposed_leader: redis7, redis8, valkey);
+test_on!(fence_rejects_deposed_leader: redis7, redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn term_user_is_recreated_after_restart_during_migration() {
-    // The `admin` ACL user is in the server configuration and survives a restart. The ACL user that the leader creates
-    // for its Raft term does not.
+async fn connections_are_fenced_after_restart_during_migration() {
     let args = "--appendonly yes --appendfsync always --user admin on >canary ~* &* +@all";
     let args: Vec<&str> = args.split(' ').collect();
     for victim in [0, 1] {
@@ -356,12 +348,12 @@ async fn term_user_is_recreated_after_restart_during_migration() {
             }
             Box::pin(std::future::ready(()))
         });
-        let settings = Settings { credentials: Some(admin), fence_with_acl: true, failpoints, ..Settings::default() };
+        let settings = Settings { credentials: Some(admin), failpoints, ..Settings::default() };
         let driver = driver(settings);
         driver.fence(&cluster.name, &topology, &Lease::new(7, || true)).await.unwrap();
         let mut job = cluster.job(&topology, 0, 1, &[(100, 109)]);
         job.lease = Lease::new(7, || true);
-        let moving = tokio::spawn(async move { driver.execute(&job).await });
+        let moving = tokio::spawn(async move { driver.execute(&job).await.map(|()| driver) });
         let cluster = tokio::task::spawn_blocking(move || {
             reached_rx.recv().unwrap();
             cluster.servers[victim].kill_9();
@@ -371,12 +363,12 @@ async fn term_user_is_recreated_after_restart_during_migration() {
         })
         .await
         .unwrap();
-        moving.await.unwrap().unwrap();
+        let _driver = moving.await.unwrap().unwrap();
         for slot in 100..110 {
             cluster.assert_owned(slot, 1);
             assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[1].keys_in(slot)), (0, 20), "{victim}");
         }
-        let users = cluster.servers[victim].call(&["ACL", "USERS"]);
-        assert!(format!("{users:?}").contains("slotkeeper-live-t7"), "{users:?}");
+        let clients = cluster.servers[victim].text(&["CLIENT", "LIST"]);
+        assert!(clients.contains("name=slotkeeper:live-1:7"), "{clients}");
     }
 }

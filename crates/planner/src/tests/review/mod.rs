@@ -16,9 +16,11 @@ fn healthy_cluster() -> (Cluster, Facts) {
     cluster.add(1);
     let replica = NodeId::new("r-0").unwrap();
     cluster.shards[0].replicas.push(replica.clone());
-    let mut facts = Facts { big_key_bytes: 64 << 20, fenced: true, ..Facts::default() };
+    let new_replica = NodeId::new("r-3").unwrap();
+    cluster.shards[3].replicas.push(new_replica.clone());
+    let mut facts = Facts { big_key_bytes: 64 << 20, ..Facts::default() };
     let primaries = cluster.shards.iter().map(|shard| (shard.primary.clone(), None));
-    for (node, link_up) in primaries.chain([(replica, Some(true))]) {
+    for (node, link_up) in primaries.chain([(replica, Some(true)), (new_replica, Some(true))]) {
         let healthy = NodeFacts {
             address: node.to_string(),
             version: "7.0.15".to_owned(),
@@ -100,7 +102,7 @@ fn healthy_nodes_pass_preflight() {
     for name in ["reachable", "nodes-agree", "durability", "acl-permissions", "versions", "big-key"] {
         assert_eq!(levels.get(name), Some(&CheckLevel::Ok), "{name}: {levels:?}");
     }
-    for name in ["replica-lag", "memory", "replica-migration", "node-timeout", "unsampled", "unfenced"] {
+    for name in ["replica-lag", "memory", "replica-migration", "node-timeout", "unsampled", "less-durable"] {
         assert_eq!(levels.get(name), None, "{name}: {levels:?}");
     }
 }
@@ -359,7 +361,6 @@ fn each_condition_is_reported_at_its_level() {
         ("memory", Warn, "of 9216 KiB and evict keys", true, Box::new(|f| set_target_memory(f, 9 << 20, 0, true))),
         ("memory", Fail, "of 9216 KiB host memory", false, Box::new(|f| set_target_memory(f, 0, 9 << 20, true))),
         ("memory", Ok, "has enough memory", false, Box::new(|f| node(f, 3).max_bytes = 1 << 30)),
-        ("unfenced", Warn, "may still send", false, Box::new(|f| f.fenced = false)),
         ("node-timeout", Warn, "s-0000 (500 ms)", false, Box::new(|f| node(f, 0).node_timeout_ms = Some(500))),
         ("unsampled", Warn, "s-0000 was slow", false, Box::new(|f| f.sample.errors.push("s-0000 was slow".to_owned()))),
     ];
@@ -368,6 +369,27 @@ fn each_condition_is_reported_at_its_level() {
         assert_eq!((found, needs_ack), (level, ack), "{name}: {text}");
         assert!(text.contains(phrase), "{name}: {text}");
     }
+}
+
+#[test]
+fn less_durable_target_needs_an_acknowledgement() {
+    fn replica(facts: &mut Facts) -> &mut NodeFacts {
+        facts.nodes.get_mut(&NodeId::new("r-3").unwrap()).unwrap()
+    }
+    let results = [
+        ("s-0003 has no persistence", after("less-durable", |f| node(f, 3).durability = Durability::None)),
+        ("s-0003 has no replica, unlike its source s-0000", after("less-durable", |f| replica(f).lost = true)),
+        ("has no reachable replica", after("less-durable", |f| replica(f).unreachable = Some("refused".to_owned()))),
+    ];
+    for (phrase, (_, text, needs_ack)) in results {
+        assert!(needs_ack && text.contains(phrase), "{text}");
+    }
+
+    let (mut cluster, mut facts) = healthy_cluster();
+    cluster.shards.iter_mut().for_each(|shard| shard.replicas.clear());
+    (0..4).for_each(|shard| node(&mut facts, shard).durability = Durability::None);
+    let checks = found(&cluster, &cluster.plan(BALANCE), &facts);
+    assert!(checks.iter().all(|(_, name, ..)| name != "less-durable"), "equal settings need no acknowledgement");
 }
 
 #[test]

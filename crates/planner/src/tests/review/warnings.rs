@@ -57,7 +57,8 @@ fn key_that_blocks_for_half_the_node_timeout_needs_an_ack() {
 
 #[test]
 fn single_node_warning_accounts_for_replica_moves() {
-    let (cluster, facts) = healthy_cluster();
+    let (mut cluster, facts) = healthy_cluster();
+    cluster.shards[3].replicas.clear();
     let body = cluster.plan(BALANCE);
     let alone = |body: &PlanBody| text_of(&cluster, body, &facts, "single-node-shard");
     assert_eq!(alone(&body), "no replica could take over the slots of s-0001, s-0002, s-0003");

@@ -47,7 +47,7 @@ impl DialectCache {
                     job.progress.set_waiting(job.action.id, None);
                     return dialect;
                 }
-                Err(NodeError::Transient(reason)) if since.elapsed() < pool.settings().action_timeouts.stall => {
+                Err(NodeError::Transient(reason)) if since.elapsed() < hints::stall_timeout(pool, job) => {
                     hints::report_wait(job, since, || reason);
                 }
                 Err(_) => return None,

@@ -24,6 +24,7 @@ use self::capability::DialectCache;
 use self::protocol::{Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task};
 use self::status::TaskList;
 use super::loss_check::LossCheck;
+use crate::redis::confirm::Replicas;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number};
@@ -35,7 +36,7 @@ use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::throttle::ByteRateLimiter;
-use crate::{Direction, DriverError, Job, Reason, Transfer};
+use crate::{Direction, DriverError, Job, Loss, Reason, Transfer};
 
 /// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
 /// step.
@@ -43,8 +44,10 @@ const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration
 /// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
 const SAMPLE_SLOTS: usize = 16;
 const SAMPLE_KEYS_PER_SLOT: usize = 4;
+/// How often the target's replicas are checked while a task runs.
+const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HAND_OVER_PENDING: &str = "the source and the target disagree on which of them owns the slots";
-const OTHER_TASK_RUNNING: &str = "the source or target has another task, and Redis runs only one at a time";
+const OTHER_TASK_RUNNING: &str = "the source or target has another task, and runs only one at a time";
 const ROLLOUT_ENDED: &str = "the rollout ended before the migration started";
 
 /// The result of an atomic migration that did not fail.
@@ -109,7 +112,7 @@ struct PollState {
     start_at: Option<Instant>,
     /// Whether the current task's bytes were charged to the rate limiter.
     is_charged: bool,
-    /// The reservation of the source and target shards. Only Redis needs one, because it runs one task at a time.
+    /// The reservation of the target shard, and on Redis of the source too, which runs one task at a time.
     permit: Option<ShardPermit>,
     /// The failure to report once the cancelled task has ended.
     failure: Option<String>,
@@ -120,8 +123,9 @@ struct PollState {
     last_primaries: (NodeId, NodeId),
     /// The node that runs and lists the tasks.
     task_holder: Node,
-    /// The target's `NodeProbe::history` at the last probe. A change means that the target restarted or failed over.
-    target_history: Option<String>,
+    /// Why the target's replicas could not confirm its writes at the last check.
+    lag: Option<Reason>,
+    lag_checked_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,7 +169,8 @@ impl AtomicMigration<'_> {
             last: None,
             last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
             task_holder: task_holder.clone(),
-            target_history: None,
+            lag: None,
+            lag_checked_at: Instant::now(),
         };
         let started = Instant::now();
         let mut last_contact = [self.from, self.to]
@@ -193,7 +198,7 @@ impl AtomicMigration<'_> {
                 Err(Interrupt::Driver(error)) => return Err(error),
                 Err(Interrupt::Node(error)) => {
                     if matches!(error, NodeError::Permanent(_))
-                        || last_contact.elapsed() >= self.pool.settings().action_timeouts.stall
+                        || last_contact.elapsed() >= hints::stall_timeout(self.pool, self.job)
                     {
                         if state.last.is_none() {
                             // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
@@ -275,6 +280,7 @@ impl AtomicMigration<'_> {
         self.report_wait(&next, observed, slots, state);
         match next {
             Next::Done => {
+                self.check_hand_over(observed, slots).await?;
                 self.reach("after-task").await;
                 return Err(Interrupt::Finished(Outcome::Migrated));
             }
@@ -291,8 +297,15 @@ impl AtomicMigration<'_> {
                 let is_overdue = state
                     .ending_since
                     .is_some_and(|since| since.elapsed() >= self.pool.settings().action_timeouts.abort_grace);
-                if is_overdue && !self.dialect.hands_over(&observed.tasks) {
+                let may_cancel = !self.dialect.hands_over(&observed.tasks);
+                if may_cancel && is_overdue {
                     self.cancel(observed).await?;
+                } else if may_cancel && state.lag.is_some() {
+                    // The tasks were read after the failed check, so this decision is not based on an old state.
+                    self.cancel(observed).await?;
+                } else if may_cancel && state.lag_checked_at.elapsed() >= LAG_CHECK_INTERVAL {
+                    self.check_replicas(observed, state).await;
+                    return Ok(NextPoll::Now);
                 } else if !self.dialect.may_last(&status)
                     && !protocol::is_task_conflict(&status)
                     && since.elapsed() >= self.pool.settings().action_timeouts.task_stall
@@ -364,6 +377,11 @@ impl AtomicMigration<'_> {
         }
         let attempts = state.failures.count.max(state.rejections);
         sleep(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
+        // This also confirms the previous transfer to the target, whose reservation has ended.
+        if !self.check_replicas(observed, state).await {
+            state.permit = None;
+            return Ok(NextPoll::Later);
+        }
         self.reach("before-ask").await;
         let sent = Instant::now();
         match self.start(observed).await? {
@@ -391,6 +409,32 @@ impl AtomicMigration<'_> {
         Ok(NextPoll::Later)
     }
 
+    /// Returns whether the target's replicas keep up with it, and records the reason if they do not.
+    async fn check_replicas(&self, observed: &Observation, state: &mut PollState) -> bool {
+        let replicas = Replicas::of(self.pool, self.job, &observed.target);
+        let result = if replicas.is_empty() { Ok(()) } else { replicas.confirm_writes().await.map(drop) };
+        state.lag = result.err().map(|error| error.reason().clone());
+        state.lag_checked_at = Instant::now();
+        state.lag.is_none()
+    }
+
+    /// Reports slots that the target took although the source had given up its task. The source stops pausing writes
+    /// when its task fails, and discards them when it learns of the new owner.
+    async fn check_hand_over(&self, observed: &Observation, slots: &SlotSet) -> Result<(), NodeError> {
+        let list = self.tasks(&observed.source.node).await?;
+        let exports = if self.dialect == Dialect::Valkey { list.tasks } else { list.others };
+        for (task, slots) in self.dialect.failed_hand_overs(&exports, slots) {
+            let message = format!(
+                "{} took the slots after {} had given up its task ({}); writes to the source in between are lost",
+                observed.target.node,
+                observed.source.node,
+                protocol::describe(task)
+            );
+            self.job.report_data_loss(Loss::Possible, &slots, &message);
+        }
+        Ok(())
+    }
+
     /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
     fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
         let remaining = observed.pending.remaining.len() + observed.pending.unconfirmed.len();
@@ -399,6 +443,9 @@ impl AtomicMigration<'_> {
             state.remaining = remaining;
             state.last_progress = Instant::now();
             return self.job.progress.set_waiting(self.job.action.id, None);
+        }
+        if let Some(lag) = &state.lag {
+            return hints::report_wait(self.job, state.last_progress, || self.with_context(slots, lag));
         }
         let reason = match next {
             Next::Wait(status) => format!("the task is not progressing: {status}"),
@@ -421,7 +468,10 @@ impl AtomicMigration<'_> {
             probe_primary(pool, cluster, self.to, &state.last_primaries.1, &[])
         );
         let (source, target) = match (source, target) {
-            (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => return Ok(None),
+            (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => {
+                self.loss_check.transit.follow(self.job, &target, slots.iter());
+                return Ok(None);
+            }
             (source, target) => (source?, target?),
         };
         for (probe, other, shard) in [(&source, &target, self.from), (&target, &source, self.to)] {
@@ -432,14 +482,7 @@ impl AtomicMigration<'_> {
         let nodes = [&source.node, &target.node];
         let numbers: Vec<Slot> = slots.iter().collect();
         self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
-        let previous = state.target_history.replace(target.history.clone());
-        if previous.is_some_and(|history| history != target.history) || self.job.failed_over.contains(&self.to.id) {
-            self.job.warn(&format!(
-                "slots {slots}: the target shard {} restarted or failed over during atomic migration; writes that \
-                 were acknowledged between the hand-over and the return of its former primary may be lost",
-                self.to.id
-            ));
-        }
+        self.loss_check.transit.follow(self.job, &target, slots.iter().filter(|slot| target.owns(*slot)));
         state.last_primaries = (source.id.clone(), target.id.clone());
         let holder = if self.dialect == Dialect::Valkey { &source } else { &target };
         if holder.node != state.task_holder {
@@ -584,11 +627,13 @@ impl AtomicMigration<'_> {
     /// target may hold the only copy of some keys. An atomic import would delete those keys. Redis deletes them before
     /// the import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
     async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
-        if self.job.failed_over.is_empty() {
-            return Ok(false);
-        }
         // Redis counts keys only in slots that it owns or imports.
         let must_open = self.dialect == Dialect::Redis;
+        // Without a failover, any keys there are obsolete. A Redis import deletes them, and Valkey deletes those of an
+        // earlier attempt.
+        if self.job.failed_over.is_empty() && (must_open || self.job.resumed) {
+            return Ok(false);
+        }
         if must_open {
             self.set_remaining(observed, SetSlot::Importing(&observed.source.id)).await?;
         }
@@ -624,11 +669,10 @@ impl AtomicMigration<'_> {
     /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
     /// and returns `false`, so that the caller polls again.
     async fn acquire_shards(&self, state: &mut PollState) -> bool {
-        if self.dialect == Dialect::Valkey {
-            return true;
-        }
         let freed = self.busy.freed.notified();
-        let pair = [self.from, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
+        // Valkey could run several imports at once, but a failover of the target would then lose several transfers.
+        let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
+        let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
         state.permit = self.busy.try_acquire(pair);
         if state.permit.is_none() {
             OTHER_TASK_RUNNING.clone_into(&mut state.rejection);

@@ -272,12 +272,11 @@ async fn fenced_leader_cannot_start_a_task(flavor: Flavor) {
     }
     fill(&cluster.servers[0], 600..=602);
     let admin = Credentials { username: Some("admin".to_owned()), password: Secret::new("canary") };
-    let settings = Settings { credentials: Some(admin), fence_with_acl: true, ..Settings::default() };
+    let settings = Settings { credentials: Some(admin), ..Settings::default() };
     let (old, new) = (driver(settings.clone()), driver(settings));
     let lease = |term| Lease::new(term, || true);
     let job = |slot| cluster.job(&topology, 0, 3, &[(slot, slot)]);
     old.fence(&cluster.name, &topology, &lease(4)).await.unwrap();
-    // The term's ACL user is permitted to start tasks.
     old.execute(&job(600)).await.unwrap();
     new.fence(&cluster.name, &topology, &lease(5)).await.unwrap();
     let result = old.execute(&job(602)).await;

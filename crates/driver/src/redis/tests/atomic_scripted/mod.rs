@@ -142,7 +142,7 @@ fn handle_command(fake: &mut FakeCluster, me: usize, args: &[String]) -> String 
         ["INFO"] => bulk("run_id:0123456789\r\nredis_version:8.8.0\r\nconnected_slaves:0\r\n"),
         ["COMMAND", "LIST", ..] | ["CONFIG", "GET", "MASTERAUTH"] => array(&[]),
         ["COMMAND", "INFO", names @ ..] => array(&names.iter().map(|name| array(&[bulk(name)])).collect::<Vec<_>>()),
-        ["INFO", ..] => bulk("run_id:0123456789\r\n"),
+        ["INFO", ..] => bulk("run_id:0123456789\r\nmaster_replid:abc\r\nmaster_repl_offset:0\r\n"),
         ["CLUSTER", "COUNTKEYSINSLOT", slot] => {
             let opened = format!("target: CLUSTER SETSLOT {slot} IMPORTING {SOURCE}");
             let counts = me == 1 && fake.error_reply.is_none() && fake.commands.contains(&opened);
@@ -273,6 +273,7 @@ fn job(fake: &Shared) -> Job {
         acks: Arc::default(),
         came_from: None,
         resumed: false,
+        checkpoint: None,
         failed_over: BTreeSet::new(),
         ending: false,
         lease: Lease::new(1, || true),

@@ -147,7 +147,7 @@ async fn hint_matches_the_rollout_state() {
         "delete or shrink the key",
         "run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`",
     );
-    assert_eq!(hint(DriverError::Incomplete(down())), "start it, then run `rollout resume`");
+    assert_eq!(hint(DriverError::Incomplete(down())), "start it; the rollout then continues automatically");
     assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then run `rollout resume`; or {alternative}"));
     let later = "then run `rollout resume` after the other actions have finished";
     assert_eq!(hint(DriverError::Failed(down())), format!("start it, {later}"));
@@ -159,5 +159,17 @@ async fn hint_matches_the_rollout_state() {
     assert_eq!(hints::add_follow_up(&job, DriverError::Failed(down())), DriverError::Failed(down()));
     for error in [DriverError::Incomplete(big()), DriverError::Failed(big())] {
         assert!(!hint(error).contains("rollout resume"));
+    }
+}
+
+/// The source has resumed writes after its task failed, and the target takes the slots all the same.
+#[tokio::test(flavor = "multi_thread")]
+async fn hand_over_after_the_source_gave_up_is_reported() {
+    for (state, expected) in [("canceled", Some("5-9".to_owned())), ("completed", None)] {
+        let fake = start(Some(Dialect::Redis), |_, moved, _| moved.extend(super::job_slots()));
+        fake.lock().unwrap().exports = vec![task(1, "0-3 5-9", state), task(2, "0-3", "completed")];
+        let job = job(&fake);
+        driver(Settings::default()).execute(&job).await.unwrap();
+        assert_eq!(job.progress.pending_data_loss().map(|report| report.slots.to_string()), expected);
     }
 }

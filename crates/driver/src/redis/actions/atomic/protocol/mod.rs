@@ -194,6 +194,22 @@ impl Dialect {
         task.state == if self == Self::Valkey { "success" } else { "completed" }
     }
 
+    /// Returns the source's tasks that failed or were cancelled, each with those of `slots` for which no newer task
+    /// exists. `exports` must be ordered newest first.
+    #[must_use]
+    pub fn failed_hand_overs<'a>(self, exports: &'a [Task], slots: &SlotSet) -> Vec<(&'a Task, SlotSet)> {
+        let mut open = slots.clone();
+        let mut failed = Vec::new();
+        for task in exports {
+            let covered: SlotSet = task.slots.iter().filter(|slot| open.remove(*slot)).collect();
+            let has_failed = task.state == "failed" || self.has_ended(task) && !self.has_succeeded(task);
+            if has_failed && !covered.is_empty() {
+                failed.push((task, covered));
+            }
+        }
+        failed
+    }
+
     /// Returns whether the task prevents its server from starting another. `imports` is true for an import task. A
     /// failed import keeps the server busy because the server retries it, whereas a failed export does not.
     #[must_use]
@@ -251,7 +267,8 @@ pub fn slots(text: &str) -> Result<SlotSet, String> {
     Ok(slots)
 }
 
-fn describe(task: &Task) -> String {
+/// Returns the state of a task and its last error.
+pub fn describe(task: &Task) -> String {
     let state = task.state.escape_debug();
     if task.message.is_empty() { state.to_string() } else { format!("{state}: {}", task.message.escape_debug()) }
 }

@@ -1,0 +1,272 @@
+//! The evidence from which any leader can tell whether a failover or a restart has lost keys that a rollout moved.
+//!
+//! A server's writes form one sequence, and a replica or a file on disk holds a prefix of it. A [`Checkpoint`] names a
+//! position in that sequence. The keys of an action survive if the shard's current primary holds the sequence up to the
+//! action's checkpoint. Client traffic does not affect this test. See `shiftReplicationId` in Redis 7.0 and
+//! `docs/decisions/0043-confirmed-moves.md`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{ActionId, Durability, Instant, NodeId, ShardId, SharedMap, Slot, SlotSet};
+
+/// With `appendfsync everysec`, a write is on disk after this time. Redis delays a write by at most two seconds.
+const EVERY_SECOND_FLUSHED_MS: u64 = 5_000;
+/// The number of checkpoints that a rollout keeps per shard, in addition to those of its actions.
+const CHECKPOINTS_MAX: usize = 16;
+
+/// A position in the sequence of a primary's writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The primary.
+    pub node: NodeId,
+    /// The server process. It changes on restart.
+    pub run_id: String,
+    /// The replication stream to which `offset` refers.
+    pub replication_id: String,
+    /// The length of the replication stream in bytes.
+    pub offset: u64,
+    /// Where this stream left an earlier one, if the server was promoted or has loaded a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fork: Option<Fork>,
+    /// What a restart of the server preserves.
+    pub durability: Durability,
+    /// The server's uptime in milliseconds.
+    pub uptime_ms: u64,
+}
+
+/// The point up to which a server shares an earlier replication stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fork {
+    /// The earlier stream.
+    pub replication_id: String,
+    /// How many bytes of it the server has.
+    pub offset: u64,
+}
+
+impl Checkpoint {
+    /// Returns whether the server has neither restarted nor been promoted since `earlier`.
+    ///
+    /// The replication ID cannot tell, because it also changes when the first replica attaches. That clears `fork` too.
+    #[must_use]
+    pub fn continues(&self, earlier: &Self) -> bool {
+        self.run_id == earlier.run_id && (self.fork.is_none() || self.fork == earlier.fork)
+    }
+
+    /// Returns whether the server has restarted since `earlier`, from a file that had every acknowledged write.
+    #[must_use]
+    pub fn has_reloaded(&self, earlier: &Self) -> bool {
+        self.has_restarted_from_log(earlier) && earlier.durability == Durability::Always
+    }
+
+    /// Returns whether the server provably has every write that precedes `earlier`.
+    #[must_use]
+    pub fn contains(&self, earlier: &Self) -> bool {
+        let has_stream = |fork: &Fork| fork.replication_id == earlier.replication_id && fork.offset >= earlier.offset;
+        self.continues(earlier) && self.offset >= earlier.offset
+            || self.fork.as_ref().is_some_and(has_stream)
+            || self.has_reloaded(earlier)
+    }
+
+    fn has_restarted_from_log(&self, earlier: &Self) -> bool {
+        self.node == earlier.node && self.run_id != earlier.run_id && self.durability >= Durability::System
+    }
+
+    /// Returns whether the same process had written `earlier` to disk at this checkpoint.
+    fn has_flushed(&self, earlier: &Self) -> bool {
+        [self, earlier].iter().all(|checkpoint| checkpoint.durability == Durability::EverySecond)
+            && self.continues(earlier)
+            && self.uptime_ms >= earlier.uptime_ms.saturating_add(EVERY_SECOND_FLUSHED_MS)
+    }
+}
+
+/// What a shard held when an action had moved slots to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arrival {
+    /// The shard that received the slots.
+    pub shard: ShardId,
+    /// A position after the last moved key.
+    pub checkpoint: Checkpoint,
+    /// The key count in database 0 of each slot that may hold keys. A data loss report removes the slots that it names.
+    pub keys: Vec<(Slot, u64)>,
+}
+
+/// The evidence of an active rollout. It is discarded when the rollout ends.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence {
+    /// The latest arrival of each finished or reverted action.
+    pub arrivals: SharedMap<ActionId, Arc<Arrival>>,
+    /// For each shard that receives slots, a checkpoint from before its first move and one after each restart or
+    /// failover, with the times of their commits.
+    checkpoints: SharedMap<ShardId, Arc<Vec<(Instant, Checkpoint)>>>,
+}
+
+impl Evidence {
+    /// Returns whether nothing is recorded.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.arrivals.is_empty() && self.checkpoints.is_empty()
+    }
+
+    /// Adds a checkpoint of `shard`, and drops the oldest if there are too many.
+    pub fn add_checkpoint(&mut self, shard: &ShardId, now: Instant, checkpoint: Checkpoint) {
+        let mut checkpoints = self.checkpoints.get(shard).map(|known| known.to_vec()).unwrap_or_default();
+        if checkpoints.len() == CHECKPOINTS_MAX {
+            checkpoints.remove(0);
+        }
+        checkpoints.push((now, checkpoint));
+        self.checkpoints.insert(shard.clone(), Arc::new(checkpoints));
+    }
+
+    /// Returns the latest checkpoint of `shard` that was committed by `time`.
+    #[must_use]
+    pub fn checkpoint_at(&self, shard: &ShardId, time: Instant) -> Option<&Checkpoint> {
+        let mut newest_first = self.checkpoints.get(shard)?.iter().rev();
+        newest_first.find(|(committed, _)| *committed <= time).map(|(_, checkpoint)| checkpoint)
+    }
+
+    /// Stops tracking the keys of `slots`, so that their loss is reported only once.
+    pub fn forget_keys(&mut self, slots: &SlotSet) {
+        let is_named = |(slot, _): &(Slot, u64)| slots.contains(*slot);
+        let affected = self.arrivals.iter().filter(|(_, arrival)| arrival.keys.iter().any(is_named));
+        let mut affected: Vec<(ActionId, Arc<Arrival>)> = affected.map(|(id, old)| (*id, Arc::clone(old))).collect();
+        for (_, arrival) in &mut affected {
+            Arc::make_mut(arrival).keys.retain(|entry| !is_named(entry));
+        }
+        self.arrivals.extend(affected);
+    }
+
+    /// Returns the actions whose keys cannot be shown to be on `current`, the latest checkpoint of `shard`.
+    #[must_use]
+    pub fn unproven_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> BTreeMap<ActionId, &Arrival> {
+        let arrivals = self.arrivals_at(shard).filter(|(_, arrival)| !arrival.keys.is_empty());
+        let mut unproven: BTreeMap<ActionId, &Arrival> =
+            arrivals.filter(|(_, arrival)| !current.contains(&arrival.checkpoint)).collect();
+        if !unproven.is_empty() {
+            let proven = self.proven_checkpoints(shard, current);
+            unproven.retain(|_, arrival| !proven.contains(&&arrival.checkpoint));
+        }
+        unproven
+    }
+
+    /// Returns whether committing `current` would let a later leader prove more about `shard`.
+    #[must_use]
+    pub fn needs_checkpoint(&self, shard: &ShardId, current: &Checkpoint) -> bool {
+        let Some((_, latest)) = self.checkpoints.get(shard).and_then(|known| known.last()) else { return true };
+        if !current.continues(latest) || current.replication_id != latest.replication_id {
+            return true;
+        }
+        let arrivals = self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint);
+        let newest = arrivals.filter(|arrival| current.continues(arrival)).max_by_key(|arrival| arrival.uptime_ms);
+        newest.is_some_and(|newest| current.has_flushed(newest) && !latest.has_flushed(newest))
+    }
+
+    fn arrivals_at(&self, shard: &ShardId) -> impl Iterator<Item = (ActionId, &Arrival)> {
+        self.arrivals.iter().filter(move |(_, arrival)| arrival.shard == *shard).map(|(id, arrival)| (*id, &**arrival))
+    }
+
+    /// Returns the recorded checkpoints that `current` contains, directly or through other checkpoints. A server
+    /// remembers only its last promotion, so two failovers need the checkpoint between them.
+    fn proven_checkpoints<'a>(&'a self, shard: &ShardId, current: &'a Checkpoint) -> Vec<&'a Checkpoint> {
+        let committed = self.checkpoints.get(shard).into_iter().flat_map(|known| known.iter().map(|(_, one)| one));
+        let all: Vec<&Checkpoint> =
+            committed.chain(self.arrivals_at(shard).map(|(_, arrival)| &arrival.checkpoint)).collect();
+        let mut open = all.clone();
+        let mut proven = vec![current];
+        let mut next = 0;
+        while let Some(&later) = proven.get(next) {
+            let was_flushed = |earlier: &Checkpoint| all.iter().any(|other| other.has_flushed(earlier));
+            proven.extend(open.extract_if(.., |earlier| {
+                // Without replicas, the offset does not advance, so it cannot order two checkpoints of one process.
+                let is_older = later.continues(earlier) && later.uptime_ms < earlier.uptime_ms;
+                later.contains(earlier) && !is_older || later.has_restarted_from_log(earlier) && was_flushed(earlier)
+            }));
+            next += 1;
+        }
+        proven
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn primary(node: &str, run: &str, stream: &str, offset: u64) -> Checkpoint {
+        Checkpoint {
+            node: node.parse().unwrap(),
+            run_id: run.to_owned(),
+            replication_id: stream.to_owned(),
+            offset,
+            fork: None,
+            durability: Durability::None,
+            uptime_ms: 0,
+        }
+    }
+
+    fn promoted(node: &str, stream: &str, (from, offset): (&str, u64)) -> Checkpoint {
+        Checkpoint {
+            fork: Some(Fork { replication_id: from.to_owned(), offset }),
+            ..primary(node, node, stream, offset)
+        }
+    }
+
+    fn shard() -> ShardId {
+        "s".parse().unwrap()
+    }
+
+    /// Returns evidence in which action N moved one key in slot N.
+    fn evidence(checkpoints: &[Checkpoint]) -> Evidence {
+        let mut evidence = Evidence::default();
+        for (number, checkpoint) in (1..).zip(checkpoints) {
+            let keys = vec![(Slot::at(number as usize), 1)];
+            let arrival = Arrival { shard: shard(), checkpoint: checkpoint.clone(), keys };
+            evidence.arrivals.insert(ActionId(number), Arc::new(arrival));
+        }
+        evidence
+    }
+
+    fn unproven(evidence: &Evidence, current: &Checkpoint) -> Vec<u32> {
+        evidence.unproven_arrivals(&shard(), current).keys().map(|id| id.0).collect()
+    }
+
+    #[test]
+    fn failover_loses_the_actions_after_the_fork() {
+        let mut evidence = evidence(&[primary("a", "a", "r1", 100), primary("a", "a", "r1", 200)]);
+        assert_eq!(unproven(&evidence, &primary("a", "a", "r1", 900)), [0; 0]);
+        assert_eq!(unproven(&evidence, &promoted("b", "r2", ("r1", 200))), [0; 0]);
+        assert_eq!(unproven(&evidence, &promoted("b", "r2", ("r1", 199))), [2]);
+        assert_eq!(unproven(&evidence, &promoted("b", "r2", ("other", 900))), [1, 2]);
+        evidence.forget_keys(&[Slot::at(2)].into_iter().collect());
+        assert_eq!(unproven(&evidence, &promoted("b", "r2", ("r1", 199))), [0; 0]);
+    }
+
+    #[test]
+    fn second_failover_needs_the_checkpoint_in_between() {
+        let mut evidence = evidence(&[primary("a", "a", "r1", 100)]);
+        let between = promoted("b", "r2", ("r1", 100));
+        let back = promoted("a", "r3", ("r2", 150));
+        assert_eq!(unproven(&evidence, &back), [1]);
+        assert!(evidence.needs_checkpoint(&shard(), &between));
+        evidence.add_checkpoint(&shard(), Instant(5), between.clone());
+        assert!(!evidence.needs_checkpoint(&shard(), &Checkpoint { offset: 140, ..between }));
+        assert_eq!(unproven(&evidence, &back), [0; 0]);
+        assert_eq!(evidence.checkpoint_at(&shard(), Instant(4)), None);
+    }
+
+    #[test]
+    fn restart_keeps_only_what_was_on_disk() {
+        let at = |run, durability, uptime_ms| Checkpoint { durability, uptime_ms, ..primary("a", run, run, 0) };
+        for (before, after, expected) in [
+            (Durability::Always, Durability::Always, &[][..]),
+            (Durability::Always, Durability::None, &[1, 2]),
+            (Durability::EverySecond, Durability::EverySecond, &[2]),
+            (Durability::System, Durability::System, &[1, 2]),
+            (Durability::Unknown, Durability::Unknown, &[1, 2]),
+        ] {
+            let evidence = evidence(&[at("first", before, 0), at("first", before, 6_000)]);
+            assert_eq!(unproven(&evidence, &at("second", after, 0)), expected, "{before:?} to {after:?}");
+        }
+    }
+}

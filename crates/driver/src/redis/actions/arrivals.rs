@@ -1,0 +1,85 @@
+//! Checks the shards of a rollout against its committed evidence: they must still serve the slots of finished actions,
+//! and must not have lost their keys in a restart or a failover.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use slotkeeper_core::domain::{Slot, SlotSet, TopologyShard};
+
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::hints;
+use crate::redis::probe::{NodeError, NodeProbe, find_address, probe_primary};
+use crate::{Direction, Hint, Loss, Reason, ShardQuery, ShardReport};
+
+/// Probes each shard of `query` once, and reports lost keys to its `progress`.
+pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) -> ShardReport {
+    let ids: BTreeSet<_> = query.finished.keys().chain(&query.sources).chain(&query.targets).collect();
+    let shards: Vec<_> = query.topology.shards.iter().filter(|shard| ids.contains(&shard.id)).collect();
+    let results = join_all(shards.iter().map(|shard| check_shard(pool, query, shard))).await;
+    let mut report = ShardReport::default();
+    for (shard, result) in shards.into_iter().zip(results) {
+        let finished = query.finished.get(&shard.id).into_iter().flat_map(SlotSet::iter);
+        let (unserved, reason) = match result {
+            Ok(primary) => {
+                if query.evidence.needs_checkpoint(&shard.id, &primary.checkpoint)
+                    && (query.targets.contains(&shard.id) || query.finished.contains_key(&shard.id))
+                {
+                    report.checkpoints.push((shard.id.clone(), primary.checkpoint.clone()));
+                }
+                let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
+                let Some(reason) = describe_unserved(query, &primary, &unserved) else { continue };
+                (unserved, reason)
+            }
+            Err(error) => (finished.collect(), error.reason().clone()),
+        };
+        for slot in unserved {
+            report.unchecked.insert(slot);
+        }
+        report.outage.get_or_insert_with(|| reason.followed_by(hints::CONTINUES));
+    }
+    report
+}
+
+/// Returns the shard's primary after it has compared the primary with the evidence.
+async fn check_shard(
+    pool: &ConnectionPool,
+    query: &ShardQuery<'_>,
+    shard: &TopologyShard,
+) -> Result<NodeProbe, NodeError> {
+    let primary = probe_primary(pool, None, shard, &shard.primary.id, &[]).await?;
+    let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
+    let reported = query.progress.pending_lost_slots();
+    let is_checked = |slot: Slot| finished.contains(slot) && primary.owns(slot) && !reported.contains(slot);
+    let mut first = None;
+    let mut slots = Vec::new();
+    let mut expected_keys = 0;
+    for (action, arrival) in query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint) {
+        for (slot, keys) in arrival.keys.iter().filter(|(slot, _)| is_checked(*slot)) {
+            first.get_or_insert((action, &arrival.checkpoint));
+            slots.push(*slot);
+            expected_keys += keys;
+        }
+    }
+    let Some((action, checkpoint)) = first else { return Ok(primary) };
+    let counted = probe_primary(pool, None, shard, &primary.id, &slots).await?;
+    let keys: u64 = slots.iter().map(|slot| counted.slot_state(*slot).keys).sum();
+    let event = primary.describe_change(query.topology, checkpoint);
+    let message = format!("{event} after it received the slots, which held {expected_keys} keys and now hold {keys}");
+    let loss = if keys < expected_keys { Loss::Shown } else { Loss::Possible };
+    query.progress.report_data_loss(action, Direction::Forward, loss, &slots.into_iter().collect(), &message);
+    Ok(primary)
+}
+
+fn describe_unserved(query: &ShardQuery<'_>, primary: &NodeProbe, slots: &[Slot]) -> Option<Reason> {
+    let prefix = format!("{} does not serve the moved {}", primary.node, hints::format_slots(slots));
+    let Some(owner) = primary.view.owner(*slots.first()?) else {
+        return Some(Reason::new(format!("{prefix}, which have no owner"), Hint::alternative(hints::ABORT_AND_REPAIR)));
+    };
+    let address = find_address(query.topology, &owner.id);
+    Some(if primary.sees_as_running(&owner.id) {
+        Reason::new(format!("{prefix}: {address} owns them"), Hint::alternative(hints::ABORT_AND_REPAIR))
+    } else {
+        let hint = Hint::alternative(format!("start {address} with its data, {}", hints::ABORT_AND_REPAIR));
+        Reason::new(format!("{prefix}: their owner {address} is down"), hint)
+    })
+}

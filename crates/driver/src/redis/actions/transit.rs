@@ -1,0 +1,182 @@
+//! Follows the keys of an action in flight through restarts and failovers of the shard that receives them.
+//!
+//! Everything that the action has moved precedes a checkpoint, except for the keys in the window, whose names are
+//! known. If a new primary has the checkpoint and those keys, nothing was lost.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet};
+
+use crate::redis::conn::error::Reply;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, number};
+use crate::redis::keys::listing::KeyBatch;
+use crate::redis::migration_state::locked;
+use crate::redis::probe::{NodeError, NodeProbe, member_ids};
+use crate::{Job, Loss};
+
+/// A key name and its slot.
+type SentKey = (Slot, Vec<u8>);
+
+/// What one action has sent to each shard. A rollback sends keys to the source too.
+#[derive(Debug, Default)]
+pub(crate) struct Transit(Mutex<BTreeMap<ShardId, Sent>>);
+
+#[derive(Debug)]
+struct Sent {
+    /// The slots in which the shard may have received keys.
+    slots: SlotSet,
+    /// A position after all of those keys, except `unconfirmed`.
+    checkpoint: Checkpoint,
+    unconfirmed: Vec<SentKey>,
+    /// The keys that were unconfirmed at a failover and have not been looked up yet, with a description of it.
+    doubtful: Vec<SentKey>,
+    failover: String,
+}
+
+impl Sent {
+    fn new(checkpoint: &Checkpoint) -> Self {
+        Self {
+            slots: SlotSet::new(),
+            checkpoint: checkpoint.clone(),
+            unconfirmed: Vec::new(),
+            doubtful: Vec::new(),
+            failover: String::new(),
+        }
+    }
+
+    fn advance(&mut self, checkpoint: &Checkpoint) {
+        self.checkpoint.clone_from(checkpoint);
+        self.unconfirmed.clear();
+    }
+}
+
+impl Transit {
+    /// Returns whether [`Self::follow`] has seen no probe yet.
+    pub(crate) fn is_new(&self) -> bool {
+        locked(&self.0).is_empty()
+    }
+
+    /// Takes note of a probe of the receiving primary, and reports the slots whose keys a restart or a failover may have
+    /// lost. `received` lists slots that may have arrived without [`Self::record`]: in an atomic transfer, or under a
+    /// former leader.
+    pub(crate) fn follow(&self, job: &Job, primary: &NodeProbe, received: impl IntoIterator<Item = Slot>) {
+        let current = &primary.checkpoint;
+        let inherited = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new());
+        self.update(job, primary, inherited.unwrap_or(current), |sent| {
+            let received: SlotSet = received.into_iter().filter(|slot| !sent.slots.contains(*slot)).collect();
+            received.iter().for_each(|slot| _ = sent.slots.insert(slot));
+            if current.continues(&sent.checkpoint) {
+                if !received.is_empty() || sent.slots.is_empty() {
+                    sent.advance(current);
+                }
+                return;
+            }
+            let event = primary.describe_change(&job.topology, &sent.checkpoint);
+            let lost = if current.has_reloaded(&sent.checkpoint) {
+                SlotSet::new()
+            } else if current.contains(&sent.checkpoint) {
+                sent.doubtful.append(&mut sent.unconfirmed);
+                sent.failover.clone_from(&event);
+                received
+            } else {
+                sent.slots.clone()
+            };
+            if !lost.is_empty() {
+                let message = format!("{event} while it received the slots, before their keys were confirmed");
+                job.report_data_loss(Loss::Possible, &lost, &message);
+            }
+            sent.advance(current);
+        });
+    }
+
+    /// Records batches that are about to be sent to `primary`. `confirmed` is the latest confirmation of its window, or
+    /// `None` if it has no replica that could take over.
+    pub(crate) fn record(&self, job: &Job, primary: &NodeProbe, confirmed: Option<&Checkpoint>, batches: &[KeyBatch]) {
+        self.update(job, primary, &primary.checkpoint, |sent| {
+            batches.iter().for_each(|batch| _ = sent.slots.insert(batch.slot));
+            let Some(confirmed) = confirmed else {
+                // No offset is known to cover these keys.
+                sent.checkpoint.offset = u64::MAX;
+                return;
+            };
+            if confirmed.continues(&sent.checkpoint) && confirmed.offset > sent.checkpoint.offset {
+                sent.advance(confirmed);
+            }
+            let keys = batches.iter().flat_map(|batch| batch.names().map(|name| (batch.slot, name.to_vec())));
+            sent.unconfirmed.extend(keys);
+        });
+    }
+
+    /// Records that everything sent so far precedes `confirmed`.
+    pub(crate) fn confirm(&self, job: &Job, primary: &NodeProbe, confirmed: &Checkpoint) {
+        self.update(job, primary, confirmed, |sent| {
+            if confirmed.continues(&sent.checkpoint) {
+                sent.advance(confirmed);
+            }
+        });
+    }
+
+    /// Looks for the keys that were unconfirmed at a failover on `nodes`, and reports those that none of them has.
+    ///
+    /// # Errors
+    /// Fails if a node cannot be queried. The keys then stay doubtful.
+    pub(crate) async fn find_doubtful(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        nodes: &[&NodeProbe],
+    ) -> Result<(), NodeError> {
+        let mut keys: Vec<SentKey> = locked(&self.0).values().flat_map(|sent| sent.doubtful.clone()).collect();
+        let mut unknown = SlotSet::new();
+        for node in nodes {
+            if keys.is_empty() {
+                break;
+            }
+            let conn = pool.shared(&job.cluster, &node.node).await?;
+            let queries = keys.iter().flat_map(|(_, name)| {
+                let mut usage = command(&["MEMORY", "USAGE"]);
+                usage.arg(name.as_slice()).arg("SAMPLES").arg(1);
+                [command(&["ASKING"]), usage]
+            });
+            let replies = conn.pipeline(queries.collect(), conn.timeout()).await?;
+            let mut replies = replies.into_iter().skip(1).step_by(2);
+            keys.retain(|(slot, _)| {
+                let reply: Option<Reply> = replies.next();
+                // A node answers only for a slot that it owns or imports, and only while the cluster is up.
+                if reply.as_ref().is_some_and(|reply| reply.as_ref().is_err_and(|error| error.code() != "ASK")) {
+                    unknown.insert(*slot);
+                }
+                reply.and_then(Result::ok).as_ref().and_then(number).is_none()
+            });
+        }
+        for sent in locked(&self.0).values_mut() {
+            sent.doubtful.retain(|key| keys.contains(key));
+            let missing: Vec<_> = sent.doubtful.extract_if(.., |(slot, _)| !unknown.contains(*slot)).collect();
+            report_missing(job, &sent.failover, &missing, Loss::Shown, "are missing");
+        }
+        Ok(())
+    }
+
+    /// Reports the keys that are still doubtful when the action ends.
+    pub(crate) fn finish(&self, job: &Job) {
+        for sent in locked(&self.0).values() {
+            report_missing(job, &sent.failover, &sent.doubtful, Loss::Possible, "could not be looked up");
+        }
+    }
+
+    fn update(&self, job: &Job, primary: &NodeProbe, start: &Checkpoint, change: impl FnOnce(&mut Sent)) {
+        let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(&primary.id));
+        if let Some(shard) = shard {
+            change(locked(&self.0).entry(shard.id.clone()).or_insert_with(|| Sent::new(start)));
+        }
+    }
+}
+
+fn report_missing(job: &Job, failover: &str, keys: &[SentKey], loss: Loss, state: &str) {
+    if !keys.is_empty() {
+        let message = format!("{failover}, and {} keys that its replicas had not confirmed {state}", keys.len());
+        job.report_data_loss(loss, &keys.iter().map(|(slot, _)| *slot).collect(), &message);
+    }
+}

@@ -1,0 +1,244 @@
+//! Confirms that a move would survive the loss of its target.
+//!
+//! A key is *confirmed* once the target's replicas have it. The driver reads the target's replication offset and waits
+//! until each replica reports that offset. `WAIT` cannot do this, because it covers only the writes of its own
+//! connection. Ownership is confirmed once the replicas and a majority of the primaries attribute the slots to the
+//! target. A replica then takes the slots over in a failover, and no replica of the source can win them back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Role};
+use slotkeeper_core::domain::{Ack, CheckName, Checkpoint, Node, Slot};
+use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::{bytes, command, field, text};
+use super::ownership::{find_node, is_loss_acknowledged};
+use super::probe::{NodeError, NodeProbe};
+use crate::{Hint, Job, Reason};
+
+/// The most unconfirmed keys and bytes per target. A single key may be larger.
+pub(crate) const WINDOW_KEYS: u64 = 200;
+const WINDOW_BYTES: u64 = 1 << 20;
+/// How long one confirmation waits for a node. The caller then probes the source and the target again.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// A healthy replica needs about one round trip, so the first polls follow each other without a delay.
+const IMMEDIATE_POLLS: u32 = 8;
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+
+/// Returns how much of the window a batch takes, from 0 to [`WINDOW_KEYS`].
+pub(crate) fn window_share(keys: usize, bytes: u64) -> u64 {
+    (keys as u64).max(bytes.saturating_mul(WINDOW_KEYS).div_ceil(WINDOW_BYTES)).min(WINDOW_KEYS)
+}
+
+/// Limits the unconfirmed keys of one target, across all actions.
+#[derive(Debug, Default)]
+pub(crate) struct Window {
+    state: Mutex<WindowState>,
+    /// Shared by the batches in flight. A confirmation waits for them, so that its offset covers them.
+    sending: RwLock<()>,
+}
+
+#[derive(Debug, Default)]
+struct WindowState {
+    /// The latest confirmation. Before the first, the window counts as full, because a former leader may have filled it.
+    confirmed: Option<Arc<Checkpoint>>,
+    /// The sum of the shares of the batches since then.
+    used: u64,
+}
+
+/// The permission to send one batch. Drop it when the replies have arrived.
+pub(crate) struct Reservation<'a> {
+    /// Every batch that is not in the window precedes this checkpoint.
+    pub(crate) confirmed: Arc<Checkpoint>,
+    _sending: RwLockReadGuard<'a, ()>,
+}
+
+impl Window {
+    /// Waits until the window has room for `share`, a result of [`window_share`].
+    ///
+    /// # Errors
+    /// Fails if the window is full and the replicas do not catch up. The window then stays full.
+    pub(crate) async fn reserve(&self, replicas: &Replicas<'_>, share: u64) -> Result<Reservation<'_>, NodeError> {
+        let mut state = self.state.lock().await;
+        let is_usable = |confirmed: &Arc<Checkpoint>| replicas.primary.checkpoint.continues(confirmed);
+        let confirmed = match state.confirmed.clone().filter(is_usable) {
+            Some(confirmed) if state.used + share <= WINDOW_KEYS => confirmed,
+            _ => self.drain(&mut state, replicas).await?,
+        };
+        state.used += share;
+        Ok(Reservation { confirmed, _sending: self.sending.read().await })
+    }
+
+    /// Waits until the replicas have everything that the target has now, and returns that position.
+    ///
+    /// # Errors
+    /// Fails if the replicas do not catch up.
+    pub(crate) async fn confirm(&self, replicas: &Replicas<'_>) -> Result<Arc<Checkpoint>, NodeError> {
+        self.drain(&mut *self.state.lock().await, replicas).await
+    }
+
+    async fn drain(&self, state: &mut WindowState, replicas: &Replicas<'_>) -> Result<Arc<Checkpoint>, NodeError> {
+        let _idle = self.sending.write().await;
+        let confirmed = Arc::new(replicas.confirm_writes().await?);
+        *state = WindowState { confirmed: Some(Arc::clone(&confirmed)), used: 0 };
+        Ok(confirmed)
+    }
+}
+
+/// The nodes that could replace a primary and must therefore confirm what it receives.
+pub(crate) struct Replicas<'a> {
+    pool: &'a ConnectionPool,
+    job: &'a Job,
+    primary: &'a NodeProbe,
+    nodes: Vec<&'a Node>,
+}
+
+impl<'a> Replicas<'a> {
+    /// Selects the replicas that `primary` lists, except those whose loss an operator has acknowledged. A replica that
+    /// the cluster marks as failed is left out if another one remains, or if the plan accepts a less durable target.
+    pub(crate) fn of(pool: &'a ConnectionPool, job: &'a Job, primary: &'a NodeProbe) -> Self {
+        let role = Role::ReplicaOf(primary.id.clone());
+        let entries = primary.view.nodes.iter().filter(|entry| entry.role == role);
+        let mut nodes: Vec<&Node> = entries.filter_map(|entry| find_node(job, &entry.id)).collect();
+        nodes.retain(|node| !is_loss_acknowledged(job, &node.id));
+        let is_running = |node: &&Node| primary.sees_as_running(&node.id);
+        if nodes.iter().any(is_running) || job.acks.contains(&CheckName::LessDurable.into()) {
+            nodes.retain(is_running);
+        }
+        Self { pool, job, primary, nodes }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Waits until every replica has the primary's current replication offset, and returns that position.
+    pub(crate) async fn confirm_writes(&self) -> Result<Checkpoint, NodeError> {
+        let mut checkpoint = self.primary.checkpoint.clone();
+        let (replication_id, offset) = self.read_position(&self.primary.node, "master_repl_offset").await?;
+        if replication_id != checkpoint.replication_id {
+            let reason = format!("{} has begun a new replication stream", self.primary.node);
+            return Err(NodeError::Transient(reason.into()));
+        }
+        checkpoint.offset = offset;
+        for node in &self.nodes {
+            let mut status = "it did not reply".to_owned();
+            if timeout(CONFIRM_TIMEOUT, self.wait_for_offset(node, &checkpoint, &mut status)).await.is_err() {
+                return Err(self.lag_error(node, "has not confirmed the writes of", &status));
+            }
+        }
+        Ok(checkpoint)
+    }
+
+    /// Polls `node` until it has `checkpoint`, and keeps `status` up to date with the reason for the wait.
+    async fn wait_for_offset(&self, node: &Node, checkpoint: &Checkpoint, status: &mut String) {
+        let started = Instant::now();
+        for poll in 0.. {
+            *status = match self.read_position(node, "slave_repl_offset").await {
+                Ok((id, _)) if id != checkpoint.replication_id => "it is not synchronized".to_owned(),
+                Ok((_, offset)) if offset >= checkpoint.offset => return,
+                Ok((_, offset)) => format!("it is {} bytes behind", checkpoint.offset - offset),
+                Err(error) => error.reason().message.clone(),
+            };
+            if poll >= IMMEDIATE_POLLS {
+                sleep((started.elapsed() / 8).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+            }
+        }
+    }
+
+    /// Returns a node's replication ID and the `INFO` field `offset_field`.
+    async fn read_position(&self, node: &Node, offset_field: &str) -> Result<(String, u64), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, node).await?;
+        let reply = conn.call(&command(&["INFO", "replication"])).await?;
+        let info = text(&reply).unwrap_or_default();
+        let id = field(info, "master_replid").ok_or_else(|| conn.unexpected("master_replid"))?;
+        let offset = field(info, offset_field).and_then(|offset| offset.parse().ok());
+        let offset = offset.ok_or_else(|| NodeError::Transient(format!("{node} has changed its role").into()))?;
+        Ok((id.to_owned(), offset))
+    }
+
+    /// Checks that every replica and a majority of the primaries attribute `slots` to the primary.
+    ///
+    /// # Errors
+    /// Returns a transient error that names a node which does not.
+    pub(crate) async fn confirm_ownership(&self, slots: &[Slot]) -> Result<(), NodeError> {
+        let replicas = async {
+            for node in &self.nodes {
+                let result = self.check_view(node, slots).await;
+                result.map_err(|status| self.lag_error(node, "has not confirmed the new slots of", &status))?;
+            }
+            Ok(())
+        };
+        futures::try_join!(replicas, self.confirm_majority(slots)).map(drop)
+    }
+
+    /// Asks the primaries that own slots, which are those that vote in a failover, until a majority has confirmed.
+    async fn confirm_majority(&self, slots: &[Slot]) -> Result<(), NodeError> {
+        let voters =
+            self.primary.view.nodes.iter().filter(|entry| {
+                !entry.myself && !entry.ranges.is_empty() && !is_loss_acknowledged(self.job, &entry.id)
+            });
+        let mut voters: Vec<_> = voters.collect();
+        // The primary itself is the remaining part of the majority.
+        let mut missing = voters.len().div_ceil(2);
+        voters.sort_by_key(|entry| entry.health != Health::Good);
+        let mut queries = Vec::new();
+        for node in voters.into_iter().filter_map(|entry| find_node(self.job, &entry.id)) {
+            queries
+                .push(async move { self.check_view(node, slots).await.map_err(|status| format!("{node}: {status}")) });
+        }
+        let mut replies = stream::iter(queries).buffer_unordered(missing + 1);
+        let mut status = "most of them are not in the topology".to_owned();
+        while missing > 0 {
+            match replies.next().await {
+                Some(Ok(())) => missing -= 1,
+                Some(Err(refusal)) => status = refusal,
+                None => {
+                    let primary = &self.primary.node;
+                    let reason = format!("no majority of the primaries confirms the new slots of {primary}: {status}");
+                    return Err(NodeError::Transient(reason.into()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `node` attributes `slots` to the primary. The error says why it does not.
+    async fn check_view(&self, node: &Node, slots: &[Slot]) -> Result<(), String> {
+        let query = async {
+            let conn = self.pool.shared(&self.job.cluster, node).await?;
+            conn.call(&command(&["CLUSTER", "NODES"])).await
+        };
+        let reply = timeout(CONFIRM_TIMEOUT, query).await.map_err(|_| "it did not reply")?;
+        let reply = reply.map_err(|error| error.to_string())?;
+        let view = cluster_nodes::view(bytes(&reply).unwrap_or_default(), Some(&node.host));
+        let view = view.map_err(|error| format!("invalid CLUSTER NODES reply: {error}"))?;
+        let ranges = view.node(&self.primary.id).map_or(&[][..], |entry| &entry.ranges);
+        let unknown = slots.iter().find(|slot| !ranges.iter().any(|range| range.contains(**slot)));
+        unknown.map_or(Ok(()), |slot| Err(format!("it has not learned the owner of slot {slot}")))
+    }
+
+    fn lag_error(&self, replica: &Node, what: &str, status: &str) -> NodeError {
+        let primary = &self.primary.node;
+        let ack = Ack::LostNode(replica.id.clone());
+        let hint = Hint::fix(format!("restore the connections between {replica} and {primary}"))
+            .or(format!("move slots without that replica with `rollout resume --ack {ack}`"));
+        NodeError::Transient(Reason::new(format!("replica {replica} {what} {primary}: {status}"), hint))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn share_is_the_larger_of_keys_and_bytes() {
+        assert_eq!(window_share(7, 700), 7);
+        assert_eq!(window_share(2, 512 << 10), 100);
+        assert_eq!(window_share(1, 64 << 20), 200);
+    }
+}

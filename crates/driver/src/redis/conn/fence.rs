@@ -1,0 +1,63 @@
+//! Fences former leaders by closing their connections.
+//!
+//! A leader names each connection after its term, and checks its lease only after that. A command can therefore be sent
+//! only on a connection that was named before the next leader was elected. The next leader closes those connections
+//! before it uses a server, which also discards the commands that the server has not read yet.
+
+use std::time::Duration;
+
+use slotkeeper_core::domain::ClusterId;
+
+use super::connection::Connection;
+use super::error::ConnectionError;
+use super::reply::{client_field, command, text};
+use crate::Lease;
+
+/// The right of one leader to send commands to the servers of one cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Fence {
+    /// The connection name without the term.
+    prefix: String,
+    lease: Lease,
+}
+
+impl Fence {
+    pub(crate) fn new(cluster: &ClusterId, lease: &Lease) -> Self {
+        Self { prefix: format!("slotkeeper:{cluster}:"), lease: lease.clone() }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        format!("{}{}", self.prefix, self.lease.term())
+    }
+
+    /// Names a new connection and closes those of earlier terms. `time_limit` applies to the server's first reply.
+    ///
+    /// # Errors
+    /// Returns [`ConnectionError::SteppedDown`] if the lease has expired, and [`ConnectionError::LaterTerm`] if a later
+    /// leader is connected. The second test does not depend on clocks.
+    pub(crate) async fn apply(&self, conn: &Connection, time_limit: Duration) -> Result<(), ConnectionError> {
+        let named = conn.request(&command(&["CLIENT", "SETNAME", &self.name()]), time_limit).await?;
+        named.map_err(|reply| conn.reply_error(reply))?;
+        let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
+        let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;
+        let mut kills = Vec::new();
+        for (id, term) in clients.lines().filter_map(|line| self.parse_client(line)) {
+            if term > self.lease.term() {
+                return Err(ConnectionError::LaterTerm { address: conn.address().to_owned(), term });
+            }
+            if term < self.lease.term() {
+                kills.push(command(&["CLIENT", "KILL", "ID", id]));
+            }
+        }
+        for reply in conn.pipeline(kills, conn.timeout()).await? {
+            reply.map_err(|reply| conn.reply_error(reply))?;
+        }
+        if self.lease.holds() { Ok(()) } else { Err(ConnectionError::SteppedDown) }
+    }
+
+    /// Returns the client ID and the term if a `CLIENT LIST` line belongs to a leader of this cluster.
+    fn parse_client<'a>(&self, line: &'a str) -> Option<(&'a str, u64)> {
+        let term = client_field(line, "name")?.strip_prefix(&self.prefix)?.parse().ok()?;
+        Some((client_field(line, "id")?, term))
+    }
+}

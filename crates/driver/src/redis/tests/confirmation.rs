@@ -1,0 +1,283 @@
+//! The window of unconfirmed keys, confirmed ownership, stray keys and the evidence of finished moves, on real servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use redis::{cmd, pipe};
+use slotkeeper_core::domain::{Action, ActionId, CauseCode, DataLossReport, Evidence, Slot};
+use slotkeeper_test_support::{Flavor, eventually, test_on};
+
+use super::fixture::{Cluster, Server, driver, key_in};
+use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::{Driver as _, DriverError, Job, ProgressReporter, ShardQuery, ShardReport};
+
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+const REPLICA: usize = 4;
+const SLOT: u16 = 100;
+const KEYS: i64 = 3000;
+/// The documented limit.
+const WINDOW_KEYS: i64 = 200;
+
+/// Starts three shards with one replica each, and fills `SLOT` and the slot after it.
+fn start(flavor: Flavor) -> (Arc<Cluster>, Job) {
+    let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--cluster-replica-validity-factor", "0"]);
+    fill(&cluster.servers[SOURCE], SLOT, KEYS);
+    fill(&cluster.servers[SOURCE], SLOT + 1, KEYS);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    (Arc::new(cluster), job)
+}
+
+fn fill(server: &Server, slot: u16, keys: i64) {
+    let mut writes = pipe();
+    for number in 0..usize::try_from(keys).unwrap() {
+        writes.cmd("SET").arg(key_in(slot, number)).arg(number);
+    }
+    writes.exec(&mut server.connect().unwrap()).unwrap();
+}
+
+/// Cuts the replication link of the target. The replica stays in the cluster and can be promoted.
+fn stop_replication(cluster: &Cluster) {
+    cluster.servers[REPLICA].call(&["CONFIG", "SET", "masteruser", "none", "masterauth", "wrong"]);
+    cluster.servers[TARGET].call(&["CLIENT", "KILL", "TYPE", "replica"]);
+}
+
+fn resume_replication(cluster: &Cluster) {
+    cluster.servers[REPLICA].call(&["CONFIG", "SET", "masteruser", "", "masterauth", ""]);
+}
+
+fn promote_replica(cluster: &Cluster, option: &[&str]) {
+    cluster.servers[REPLICA].call(&[&["CLUSTER", "FAILOVER"], option].concat());
+    cluster.wait("the target is a replica", || !cluster.servers[TARGET].is_primary());
+}
+
+/// Returns settings that run `action` when the driver first reaches `failpoint`.
+fn once_at(
+    cluster: &Arc<Cluster>,
+    migration_method: MethodSetting,
+    failpoint: &'static str,
+    action: fn(&Cluster),
+) -> Settings {
+    let cluster = Mutex::new(Some(Arc::clone(cluster)));
+    let failpoints = Failpoints::new(move |reached| {
+        let cluster = cluster.lock().unwrap().take_if(|_| reached == failpoint);
+        cluster.inspect(|cluster| action(cluster));
+        Box::pin(async {})
+    });
+    Settings { failpoints, migration_method, ..Settings::default() }
+}
+
+async fn wait_reason(job: &Job) -> String {
+    eventually("the job waits", || async { job.progress.first_waiting().map(|(_, reason)| reason.to_string()) }).await
+}
+
+/// Counts commands, because Redis 8 does not count keys in a slot that the replica's primary does not own yet.
+fn count_unconfirmed(cluster: &Cluster) -> i64 {
+    let restored = |index: usize| -> i64 {
+        let stats = cluster.servers[index].text(&["INFO", "commandstats"]);
+        let calls = stats.split_once("cmdstat_restore-asking:calls=").unwrap().1;
+        calls.split(',').next().unwrap().parse().unwrap()
+    };
+    restored(TARGET) - restored(REPLICA)
+}
+
+async fn concurrent_moves_share_the_window_and_continue(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    let other = cluster.job(&job.topology, SOURCE, TARGET, &[(SLOT + 1, SLOT + 1)]);
+    let other = Job { action: Action { id: ActionId(2), ..other.action }, ..other };
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
+    let observe = async {
+        let reason = wait_reason(&job).await;
+        assert!(reason.contains("has not confirmed the writes") && reason.contains("--ack lost-node:"), "{reason}");
+        assert!((1..=WINDOW_KEYS).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
+        resume_replication(&cluster);
+    };
+    let (first, second, ()) = tokio::join!(driver.execute(&job), driver.execute(&other), observe);
+    assert_eq!((first, second), (Ok(()), Ok(())));
+    assert_eq!(cluster.servers[REPLICA].number(&["DBSIZE"]), 2 * KEYS);
+    let owner = cluster.servers[REPLICA].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
+    assert_eq!(owner, cluster.servers[TARGET].id(), "the replica knows the owner when the action ends");
+}
+test_on!(concurrent_moves_share_the_window_and_continue: redis7, redis8, valkey);
+
+async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
+    let fail_over = async {
+        wait_reason(&job).await;
+        promote_replica(&cluster, &["TAKEOVER"]);
+    };
+    let (result, ()) = tokio::join!(driver.execute(&job), fail_over);
+    result.unwrap();
+    let lost = KEYS - cluster.servers[REPLICA].keys_in(SLOT);
+    assert!((1..=WINDOW_KEYS).contains(&lost), "{lost}");
+    let report = job.progress.pending_data_loss().expect("the loss is reported");
+    assert_eq!(report.slots.to_string(), SLOT.to_string());
+    assert!(report.evidence.message.contains(&format!("and {lost} keys")), "{}", report.evidence);
+}
+test_on!(failover_loses_at_most_the_window_and_names_it: redis7, redis8, valkey);
+
+async fn lossless_failover_causes_no_report(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    let settings = once_at(&cluster, MethodSetting::Classic, "in-drain", |cluster| promote_replica(cluster, &[]));
+    driver(settings).execute(&job).await.unwrap();
+    assert_eq!(cluster.servers[REPLICA].keys_in(SLOT), KEYS);
+    assert_eq!((job.progress.pending_data_loss(), job.progress.warning()), (None, None));
+}
+test_on!(lossless_failover_causes_no_report: redis7, redis8, valkey);
+
+async fn move_starts_only_with_synchronized_replicas(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    stop_replication(&cluster);
+    fill(&cluster.servers[TARGET], 6000, 1);
+    let reason = cluster.wait_reason(&job).await;
+    assert!(reason.contains("has not confirmed the writes"), "{reason}");
+    assert_eq!(cluster.servers[SOURCE].keys_in(SLOT), KEYS);
+    cluster.assert_owned(SLOT, SOURCE);
+
+    let ack = format!("lost-node:{}", cluster.servers[REPLICA].id()).parse().unwrap();
+    cluster.execute(&Job { acks: Arc::new([ack].into()), ..job }).await.unwrap();
+    cluster.assert_owned(SLOT, TARGET);
+}
+test_on!(move_starts_only_with_synchronized_replicas: redis7, redis8, valkey);
+
+async fn transfer_is_cancelled_when_a_replica_falls_behind(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    // The snapshot would take 30 s.
+    cluster.servers[SOURCE].call(&["CONFIG", "SET", "rdb-key-save-delay", "10000"]);
+    let driver = driver(once_at(&cluster, MethodSetting::Auto, "in-task", |cluster| {
+        stop_replication(cluster);
+        fill(&cluster.servers[TARGET], 6000, 1);
+    }));
+    let observe = async {
+        let reason = wait_reason(&job).await;
+        assert!(reason.contains("has not confirmed the writes"), "{reason}");
+        let source = &cluster.servers[SOURCE];
+        cluster.wait("the snapshot has ended", || source.text(&["INFO"]).contains("rdb_bgsave_in_progress:0"));
+        cluster.assert_owned(SLOT, SOURCE);
+        source.call(&["CONFIG", "SET", "rdb-key-save-delay", "0"]);
+        resume_replication(&cluster);
+    };
+    let (result, ()) = tokio::join!(driver.execute(&job), observe);
+    result.unwrap();
+    assert_eq!((cluster.servers[REPLICA].keys_in(SLOT), job.progress.pending_data_loss()), (KEYS, None));
+}
+test_on!(transfer_is_cancelled_when_a_replica_falls_behind: redis8, valkey);
+
+/// The replica has the keys, but drops the cluster bus messages that announce the new owner.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires Redis 8"]
+async fn action_waits_until_the_replica_knows_the_owner_on_redis8() {
+    let args = ["--cluster-node-timeout", "20000"];
+    let cluster = Arc::new(Cluster::start_with(&Flavor::Redis8.binary(), (3, 0, 1), &args));
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "before-own", |cluster| {
+        // Packet type 1 is `PONG`, and the filter holds one type.
+        cluster.servers[REPLICA].call(&["DEBUG", "DROP-CLUSTER-PACKET-FILTER", "1"]);
+    }));
+    let is_finished = AtomicBool::new(false);
+    let execute = async {
+        driver.execute(&job).await.unwrap();
+        is_finished.store(true, Ordering::Relaxed);
+    };
+    let observe = async {
+        loop {
+            let was_finished = is_finished.load(Ordering::Relaxed);
+            let view = cluster.servers[REPLICA].view();
+            if view.owner(Slot::new(SLOT).unwrap()).unwrap().id == cluster.servers[TARGET].id() {
+                break;
+            }
+            assert!(!was_finished, "the action ended before the replica knew the owner");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::join!(execute, observe);
+    cluster.servers[REPLICA].call(&["DEBUG", "DROP-CLUSTER-PACKET-FILTER", "-1"]);
+}
+
+async fn stray_keys_on_the_target_stay_hidden(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    let topology = Arc::new(cluster.topology());
+    let target = &cluster.servers[TARGET];
+    for (slot, migration_method) in [(SLOT, MethodSetting::Classic), (SLOT + 1, MethodSetting::Auto)] {
+        let key = key_in(slot, 0);
+        target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "IMPORTING", cluster.servers[SOURCE].id().as_str()]);
+        pipe().cmd("ASKING").cmd("SET").arg(&key).arg("old").exec(&mut target.connect().unwrap()).unwrap();
+        target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "STABLE"]);
+        let job = cluster.job(&topology, SOURCE, TARGET, &[(slot, slot)]);
+        let result = driver(Settings { migration_method, ..Settings::default() }).execute(&job).await;
+        if flavor == Flavor::Redis8 && migration_method == MethodSetting::Auto {
+            // The import deletes the key.
+            result.unwrap();
+        } else {
+            let is_refused = matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("holds 1 key in"));
+            assert!(is_refused, "{result:?}");
+            cluster.assert_owned(slot, SOURCE);
+        }
+        assert_eq!(cluster.on_owner::<Option<String>>(&key, cmd("GET").arg(&key)), None);
+    }
+}
+test_on!(stray_keys_on_the_target_stay_hidden: redis7, redis8, valkey);
+
+/// Checks the arrival of a finished job with a new driver, as a new leader would.
+async fn check_arrival(cluster: &Cluster, job: &Job, evidence: &Evidence) -> (ShardReport, Option<DataLossReport>) {
+    let progress = ProgressReporter::default();
+    let slots = [Slot::new(SLOT).unwrap()].into_iter().collect();
+    let query = ShardQuery {
+        topology: &job.topology,
+        evidence,
+        finished: BTreeMap::from([(cluster.shard(TARGET), slots)]),
+        sources: BTreeSet::new(),
+        targets: BTreeSet::new(),
+        progress: &progress,
+    };
+    (driver(Settings::default()).check_shards(&query).await, progress.pending_data_loss())
+}
+
+async fn move_with_evidence(cluster: &Cluster, job: &Job) -> Evidence {
+    cluster.execute(job).await.unwrap();
+    let mut evidence = Evidence::default();
+    evidence.arrivals.insert(job.action.id, Arc::new(job.progress.take_arrival(job.action.id).unwrap()));
+    evidence
+}
+
+async fn failover_after_the_action_is_proven_lossless_despite_deletes(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    let evidence = move_with_evidence(&cluster, &job).await;
+    cmd("DEL").arg(key_in(SLOT, 0)).exec(&mut cluster.servers[TARGET].connect().unwrap()).unwrap();
+    promote_replica(&cluster, &[]);
+    let (report, loss) = check_arrival(&cluster, &job, &evidence).await;
+    assert_eq!((report.outage, loss, report.checkpoints.len()), (None, None, 1));
+}
+test_on!(failover_after_the_action_is_proven_lossless_despite_deletes: redis7, redis8, valkey);
+
+async fn new_keys_do_not_hide_a_restart(flavor: Flavor) {
+    let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    fill(&cluster.servers[SOURCE], SLOT, 10);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let evidence = move_with_evidence(&cluster, &job).await;
+    cluster.servers[TARGET].kill_9();
+    cluster.servers[TARGET].restart();
+    cluster.settle();
+    for (new_keys, code) in [(0, CauseCode::DataLoss), (50, CauseCode::PossibleDataLoss)] {
+        if new_keys > 0 {
+            fill(&cluster.servers[TARGET], SLOT, new_keys);
+        }
+        let loss = check_arrival(&cluster, &job, &evidence).await.1.expect("the loss is reported");
+        assert_eq!((loss.slots.to_string(), loss.evidence.code), (SLOT.to_string(), code));
+    }
+}
+test_on!(new_keys_do_not_hide_a_restart: redis7, redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unserved_slot_of_a_finished_action_is_an_outage() {
+    let cluster = Cluster::start(2, 0, 0, &[]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let evidence = move_with_evidence(&cluster, &job).await;
+    cluster.execute(&cluster.job(&job.topology, TARGET, SOURCE, &[(SLOT, SLOT)])).await.unwrap();
+    let (report, _) = check_arrival(&cluster, &job, &evidence).await;
+    assert!(report.outage.unwrap().contains("does not serve the moved slot 100"));
+    assert_eq!(report.unchecked.to_string(), "100");
+}

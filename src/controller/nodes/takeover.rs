@@ -1,0 +1,62 @@
+//! Moves the leadership to a member that can reach the nodes, if a rollout is stalled because the leader cannot.
+//!
+//! The followers decide, because only they know what they can reach. A follower takes over only if it reaches more
+//! nodes than the leader, so an outage of the nodes themselves causes no election.
+
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ClusterName, DriftKind, MemberId, RolloutState};
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use crate::controller::events::read_leader_drift;
+use crate::controller::{Caller, Cluster, Controller};
+
+/// The time between two comparisons. A follower takes over after two, because the leader's counts can be outdated.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+pub(in crate::controller) async fn takeover_loop(controller: &Controller) {
+    let mut previous = None;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let found = find_advantage(controller).await;
+        if let Some((leader, cluster)) = found.as_ref().filter(|_| found == previous) {
+            info!(%cluster, leader, "taking over because the leader cannot reach nodes that this member reaches");
+            let reason = format!("member {leader} cannot reach nodes of cluster {cluster}");
+            let caller = Caller { reason: Some(reason), ..Caller::system("observer") };
+            if let Err(error) = controller.member_admin().transfer_leadership(&caller, controller.status().id).await {
+                debug!(%cluster, %error, "could not take over the leadership");
+            }
+            previous = None;
+        } else {
+            previous = found;
+        }
+    }
+}
+
+/// Returns the leader, and a cluster with a stalled rollout of which this member reaches more nodes than the leader.
+async fn find_advantage(controller: &Controller) -> Option<(MemberId, ClusterName)> {
+    let mut stalled = controller.clusters();
+    stalled.retain(|cluster| is_stalled(cluster) && controller.inspector(cluster.driver).is_some());
+    if stalled.is_empty() || controller.leading().borrow().is_some() {
+        return None;
+    }
+    let leader = controller.status().leader?;
+    let counts = read_leader_drift(controller.group()).await;
+    for cluster in stalled {
+        let Some(&missed) = counts.get(&cluster.name).and_then(|kinds| kinds.get(&DriftKind::Unreachable)) else {
+            continue;
+        };
+        let Ok(own) = controller.drift(&cluster.name).await else { continue };
+        let own_missed = own.drift.iter().filter(|drift| drift.kind == DriftKind::Unreachable).count();
+        if (own_missed as u64) < missed && controller.status().leader == Some(leader) {
+            return Some((leader, cluster.name.clone()));
+        }
+    }
+    None
+}
+
+fn is_stalled(cluster: &Cluster) -> bool {
+    let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    rollout.is_some_and(|rollout| rollout.cause.is_some() && rollout.state != RolloutState::Paused)
+}

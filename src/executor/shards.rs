@@ -1,0 +1,79 @@
+//! Checks the shards of a rollout: before a move begins, after one has failed, and while the rollout waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{
+    ActionId, ActionKind, ActionState, Cause, CauseCode, Rollout, RolloutState, ShardId, SlotSet, Topology,
+};
+use slotkeeper_driver::{Driver, ProgressReporter, ShardQuery, ShardReport};
+
+use super::scheduler::route_of;
+use crate::controller::PlanRecord;
+
+/// The shards of one rollout, as the driver sees them.
+pub struct RolloutShards<'a> {
+    pub driver: &'a dyn Driver,
+    pub topology: Topology,
+    pub record: &'a PlanRecord,
+    pub rollout: &'a Rollout,
+    pub progress: &'a ProgressReporter,
+}
+
+impl RolloutShards<'_> {
+    /// Checks the shards that have received slots, and those of the moves among `actions`.
+    pub async fn check(&self, actions: &[ActionId]) -> ShardReport {
+        let reverting = self.rollout.state == RolloutState::RollingBack;
+        let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
+        let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
+        let query = ShardQuery {
+            topology: &self.topology,
+            evidence: &self.rollout.evidence,
+            finished: self.finished_slots(),
+            sources,
+            targets,
+            progress: self.progress,
+        };
+        self.driver.check_shards(&query).await
+    }
+
+    /// Returns whether a shard that `actions` need, or any other primary with slots, is down.
+    pub async fn has_outage(&self, actions: &[ActionId]) -> bool {
+        self.check(actions).await.outage.is_some() || self.driver.find_outage(&self.topology).await.is_some()
+    }
+
+    /// Returns the actions that have not begun or have failed.
+    pub fn remaining_actions(&self) -> Vec<ActionId> {
+        let ids = self.record.plan.body.actions.iter().map(|action| action.id);
+        ids.filter(|id| matches!(self.rollout.state_of(*id), None | Some(ActionState::Failed))).collect()
+    }
+
+    /// Returns whether a rollout that `cause` has blocked can continue without a decision by an operator.
+    pub async fn is_resolved(&self, cause: &Cause) -> bool {
+        if self.rollout.in_flight().next().is_some() && cause.code != CauseCode::FencingFailed {
+            return false;
+        }
+        match cause.code {
+            // The runner checks the shards only after it has fenced former leaders.
+            CauseCode::ActionIncomplete | CauseCode::FencingFailed => true,
+            CauseCode::Outage => !self.has_outage(&self.remaining_actions()).await,
+            CauseCode::VerificationFailed => {
+                self.driver.verify(&self.topology).await.is_ok() && self.check(&[]).await.outage.is_none()
+            }
+            _ => false,
+        }
+    }
+
+    fn finished_slots(&self) -> BTreeMap<ShardId, SlotSet> {
+        let mut finished: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
+        for (id, arrival) in &self.rollout.evidence.arrivals {
+            let is_finished = self.rollout.state_of(*id).is_some_and(|state| !state.is_in_flight());
+            let Some(action) = self.record.plan.body.action(*id).filter(|_| is_finished) else { continue };
+            let slots = finished.entry(arrival.shard.clone()).or_default();
+            action.kind.ranges().iter().for_each(|range| slots.insert_range(*range));
+            if let ActionKind::RepairSlot { slot, .. } = action.kind {
+                slots.insert(slot);
+            }
+        }
+        finished
+    }
+}
