@@ -43,7 +43,7 @@ def prepare_slotkeeper(binary, stack, args, primaries):
 
     listen = f"127.0.0.1:{args.port}"
     settings = f'max_block_time = "{args.max_block_time}"\n' if args.max_block_time else ""
-    (stack.directory / "config.toml").write_text(f'[redis]\nmigration_method = "classic"\n{settings}')
+    (stack.directory / "config.toml").write_text(f'[redis]\nmigration_method = "{args.method}"\n{settings}')
     options = ["--insecure-dev", "--data-dir", "data", "--listen", listen, "--config", "config.toml"]
     stack.spawn("serve", binary, "serve", *options)
     processes.eventually(lambda: b"default" in cli("cluster", "list"), ignore=subprocess.CalledProcessError)
@@ -103,6 +103,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("slotkeeper", nargs="+", type=os.path.abspath, help="paths of release builds to compare")
     parser.add_argument("--server", type=Path, default="redis-server")
+    parser.add_argument("--method", default="classic", help="`auto` allows atomic migration, to compare builds")
     parser.add_argument("--keys", type=int, default=500_000)
     parser.add_argument("--no-replicas", action="store_true", help="run the shards without their one replica")
     parser.add_argument("--max-block-time", help="the setting of that name, such as 5ms")

@@ -11,10 +11,10 @@ use slotkeeper::state::{
     SteerVerb,
 };
 use slotkeeper_core::domain::{
-    Ack, Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope,
-    DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics,
-    Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary,
-    Tolerance, Weight,
+    Ack, Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
+    ClusterScope, DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody,
+    PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId,
+    SlotTable, Summary, Tolerance, Weight,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -102,6 +102,10 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
     }
 }
 
+fn finish_op(cluster: ClusterName, plan: PlanId, words: &Words<'_>) -> Op {
+    Op::Finish { cluster, plan, actions: words.actions(3), undone: words.get("undone"), arrivals: Vec::new() }
+}
+
 fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
     let name = || id(words.word(1));
     let plan = || id(words.word(2));
@@ -150,13 +154,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         }
         "begin" => Op::Begin { cluster: name(), plan: plan(), actions: words.actions(3) },
         "begin-merged" => Op::BeginMerged { cluster: name(), plan: plan(), actions: words.actions(3) },
-        "finish" => Op::Finish {
-            cluster: name(),
-            plan: plan(),
-            actions: words.actions(3),
-            undone: words.get("undone"),
-            arrivals: Vec::new(),
-        },
+        "finish" => finish_op(name(), plan(), words),
         "fail" => Op::Fail {
             cluster: name(),
             plan: plan(),

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use redis::Value;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Role};
 use slotkeeper_core::domain::{Ack, CheckName, Checkpoint, Node, Slot};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
+use super::conn::error::ConnectionError;
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{bytes, command, field, text};
 use super::ownership::{find_node, is_loss_acknowledged};
@@ -120,45 +122,52 @@ impl<'a> Replicas<'a> {
     pub(crate) async fn confirm_writes(&self) -> Result<Checkpoint, NodeError> {
         let mut checkpoint = self.primary.checkpoint.clone();
         let (replication_id, offset) = self.read_position(&self.primary.node, "master_repl_offset").await?;
-        if replication_id != checkpoint.replication_id {
+        let Some(offset) = offset.filter(|_| replication_id == checkpoint.replication_id) else {
             let reason = format!("{} has begun a new replication stream", self.primary.node);
             return Err(NodeError::Transient(reason.into()));
-        }
+        };
         checkpoint.offset = offset;
         for node in &self.nodes {
-            let mut status = "it did not reply".to_owned();
-            if timeout(CONFIRM_TIMEOUT, self.wait_for_offset(node, &checkpoint, &mut status)).await.is_err() {
-                return Err(self.lag_error(node, "has not confirmed the writes of", &status));
-            }
+            let result = self.wait_for_offset(node, &checkpoint).await;
+            result.map_err(|lag| self.lag_error(node, "has not confirmed the writes of", &lag))?;
         }
         Ok(checkpoint)
     }
 
-    /// Polls `node` until it has `checkpoint`, and keeps `status` up to date with the reason for the wait.
-    async fn wait_for_offset(&self, node: &Node, checkpoint: &Checkpoint, status: &mut String) {
+    /// Polls `node` until it has `checkpoint`, for at most [`CONFIRM_TIMEOUT`].
+    async fn wait_for_offset(&self, node: &Node, checkpoint: &Checkpoint) -> Result<(), Lag> {
         let started = Instant::now();
-        for poll in 0.. {
-            *status = match self.read_position(node, "slave_repl_offset").await {
-                Ok((id, _)) if id != checkpoint.replication_id => "it is not synchronized".to_owned(),
-                Ok((_, offset)) if offset >= checkpoint.offset => return,
-                Ok((_, offset)) => format!("it is {} bytes behind", checkpoint.offset - offset),
-                Err(error) => error.reason().message.clone(),
+        let mut polls = 0;
+        loop {
+            let lag = match self.read_position(node, "slave_repl_offset").await {
+                Ok((id, _)) if id != checkpoint.replication_id => Lag::Behind("it is not synchronized".to_owned()),
+                Ok((_, Some(offset))) if offset >= checkpoint.offset => return Ok(()),
+                Ok((_, Some(offset))) => Lag::Behind(format!("it is {} bytes behind", checkpoint.offset - offset)),
+                Ok((_, None)) => Lag::Behind("it is not a replica".to_owned()),
+                Err(error) => Lag::Unknown(error),
             };
-            if poll >= IMMEDIATE_POLLS {
+            if started.elapsed() >= CONFIRM_TIMEOUT {
+                return Err(lag);
+            }
+            polls += 1;
+            if polls >= IMMEDIATE_POLLS {
                 sleep((started.elapsed() / 8).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
             }
         }
     }
 
-    /// Returns a node's replication ID and the `INFO` field `offset_field`.
-    async fn read_position(&self, node: &Node, offset_field: &str) -> Result<(String, u64), NodeError> {
+    /// Sends one query. A timeout closes the connection, so that a healed network is not hidden by TCP retransmission.
+    async fn query(&self, node: &Node, words: &[&str]) -> Result<Value, ConnectionError> {
         let conn = self.pool.shared(&self.job.cluster, node).await?;
-        let reply = conn.call(&command(&["INFO", "replication"])).await?;
+        conn.request(&command(words), CONFIRM_TIMEOUT).await?.map_err(|reply| conn.reply_error(reply))
+    }
+
+    /// Returns a node's replication ID and the `INFO` field `offset_field`.
+    async fn read_position(&self, node: &Node, offset_field: &str) -> Result<(String, Option<u64>), ConnectionError> {
+        let reply = self.query(node, &["INFO", "replication"]).await?;
         let info = text(&reply).unwrap_or_default();
-        let id = field(info, "master_replid").ok_or_else(|| conn.unexpected("master_replid"))?;
         let offset = field(info, offset_field).and_then(|offset| offset.parse().ok());
-        let offset = offset.ok_or_else(|| NodeError::Transient(format!("{node} has changed its role").into()))?;
-        Ok((id.to_owned(), offset))
+        Ok((field(info, "master_replid").unwrap_or_default().to_owned(), offset))
     }
 
     /// Checks that every replica and a majority of the primaries attribute `slots` to the primary.
@@ -169,7 +178,7 @@ impl<'a> Replicas<'a> {
         let replicas = async {
             for node in &self.nodes {
                 let result = self.check_view(node, slots).await;
-                result.map_err(|status| self.lag_error(node, "has not confirmed the new slots of", &status))?;
+                result.map_err(|lag| self.lag_error(node, "has not confirmed the new slots of", &lag))?;
             }
             Ok(())
         };
@@ -188,8 +197,7 @@ impl<'a> Replicas<'a> {
         voters.sort_by_key(|entry| entry.health != Health::Good);
         let mut queries = Vec::new();
         for node in voters.into_iter().filter_map(|entry| find_node(self.job, &entry.id)) {
-            queries
-                .push(async move { self.check_view(node, slots).await.map_err(|status| format!("{node}: {status}")) });
+            queries.push(async move { self.check_view(node, slots).await.map_err(|lag| format!("{node}: {lag}")) });
         }
         let mut replies = stream::iter(queries).buffer_unordered(missing + 1);
         let mut status = "most of them are not in the topology".to_owned();
@@ -208,27 +216,35 @@ impl<'a> Replicas<'a> {
     }
 
     /// Checks that `node` attributes `slots` to the primary. The error says why it does not.
-    async fn check_view(&self, node: &Node, slots: &[Slot]) -> Result<(), String> {
-        let query = async {
-            let conn = self.pool.shared(&self.job.cluster, node).await?;
-            conn.call(&command(&["CLUSTER", "NODES"])).await
-        };
-        let reply = timeout(CONFIRM_TIMEOUT, query).await.map_err(|_| "it did not reply")?;
-        let reply = reply.map_err(|error| error.to_string())?;
+    async fn check_view(&self, node: &Node, slots: &[Slot]) -> Result<(), Lag> {
+        let reply = self.query(node, &["CLUSTER", "NODES"]).await.map_err(Lag::Unknown)?;
         let view = cluster_nodes::view(bytes(&reply).unwrap_or_default(), Some(&node.host));
-        let view = view.map_err(|error| format!("invalid CLUSTER NODES reply: {error}"))?;
+        let view = view.map_err(|error| Lag::Behind(format!("invalid CLUSTER NODES reply: {error}")))?;
         let ranges = view.node(&self.primary.id).map_or(&[][..], |entry| &entry.ranges);
         let unknown = slots.iter().find(|slot| !ranges.iter().any(|range| range.contains(**slot)));
-        unknown.map_or(Ok(()), |slot| Err(format!("it has not learned the owner of slot {slot}")))
+        unknown.map_or(Ok(()), |slot| Err(Lag::Behind(format!("it has not learned the owner of slot {slot}"))))
     }
 
-    fn lag_error(&self, replica: &Node, what: &str, status: &str) -> NodeError {
+    fn lag_error(&self, replica: &Node, what: &str, lag: &Lag) -> NodeError {
         let primary = &self.primary.node;
+        let fix = match lag {
+            Lag::Behind(_) => format!("check the replication link and the cluster bus from {replica} to {primary}"),
+            Lag::Unknown(_) => format!("start {replica} and give the controller access to it"),
+        };
         let ack = Ack::LostNode(replica.id.clone());
-        let hint = Hint::fix(format!("restore the connections between {replica} and {primary}"))
-            .or(format!("move slots without that replica with `rollout resume --ack {ack}`"));
-        NodeError::Transient(Reason::new(format!("replica {replica} {what} {primary}: {status}"), hint))
+        let hint = Hint::fix(fix).or(format!("move slots without that replica with `rollout resume --ack {ack}`"));
+        NodeError::Transient(Reason::new(format!("replica {replica} {what} {primary}: {lag}"), hint))
     }
+}
+
+/// Why a node has not confirmed.
+#[derive(Debug, thiserror::Error)]
+enum Lag {
+    #[error("{0}")]
+    Behind(String),
+    /// The node could not be queried.
+    #[error("{0}")]
+    Unknown(ConnectionError),
 }
 
 #[cfg(test)]

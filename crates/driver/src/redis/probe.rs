@@ -201,6 +201,11 @@ impl NodeProbe {
         }
     }
 
+    /// Returns the number of keys in `slot`, or `None` if that slot was not probed.
+    pub(crate) fn key_count(&self, slot: Slot) -> Option<u64> {
+        self.keys.get(&slot).copied()
+    }
+
     /// Returns whether the server reports zero keys for slots that it neither owns nor imports, as Redis 8.4 and later
     /// do.
     pub(crate) fn hides_unowned_keys(&self) -> bool {

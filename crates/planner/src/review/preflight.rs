@@ -237,7 +237,12 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
             _ => fact.slots.is_subset(&repaired),
         };
         match fact.kind {
-            DriftKind::Unreachable | DriftKind::UnknownNode | DriftKind::ReplicaElsewhere => false,
+            DriftKind::Unreachable | DriftKind::UnknownNode => false,
+            // A shard whose primary has become a replica cannot receive slots.
+            DriftKind::ReplicaElsewhere => {
+                let is_target = |shard: &&Shard| body.routes().iter().any(|(_, to)| *to == shard.id);
+                shards.iter().filter(|shard| fact.node.as_ref() == Some(&shard.primary)).any(|shard| is_target(&shard))
+            }
             // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
             // reconnects all nodes, including those whose address changed after planning.
             DriftKind::StaleAddress => !body.is_repair(),

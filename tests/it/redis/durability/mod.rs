@@ -12,3 +12,4 @@ mod keys;
 mod load;
 mod matrix;
 mod report;
+mod takeover;

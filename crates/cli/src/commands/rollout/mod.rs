@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
+use slotkeeper_core::domain::CauseCode;
 use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
 use slotkeeper_core::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest};
 use slotkeeper_render::format::duration;
@@ -274,7 +275,8 @@ fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
 fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
     let losses = rollout.data_loss.iter().map(|report| {
         let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
-        (format!("data loss in slots {}", slots.join(",")), &report.evidence)
+        let certainty = if report.evidence.code == CauseCode::PossibleDataLoss { "possible " } else { "" };
+        (format!("{certainty}data loss in slots {}", slots.join(",")), &report.evidence)
     });
     let warnings = rollout.warnings.iter().map(|warning| ("warning".to_owned(), warning));
     losses

@@ -151,6 +151,17 @@ impl Evidence {
         unproven
     }
 
+    /// Returns the actions whose keys `current` can only have read from disk, if it is the first checkpoint of `shard`
+    /// after a restart. The server's settings say nothing about whether its files were still there.
+    #[must_use]
+    pub fn reloaded_arrivals(&self, shard: &ShardId, current: &Checkpoint) -> BTreeMap<ActionId, &Arrival> {
+        let latest = self.checkpoints.get(shard).and_then(|known| known.last());
+        if latest.is_some_and(|(_, latest)| current.continues(latest)) {
+            return BTreeMap::new();
+        }
+        self.arrivals_at(shard).filter(|(_, arrival)| current.has_restarted_from_log(&arrival.checkpoint)).collect()
+    }
+
     /// Returns whether committing `current` would let a later leader prove more about `shard`.
     #[must_use]
     pub fn needs_checkpoint(&self, shard: &ShardId, current: &Checkpoint) -> bool {

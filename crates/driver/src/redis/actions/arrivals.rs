@@ -1,10 +1,10 @@
 //! Checks the shards of a rollout against its committed evidence: they must still serve the slots of finished actions,
 //! and must not have lost their keys in a restart or a failover.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{ActionId, Arrival, Slot, SlotSet, TopologyShard};
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
@@ -48,26 +48,75 @@ async fn check_shard(
 ) -> Result<NodeProbe, NodeError> {
     let primary = probe_primary(pool, None, shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
-    let reported = query.progress.pending_lost_slots();
-    let is_checked = |slot: Slot| finished.contains(slot) && primary.owns(slot) && !reported.contains(slot);
-    let mut first = None;
-    let mut slots = Vec::new();
-    let mut expected_keys = 0;
-    for (action, arrival) in query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint) {
-        for (slot, keys) in arrival.keys.iter().filter(|(slot, _)| is_checked(*slot)) {
-            first.get_or_insert((action, &arrival.checkpoint));
-            slots.push(*slot);
-            expected_keys += keys;
-        }
+    let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
+    // Deletes and expiry can explain fewer keys after a restart, but hardly the loss of most.
+    if let Some(count) = KeyCount::read(pool, query, &primary, finished, &reloaded).await?
+        && count.present < count.expected.div_ceil(2)
+    {
+        count.report(query);
     }
-    let Some((action, checkpoint)) = first else { return Ok(primary) };
-    let counted = probe_primary(pool, None, shard, &primary.id, &slots).await?;
-    let keys: u64 = slots.iter().map(|slot| counted.slot_state(*slot).keys).sum();
-    let event = primary.describe_change(query.topology, checkpoint);
-    let message = format!("{event} after it received the slots, which held {expected_keys} keys and now hold {keys}");
-    let loss = if keys < expected_keys { Loss::Shown } else { Loss::Possible };
-    query.progress.report_data_loss(action, Direction::Forward, loss, &slots.into_iter().collect(), &message);
+    let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
+    if let Some(count) = KeyCount::read(pool, query, &primary, finished, &unproven).await? {
+        count.report(query);
+    }
     Ok(primary)
+}
+
+/// The keys of several arrivals, then and now.
+struct KeyCount {
+    first_action: ActionId,
+    /// The restart or failover since the first arrival.
+    event: String,
+    slots: SlotSet,
+    expected: u64,
+    present: u64,
+}
+
+impl KeyCount {
+    /// Counts the keys of those slots of `arrivals` that are in `finished`, that `primary` owns and that no report names
+    /// yet. Returns `None` if there are no such slots.
+    async fn read(
+        pool: &ConnectionPool,
+        query: &ShardQuery<'_>,
+        primary: &NodeProbe,
+        finished: &SlotSet,
+        arrivals: &BTreeMap<ActionId, &Arrival>,
+    ) -> Result<Option<Self>, NodeError> {
+        let reported = query.progress.pending_lost_slots();
+        let is_counted = |slot: Slot| finished.contains(slot) && primary.owns(slot) && !reported.contains(slot);
+        let mut first = None;
+        let mut slots = Vec::new();
+        let mut expected = 0;
+        for (action, arrival) in arrivals {
+            for (slot, keys) in arrival.keys.iter().filter(|(slot, _)| is_counted(*slot)) {
+                first.get_or_insert((*action, &arrival.checkpoint));
+                slots.push(*slot);
+                expected += keys;
+            }
+        }
+        let Some((first_action, checkpoint)) = first else { return Ok(None) };
+        let conn = pool.shared_at(None, &primary.node.host, primary.node.port).await?;
+        let counted = NodeProbe::fetch(&conn, &primary.node, &slots).await?;
+        Ok(Some(Self {
+            first_action,
+            event: primary.describe_change(query.topology, checkpoint),
+            present: slots.iter().map(|slot| counted.slot_state(*slot).keys).sum(),
+            slots: slots.into_iter().collect(),
+            expected,
+        }))
+    }
+
+    fn report(&self, query: &ShardQuery<'_>) {
+        let Self { event, expected, present, .. } = self;
+        let (loss, caveat) = if present < expected {
+            (Loss::Shown, "")
+        } else {
+            (Loss::Possible, "; it cannot prove that it has the same writes, and new keys can hide missing ones")
+        };
+        let message =
+            format!("{event} after it received the slots, which held {expected} keys and now hold {present}{caveat}");
+        query.progress.report_data_loss(self.first_action, Direction::Forward, loss, &self.slots, &message);
+    }
 }
 
 fn describe_unserved(query: &ShardQuery<'_>, primary: &NodeProbe, slots: &[Slot]) -> Option<Reason> {

@@ -119,6 +119,8 @@ pub(crate) struct ClassicMigration<'a> {
     /// Whether this attempt may have set a slot to `IMPORTING` or `MIGRATING`.
     opened: bool,
     probed_both: bool,
+    /// Whether the last attempt to open the slots was postponed because a replica did not confirm.
+    waits_for_replica: bool,
     /// Whether both nodes are known to have only one database. Classic migration covers only database 0.
     one_database: bool,
     /// Slots that are not known to be in their original state.
@@ -161,6 +163,7 @@ impl<'a> ClassicMigration<'a> {
             blocked: BTreeMap::new(),
             opened: false,
             probed_both: false,
+            waits_for_replica: false,
             one_database: false,
             unclean: BTreeSet::new(),
             foreign: BTreeSet::new(),
@@ -177,10 +180,12 @@ impl<'a> ClassicMigration<'a> {
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.retry_state.rollback_reason.is_none() {
             let Err(stall) = self.drive(slots, Destination::Target).await else { return Ok(()) };
-            if stall.clean {
+            let is_ending = self.job.ending || self.job.is_ending();
+            // An action that waits for a replica stays in flight, so that it continues when the replica is back.
+            if stall.clean && (is_ending || !self.waits_for_replica) {
                 return Err(self.fail_cleanly(stall.reason));
             }
-            if !self.job.ending && !self.job.is_ending() {
+            if !is_ending {
                 return Err(DriverError::Incomplete(stall.reason));
             }
             debug!(cluster = %self.job.cluster, action = %self.job.action.id, reason = %stall.reason, "rolling back");
@@ -605,7 +610,9 @@ impl<'a> ClassicMigration<'a> {
         // Open new slots only if their keys can be confirmed. A slot that is partly migrated must not wait, because
         // clients cannot reach its moved keys until it is open again.
         if !self.opened && !new.is_empty() && new.len() == slots.len() {
-            self.confirm_keys(target).await?;
+            let confirmation = self.confirm_keys(target).await;
+            self.waits_for_replica = confirmation.is_err();
+            confirmation?;
         }
         // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it.
         // Importing such a slot therefore needs the same safety check as an explicit claim.

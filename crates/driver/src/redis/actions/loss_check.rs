@@ -6,7 +6,7 @@
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
 //! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys. It
-//! applies while both servers keep running. Restarts and failovers are judged by checkpoints instead: see `transit` and
+//! applies while both servers keep running, or if all keys are gone. Restarts and failovers are judged by checkpoints instead: see `transit` and
 //! `arrivals`.
 
 use std::collections::BTreeMap;
@@ -138,6 +138,10 @@ impl LossCheck {
                     owner.node
                 );
                 job.report_data_loss(Loss::Shown, &shrunk, &message);
+            } else if allowance.is_none() && total > 1 && total == baseline.keys.values().sum::<u64>() {
+                let message =
+                    format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
+                job.report_data_loss(Loss::Possible, &shrunk, &message);
             }
         } else if baseline.is_late && counters.rejected_writes > 0 && !owner.is_valkey {
             let message = format!(

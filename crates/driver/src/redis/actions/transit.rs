@@ -13,7 +13,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number};
 use crate::redis::keys::listing::KeyBatch;
 use crate::redis::migration_state::locked;
-use crate::redis::probe::{NodeError, NodeProbe, member_ids};
+use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::{Job, Loss};
 
 /// A key name and its slot.
@@ -27,6 +27,8 @@ pub(crate) struct Transit(Mutex<BTreeMap<ShardId, Sent>>);
 struct Sent {
     /// The slots in which the shard may have received keys.
     slots: SlotSet,
+    /// Whether the shard has acknowledged any of those keys.
+    has_keys: bool,
     /// A position after all of those keys, except `unconfirmed`.
     checkpoint: Checkpoint,
     unconfirmed: Vec<SentKey>,
@@ -39,6 +41,7 @@ impl Sent {
     fn new(checkpoint: &Checkpoint) -> Self {
         Self {
             slots: SlotSet::new(),
+            has_keys: false,
             checkpoint: checkpoint.clone(),
             unconfirmed: Vec::new(),
             doubtful: Vec::new(),
@@ -75,7 +78,9 @@ impl Transit {
             }
             let event = primary.describe_change(&job.topology, &sent.checkpoint);
             let lost = if current.has_reloaded(&sent.checkpoint) {
-                SlotSet::new()
+                // The server's settings do not say whether its files were still there.
+                let is_empty = sent.slots.iter().all(|slot| primary.key_count(slot) == Some(0));
+                if sent.has_keys && is_empty { sent.slots.clone() } else { SlotSet::new() }
             } else if current.contains(&sent.checkpoint) {
                 sent.doubtful.append(&mut sent.unconfirmed);
                 sent.failover.clone_from(&event);
@@ -84,7 +89,7 @@ impl Transit {
                 sent.slots.clone()
             };
             if !lost.is_empty() {
-                let message = format!("{event} while it received the slots, before their keys were confirmed");
+                let message = format!("{event} while it received the slots, and cannot prove that it has their keys");
                 job.report_data_loss(Loss::Possible, &lost, &message);
             }
             sent.advance(current);
@@ -95,7 +100,9 @@ impl Transit {
     /// `None` if it has no replica that could take over.
     pub(crate) fn record(&self, job: &Job, primary: &NodeProbe, confirmed: Option<&Checkpoint>, batches: &[KeyBatch]) {
         self.update(job, primary, &primary.checkpoint, |sent| {
-            batches.iter().for_each(|batch| _ = sent.slots.insert(batch.slot));
+            for batch in batches {
+                sent.slots.insert(batch.slot);
+            }
             let Some(confirmed) = confirmed else {
                 // No offset is known to cover these keys.
                 sent.checkpoint.offset = u64::MAX;
@@ -107,6 +114,11 @@ impl Transit {
             let keys = batches.iter().flat_map(|batch| batch.names().map(|name| (batch.slot, name.to_vec())));
             sent.unconfirmed.extend(keys);
         });
+    }
+
+    /// Records that `primary` has acknowledged a batch.
+    pub(crate) fn record_reply(&self, job: &Job, primary: &NodeProbe) {
+        self.update(job, primary, &primary.checkpoint, |sent| sent.has_keys = true);
     }
 
     /// Records that everything sent so far precedes `confirmed`.
@@ -167,7 +179,7 @@ impl Transit {
     }
 
     fn update(&self, job: &Job, primary: &NodeProbe, start: &Checkpoint, change: impl FnOnce(&mut Sent)) {
-        let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(&primary.id));
+        let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
         if let Some(shard) = shard {
             change(locked(&self.0).entry(shard.id.clone()).or_insert_with(|| Sent::new(start)));
         }

@@ -66,7 +66,7 @@ fn once_at(
         cluster.inspect(|cluster| action(cluster));
         Box::pin(async {})
     });
-    Settings { failpoints, migration_method, ..Settings::default() }
+    Settings { migration_method, failpoints, ..Settings::default() }
 }
 
 async fn wait_reason(job: &Job) -> String {
@@ -270,6 +270,59 @@ async fn new_keys_do_not_hide_a_restart(flavor: Flavor) {
     }
 }
 test_on!(new_keys_do_not_hide_a_restart: redis7, redis8, valkey);
+
+/// The settings promise that a restart loses nothing, but the append-only file is gone.
+async fn restart_without_the_files_is_reported(flavor: Flavor) {
+    let args = ["--appendonly", "yes", "--appendfsync", "always"];
+    let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &args);
+    fill(&cluster.servers[SOURCE], SLOT, 10);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let evidence = move_with_evidence(&cluster, &job).await;
+    cmd("DEL").arg(key_in(SLOT, 0)).exec(&mut cluster.servers[TARGET].connect().unwrap()).unwrap();
+    for (loses_files, expected) in [(false, None), (true, Some(CauseCode::DataLoss))] {
+        restart(&mut cluster, loses_files);
+        assert_eq!(check_arrival(&cluster, &job, &evidence).await.1.map(|loss| loss.evidence.code), expected);
+    }
+}
+test_on!(restart_without_the_files_is_reported: redis7, redis8, valkey);
+
+fn restart(cluster: &mut Cluster, loses_files: bool) {
+    let target = &mut cluster.servers[TARGET];
+    target.kill_9();
+    if loses_files {
+        std::fs::remove_dir_all(target.dir.join("appendonlydir")).unwrap();
+    }
+    target.restart();
+    cluster.settle();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_without_the_files_during_an_action_is_reported() {
+    let cluster = Cluster::start(2, 0, 0, &["--appendonly", "yes", "--appendfsync", "always"]);
+    fill(&cluster.servers[SOURCE], SLOT, 600);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let cluster = Mutex::new(Some(cluster));
+    let restarted = Mutex::new(None);
+    let failpoints = Failpoints::new(move |reached| {
+        if let Some(mut cluster) = cluster.lock().unwrap().take_if(|_| reached == "in-drain") {
+            restart(&mut cluster, true);
+            *restarted.lock().unwrap() = Some(cluster);
+        }
+        Box::pin(async {})
+    });
+    driver(Settings { failpoints, ..Settings::default() }).execute(&job).await.unwrap();
+    assert_eq!(job.progress.pending_data_loss().expect("the loss is reported").slots.to_string(), "100");
+}
+
+async fn action_stays_in_flight_while_a_replica_hangs(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    cluster.servers[REPLICA].signal("STOP");
+    let result = cluster.execute(&job).await;
+    cluster.servers[REPLICA].signal("CONT");
+    assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains("lost-node:")), "{result:?}");
+    cluster.execute(&job).await.unwrap();
+}
+test_on!(action_stays_in_flight_while_a_replica_hangs: redis7, redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unserved_slot_of_a_finished_action_is_an_outage() {

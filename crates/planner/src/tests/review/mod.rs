@@ -372,6 +372,17 @@ fn each_condition_is_reported_at_its_level() {
 }
 
 #[test]
+fn target_that_has_become_a_replica_fails_preflight() {
+    let (cluster, mut facts) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    for (node, expected) in [("r-3", 0), ("s-0003", 1)] {
+        let node = Some(NodeId::new(node).unwrap());
+        facts.drift = vec![Drift { node, ..drift_in(DriftKind::ReplicaElsewhere, "it replicates s-0000", []) }];
+        assert_eq!(obstacles(&body, &cluster.shards, &facts).len(), expected);
+    }
+}
+
+#[test]
 fn less_durable_target_needs_an_acknowledgement() {
     fn replica(facts: &mut Facts) -> &mut NodeFacts {
         facts.nodes.get_mut(&NodeId::new("r-3").unwrap()).unwrap()

@@ -112,7 +112,7 @@ struct PollState {
     start_at: Option<Instant>,
     /// Whether the current task's bytes were charged to the rate limiter.
     is_charged: bool,
-    /// The reservation of the target shard, and on Redis of the source too, which runs one task at a time.
+    /// The reservation of both shards on Redis, which runs one task at a time, or of a Valkey target with replicas.
     permit: Option<ShardPermit>,
     /// The failure to report once the cancelled task has ended.
     failure: Option<String>,
@@ -125,6 +125,7 @@ struct PollState {
     task_holder: Node,
     /// Why the target's replicas could not confirm its writes at the last check.
     lag: Option<Reason>,
+    lags_since: Option<Instant>,
     lag_checked_at: Instant,
 }
 
@@ -170,6 +171,7 @@ impl AtomicMigration<'_> {
             last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
             task_holder: task_holder.clone(),
             lag: None,
+            lags_since: None,
             lag_checked_at: Instant::now(),
         };
         let started = Instant::now();
@@ -364,7 +366,7 @@ impl AtomicMigration<'_> {
         if !self.wait_for_rate_limit(observed, slots, state).await? {
             return Ok(NextPoll::Now);
         }
-        if !self.acquire_shards(state).await {
+        if !self.acquire_shards(observed, state).await {
             // `acquire_shards` does not wait if the rollout is aborting or rolling back. Delay the next poll in that
             // case, to avoid a busy loop.
             return Ok(if self.job.is_ending() { NextPoll::Later } else { NextPoll::Now });
@@ -378,9 +380,19 @@ impl AtomicMigration<'_> {
         let attempts = state.failures.count.max(state.rejections);
         sleep(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
         // This also confirms the previous transfer to the target, whose reservation has ended.
-        if !self.check_replicas(observed, state).await {
+        self.check_replicas(observed, state).await;
+        if let Some(lag) = &state.lag {
             state.permit = None;
-            return Ok(NextPoll::Later);
+            if state.lags_since.is_none_or(|since| since.elapsed() < self.pool.settings().action_timeouts.stall) {
+                return Ok(NextPoll::Later);
+            }
+            let reason = self.with_context(slots, lag);
+            let has_failed = self.job.ending && observed.pending.remaining == *slots;
+            return Err(Interrupt::Driver(if has_failed {
+                DriverError::Failed(reason)
+            } else {
+                DriverError::Incomplete(reason)
+            }));
         }
         self.reach("before-ask").await;
         let sent = Instant::now();
@@ -409,13 +421,13 @@ impl AtomicMigration<'_> {
         Ok(NextPoll::Later)
     }
 
-    /// Returns whether the target's replicas keep up with it, and records the reason if they do not.
-    async fn check_replicas(&self, observed: &Observation, state: &mut PollState) -> bool {
+    /// Records whether the target's replicas keep up with it.
+    async fn check_replicas(&self, observed: &Observation, state: &mut PollState) {
         let replicas = Replicas::of(self.pool, self.job, &observed.target);
         let result = if replicas.is_empty() { Ok(()) } else { replicas.confirm_writes().await.map(drop) };
         state.lag = result.err().map(|error| error.reason().clone());
         state.lag_checked_at = Instant::now();
-        state.lag.is_none()
+        state.lags_since = state.lag.as_ref().map(|_| state.lags_since.unwrap_or(state.lag_checked_at));
     }
 
     /// Reports slots that the target took although the source had given up its task. The source stops pausing writes
@@ -668,7 +680,10 @@ impl AtomicMigration<'_> {
 
     /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
     /// and returns `false`, so that the caller polls again.
-    async fn acquire_shards(&self, state: &mut PollState) -> bool {
+    async fn acquire_shards(&self, observed: &Observation, state: &mut PollState) -> bool {
+        if self.dialect == Dialect::Valkey && Replicas::of(self.pool, self.job, &observed.target).is_empty() {
+            return true;
+        }
         let freed = self.busy.freed.notified();
         // Valkey could run several imports at once, but a failover of the target would then lose several transfers.
         let first = if self.dialect == Dialect::Valkey { self.to } else { self.from };
