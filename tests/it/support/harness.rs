@@ -140,11 +140,17 @@ impl Member {
         child.wait().unwrap();
     }
 
-    /// Sends a signal such as `STOP` to the process.
+    /// Sends a signal such as `STOP` to the process. After `STOP`, waits until it can accept no further connection.
     pub fn signal(&self, name: &str) {
         let child = self.child.as_ref().expect("the member is not running");
         let status = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
         assert!(status.success(), "kill -s {name}: {status}");
+        // The signal stops one thread after the other. Without `/proc`, there is nothing to wait for.
+        let threads = std::fs::read_dir(format!("/proc/{}/task", child.id())).into_iter().flatten().flatten();
+        for stat in threads.filter(|_| name == "STOP").map(|thread| thread.path().join("stat")) {
+            let is_stopped = || std::fs::read_to_string(&stat).ok().is_none_or(|text| text.contains(") T "));
+            until("the thread has stopped", is_stopped);
+        }
     }
 
     /// Sends SIGTERM and waits for the process to exit.

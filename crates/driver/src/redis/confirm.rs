@@ -46,7 +46,8 @@ pub(crate) struct Window {
 
 #[derive(Debug, Default)]
 struct WindowState {
-    /// The latest confirmation. Before the first, the window counts as full, because a former leader may have filled it.
+    /// The latest confirmation. Before the first, the window counts as full, because a former leader may have filled
+    /// it.
     confirmed: Option<Arc<Checkpoint>>,
     /// The sum of the shares of the batches since then.
     used: u64,

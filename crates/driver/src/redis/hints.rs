@@ -163,8 +163,8 @@ fn cli_address(address: &str) -> String {
     format!("-h {} -p {port}", host.trim_matches(['[', ']']))
 }
 
-/// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a move
-/// that is already reported as stalled.
+/// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a
+/// move that is already reported as stalled.
 pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     let stall = pool.settings().action_timeouts.stall;
     if job.is_ending() { stall.min(REPORT_AFTER) } else { stall }

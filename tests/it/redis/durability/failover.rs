@@ -1,7 +1,7 @@
 //! Black-box test of scale-out and drain with replicas, client writes and failovers.
 //!
-//! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary, shortly after a
-//! disturbance that makes the fault worse. Keys that were replicated beforehand and never written again must survive,
+//! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary, shortly after
+//! a disturbance that makes the fault worse. Keys that were replicated beforehand and never written again must survive,
 //! except that a target whose replica was held back can lose the window or one transfer. The rollout must name those
 //! slots, and must need no operator for anything else. The concurrent writes are not checked, because asynchronous
 //! replication can lose them in any failover.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use slotkeeper_core::domain::{ActionId, Arrival, Slot, SlotSet, TopologyShard};
 
+use super::transit::is_mostly_lost;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
 use crate::redis::probe::{NodeError, NodeProbe, find_address, probe_primary};
@@ -49,9 +50,8 @@ async fn check_shard(
     let primary = probe_primary(pool, None, shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
-    // Deletes and expiry can explain fewer keys after a restart, but hardly the loss of most.
     if let Some(count) = KeyCount::read(pool, query, &primary, finished, &reloaded).await?
-        && count.present < count.expected.div_ceil(2)
+        && is_mostly_lost(count.present, count.expected)
     {
         count.report(query);
     }
@@ -73,8 +73,8 @@ struct KeyCount {
 }
 
 impl KeyCount {
-    /// Counts the keys of those slots of `arrivals` that are in `finished`, that `primary` owns and that no report names
-    /// yet. Returns `None` if there are no such slots.
+    /// Counts the keys of those slots of `arrivals` that are in `finished`, that `primary` owns and that no report
+    /// names yet. Returns `None` if there are no such slots.
     async fn read(
         pool: &ConnectionPool,
         query: &ShardQuery<'_>,

@@ -569,8 +569,8 @@ impl<'a> ClassicMigration<'a> {
         describe_stray_keys(&slots.iter().copied().filter(is_closed).collect::<Vec<_>>(), source, target)
     }
 
-    /// Like [`Self::find_stray_keys`], for a target that counts keys only in slots that it imports. `slots` were just set
-    /// to `IMPORTING`. If there are keys, closes the slots again and blocks them.
+    /// Like [`Self::find_stray_keys`], for a target that counts keys only in slots that it imports. `slots` were just
+    /// set to `IMPORTING`. If there are keys, closes the slots again and blocks them.
     async fn reject_hidden_keys(
         &mut self,
         slots: &[Slot],

@@ -58,8 +58,8 @@ impl Completion<'_> {
         }
     }
 
-    /// If `must_end`, a missing confirmation causes only a warning. The slots have moved, and an abort cannot wait for a
-    /// replica forever.
+    /// If `must_end`, a missing confirmation causes only a warning. The slots have moved, and an abort cannot wait for
+    /// a replica forever.
     async fn attempt(&self, must_end: bool) -> Result<Verdict, NodeError> {
         let Self { pool, job, owner, slots, loss_check } = *self;
         let primary = probe_primary(pool, Some(&job.cluster), owner, &owner.primary.id, slots).await?;

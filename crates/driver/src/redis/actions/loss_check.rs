@@ -6,8 +6,8 @@
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
 //! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys. It
-//! applies while both servers keep running, or if all keys are gone. Restarts and failovers are judged by checkpoints instead: see `transit` and
-//! `arrivals`.
+//! applies while both servers keep running, or if all keys are gone. Restarts and failovers are judged by checkpoints
+//! instead: see `transit` and `arrivals`.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -109,8 +109,8 @@ impl LossCheck {
         self.baseline.get().into_iter().flat_map(|baseline| &baseline.keys).map(|(slot, keys)| (*slot, *keys))
     }
 
-    /// Compares the key counts in `owner`, a probe of the action's slots, with those from before the action, and reports
-    /// any evidence of lost keys to the rollout.
+    /// Compares the key counts in `owner`, a probe of the action's slots, with those from before the action, and
+    /// reports any evidence of lost keys to the rollout.
     pub(crate) async fn compare(&self, pool: &ConnectionPool, job: &Job, owner: &NodeProbe) -> Result<(), NodeError> {
         let Some(baseline) = self.baseline.get() else { return Ok(()) };
         let slots: SlotSet = baseline.keys.keys().copied().collect();

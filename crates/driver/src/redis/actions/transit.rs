@@ -27,8 +27,8 @@ pub(crate) struct Transit(Mutex<BTreeMap<ShardId, Sent>>);
 struct Sent {
     /// The slots in which the shard may have received keys.
     slots: SlotSet,
-    /// Whether the shard has acknowledged any of those keys.
-    has_keys: bool,
+    /// How many of those keys the shard has acknowledged since its last restart or failover.
+    arrived: u64,
     /// A position after all of those keys, except `unconfirmed`.
     checkpoint: Checkpoint,
     unconfirmed: Vec<SentKey>,
@@ -41,7 +41,7 @@ impl Sent {
     fn new(checkpoint: &Checkpoint) -> Self {
         Self {
             slots: SlotSet::new(),
-            has_keys: false,
+            arrived: 0,
             checkpoint: checkpoint.clone(),
             unconfirmed: Vec::new(),
             doubtful: Vec::new(),
@@ -61,9 +61,9 @@ impl Transit {
         locked(&self.0).is_empty()
     }
 
-    /// Takes note of a probe of the receiving primary, and reports the slots whose keys a restart or a failover may have
-    /// lost. `received` lists slots that may have arrived without [`Self::record`]: in an atomic transfer, or under a
-    /// former leader.
+    /// Takes note of a probe of the receiving primary, and reports the slots whose keys a restart or a failover may
+    /// have lost. `received` lists slots that may have arrived without [`Self::record`]: in an atomic transfer, or
+    /// under a former leader.
     pub(crate) fn follow(&self, job: &Job, primary: &NodeProbe, received: impl IntoIterator<Item = Slot>) {
         let current = &primary.checkpoint;
         let inherited = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new());
@@ -79,8 +79,9 @@ impl Transit {
             let event = primary.describe_change(&job.topology, &sent.checkpoint);
             let lost = if current.has_reloaded(&sent.checkpoint) {
                 // The server's settings do not say whether its files were still there.
-                let is_empty = sent.slots.iter().all(|slot| primary.key_count(slot) == Some(0));
-                if sent.has_keys && is_empty { sent.slots.clone() } else { SlotSet::new() }
+                let present: Option<u64> = sent.slots.iter().map(|slot| primary.key_count(slot)).sum();
+                let has_lost_files = present.is_some_and(|present| is_mostly_lost(present, sent.arrived));
+                if has_lost_files { sent.slots.clone() } else { SlotSet::new() }
             } else if current.contains(&sent.checkpoint) {
                 sent.doubtful.append(&mut sent.unconfirmed);
                 sent.failover.clone_from(&event);
@@ -92,6 +93,7 @@ impl Transit {
                 let message = format!("{event} while it received the slots, and cannot prove that it has their keys");
                 job.report_data_loss(Loss::Possible, &lost, &message);
             }
+            sent.arrived = 0;
             sent.advance(current);
         });
     }
@@ -116,9 +118,9 @@ impl Transit {
         });
     }
 
-    /// Records that `primary` has acknowledged a batch.
-    pub(crate) fn record_reply(&self, job: &Job, primary: &NodeProbe) {
-        self.update(job, primary, &primary.checkpoint, |sent| sent.has_keys = true);
+    /// Records that `primary` has acknowledged `batch`.
+    pub(crate) fn record_reply(&self, job: &Job, primary: &NodeProbe, batch: &KeyBatch) {
+        self.update(job, primary, &primary.checkpoint, |sent| sent.arrived += batch.keys.len() as u64);
     }
 
     /// Records that everything sent so far precedes `confirmed`.
@@ -184,6 +186,12 @@ impl Transit {
             change(locked(&self.0).entry(shard.id.clone()).or_insert_with(|| Sent::new(start)));
         }
     }
+}
+
+/// Returns whether a restarted server has too few keys to have found its files. Deletes and expiry can explain fewer
+/// keys, but hardly the loss of most.
+pub(super) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
+    present < expected.div_ceil(2)
 }
 
 fn report_missing(job: &Job, failover: &str, keys: &[SentKey], loss: Loss, state: &str) {

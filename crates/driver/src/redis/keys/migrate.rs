@@ -280,7 +280,7 @@ impl KeyMigrator<'_> {
     fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
         if text(reply) != Some("NOKEY") {
             self.sent.fetch_add(1, Ordering::Relaxed);
-            self.transit.record_reply(self.job, self.target);
+            self.transit.record_reply(self.job, self.target, batch);
             self.job.progress.record_migrated(batch.keys.len() as u64, batch.bytes());
         }
     }

@@ -2,8 +2,8 @@
 //! Raft leaders (called coordinators), client writes, gossip, crashes and failovers.
 //!
 //! Servers follow `cluster.c` in Redis 7.0 and use `appendfsync always`. A replica has every acknowledged write but no
-//! slot flags. It may still have the last key that its primary migrated. `confirmation` checks the rules that bound what
-//! a real replica lacks, and `fencing` those that discard a former leader's command.
+//! slot flags. It may still have the last key that its primary migrated. `confirmation` checks the rules that bound
+//! what a real replica lacks, and `fencing` those that discard a former leader's command.
 
 use stateright::{Model, Property};
 
