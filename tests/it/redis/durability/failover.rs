@@ -3,8 +3,8 @@
 //! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary, shortly after
 //! a disturbance that makes the fault worse. Keys that were replicated beforehand and never written again must survive,
 //! except that a target whose replica was held back can lose the window or one transfer. The rollout must name those
-//! slots, and must need no operator for anything else. The concurrent writes are not checked, because asynchronous
-//! replication can lose them in any failover.
+//! slots, and must need an operator only for decisions about data. The concurrent writes are not checked, because
+//! asynchronous replication can lose them in any failover.
 //!
 //! `SLOTKEEPER_FAILOVER_SEED` selects the fault schedule. Node ids and process timing still vary between runs.
 
@@ -284,17 +284,44 @@ impl Scenario {
         promoted_in_rollout
     }
 
-    /// Acknowledges each data loss report. Returns it, without its actions, once it stops or times out.
+    /// Follows the hint for stray keys on the targets of failed actions. A source's replica keeps such keys if it is
+    /// promoted before it has received their deletion.
+    fn delete_stray_keys(&self, actions: &Value) {
+        for action in actions.as_array().unwrap().iter().filter(|action| action["state"] == "failed") {
+            let primary = |end: &str| &self.fixture.cluster.servers[self.roles(action[end].as_str().unwrap()).0];
+            let source = primary("from").id();
+            let mut target = primary("to").connect().unwrap();
+            let ranges = action["ranges"].as_array().unwrap().iter();
+            for slot in ranges.flat_map(|range| range[0].as_u64().unwrap()..=range[1].as_u64().unwrap()) {
+                let slot = slot.to_string();
+                target.call(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source]).unwrap();
+                for key in target.call(&["CLUSTER", "GETKEYSINSLOT", &slot, "1000"]).unwrap().array() {
+                    target.call(&["ASKING"]).unwrap();
+                    assert_eq!(target.call(&["DEL", &key.text()]).unwrap().number(), 1);
+                }
+            }
+        }
+    }
+
+    /// Makes the decisions about data: acknowledges data loss reports and deletes stray keys.
+    ///
+    /// Returns the rollout, without its actions, once it stops or times out.
     async fn finish_rollout(&self, path: &str) -> Value {
         let deadline = Instant::now() + ROLLOUT_TIMEOUT;
         loop {
             let mut rollout = self.fixture.member.get(path).await.expect(200);
-            rollout.as_object_mut().unwrap().remove("actions");
+            let actions = rollout.as_object_mut().unwrap().remove("actions").unwrap();
+            let cause = rollout["cause"]["message"].as_str().unwrap_or_default();
             match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
                 Some("blocked") if rollout["required_ack"].is_string() => {
                     let body = json!({"acks": [rollout["required_ack"]]});
                     let response = self.fixture.member.post(&format!("{path}/resume"), body).await;
                     self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
+                }
+                Some("blocked") if cause.contains("could bring back deleted keys") => {
+                    self.log(&format!("blocked: {cause}"));
+                    self.delete_stray_keys(&actions);
+                    self.fixture.member.post(&format!("{path}/resume"), json!({})).await.expect(200);
                 }
                 Some("running" | "blocked") => sleep(Duration::from_millis(200)).await,
                 _ => {
