@@ -471,7 +471,7 @@ class OneMember(Case):
         browser.expect("main", f"Affected slots: {slot}")
         self.assertIn(b'id="error"', self.post(f"{plan}/resume", self.admin).data)
         browser.submit("#resume")
-        self.assertIn(f"Data loss detected in slots {slot}", browser.text("#cause"))
+        self.assertIn(f"Data loss cannot be excluded in slots {slot}", browser.text("#cause"))
         self.assertEqual(browser.count("#field-ack"), 0)
         browser.find(".ack input").send_keys(" ")
         browser.submit("#confirm")

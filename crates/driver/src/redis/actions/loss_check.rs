@@ -142,6 +142,15 @@ impl LossCheck {
                 let message =
                     format!("{} holds none of the {total} keys that the slots had before the action", owner.node);
                 job.report_data_loss(Loss::Possible, &shrunk, &message);
+            } else if allowance.is_none()
+                && let Some(node) = baseline.find_reset_node(pool, &job.cluster).await
+            {
+                let message = format!(
+                    "{} holds {total} fewer keys than the slots had before the action, and deletes cannot be counted \
+                     because the statistics of {node} were reset",
+                    owner.node
+                );
+                job.report_data_loss(Loss::Possible, &shrunk, &message);
             }
         } else if baseline.is_late && counters.rejected_writes > 0 && !owner.is_valkey {
             let message = format!(
@@ -179,6 +188,18 @@ impl Baseline {
             });
         }
         join_all(pending).await.into_iter().try_fold(Allowance::default(), |sum, node| Some(sum.plus(node?)))
+    }
+
+    /// Returns a node that has reset its statistics without a restart. Checkpoints say nothing about such a node.
+    async fn find_reset_node(&self, pool: &ConnectionPool, cluster: &ClusterName) -> Option<&Node> {
+        for (node, earlier) in &self.nodes {
+            let Ok(conn) = pool.shared(cluster, node).await else { continue };
+            let Ok(current) = Counters::read(&conn).await else { continue };
+            if current.run_id == earlier.run_id && current.since(Some(earlier)).is_none() {
+                return Some(node);
+            }
+        }
+        None
     }
 }
 
