@@ -312,13 +312,14 @@ impl Scenario {
             let mut rollout = self.fixture.member.get(path).await.expect(200);
             let actions = rollout.as_object_mut().unwrap().remove("actions").unwrap();
             let cause = rollout["cause"]["message"].as_str().unwrap_or_default();
+            let has_failed_action = actions.as_array().unwrap().iter().any(|action| action["state"] == "failed");
             match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
                 Some("blocked") if rollout["required_ack"].is_string() => {
                     let body = json!({"acks": [rollout["required_ack"]]});
                     let response = self.fixture.member.post(&format!("{path}/resume"), body).await;
                     self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
                 }
-                Some("blocked") if cause.contains("could bring back deleted keys") => {
+                Some("blocked") if has_failed_action && cause.contains("could bring back deleted keys") => {
                     self.log(&format!("blocked: {cause}"));
                     self.delete_stray_keys(&actions);
                     self.fixture.member.post(&format!("{path}/resume"), json!({})).await.expect(200);

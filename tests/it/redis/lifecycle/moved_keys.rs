@@ -23,7 +23,7 @@ struct PausedRollout {
 }
 
 impl PausedRollout {
-    /// If there are replicas, that of the target receives nothing, and the rollout is told not to wait for it.
+    /// If the target has a replica, that replica receives nothing, and the rollout does not wait for it.
     async fn start(dir: &Path, options: &Options, replicas: usize) -> Self {
         let fixture = Fixture { cluster: Cluster::start(dir, 2, replicas, options), member: controller(dir, "").await };
         fixture.import(0).await;
