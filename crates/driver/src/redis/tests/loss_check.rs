@@ -107,20 +107,24 @@ async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
 }
 test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
 
-/// Without its counters, the check cannot tell deletes from loss. The server has kept running, so it lost nothing.
+/// Without its counters, the check can neither show nor exclude that missing keys were deleted by clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn deletes_with_reset_statistics_are_not_loss() {
+async fn missing_keys_with_reset_statistics_are_possible_loss() {
     let cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &[]);
-    for (slot, failpoints, server) in [(100, BEFORE, SOURCE), (200, AFTER, TARGET)] {
+    for (slot, failpoints, server, deleted) in
+        [(100, BEFORE, SOURCE, 15), (200, AFTER, TARGET, 15), (300, BEFORE, SOURCE, 0), (400, AFTER, TARGET, 0)]
+    {
         fill(&cluster, slot, &[]);
         let job = migrate_with(&cluster, slot, failpoints, server, move |connection| {
-            for number in 0..15 {
+            for number in 0..deleted {
                 cmd("DEL").arg(key_in(slot, number)).exec(connection).unwrap();
             }
             run(connection, "CONFIG RESETSTAT");
         })
         .await;
-        assert_eq!((job.progress.pending_data_loss(), job.progress.warning()), (None, None));
+        let report = job.progress.pending_data_loss().map(|report| (report.slots.to_string(), report.evidence.code));
+        assert_eq!(report, (deleted > 0).then(|| (slot.to_string(), CauseCode::PossibleDataLoss)));
+        assert_eq!(job.progress.warning(), None);
     }
 }
 
