@@ -225,20 +225,23 @@ impl Redis {
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
         if let Some(before) = job.checkpoint.as_ref().filter(|before| before.node == node.id)
-            && !recovery.checkpoint.continues(before)
-            && !recovery.checkpoint.has_reloaded(before)
+            && !recovery.former.checkpoint.continues(before)
+            && !recovery.former.checkpoint.has_reloaded(before)
         {
             let message = format!("{node} restarted while it had the only copy of the slots");
             job.report_data_loss(Loss::Possible, &recovery.slots.iter().copied().collect(), &message);
         }
         // Run the recovery as a rollback job, so that an abort cannot cancel it and leave the slots on the former
         // primary.
-        let job = &Job { direction: Direction::Back, ending: false, checkpoint: None, ..job.clone() };
+        let mut job = Job { direction: Direction::Back, ending: false, checkpoint: None, ..job.clone() };
+        // The job can be older than the failover. The target's keys in these slots then are not stray keys.
+        job.failed_over.insert(recovery.from.id.clone());
+        let job = &job;
         let incomplete = |reason: &Reason| {
             DriverError::Incomplete(reason.context(format_args!("cannot recover slots from former primary {node}")))
         };
         let loss_check = LossCheck::default();
-        recovery.redirect_imports(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
+        recovery.prepare(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
         let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
         result.map_err(|error| incomplete(error.reason()))?;
         let verdict = self.complete(job, &recovery.to, &recovery.slots, &loss_check).await;

@@ -4,16 +4,23 @@
 //! slot, and the former primary restarts as a second primary of the shard, with the only copy of the new slot. The
 //! driver recovers such slots with an ordinary migration whose source is the former primary.
 
+use std::time::Duration;
+
+use redis::Cmd;
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{Checkpoint, Node, NodeId, Slot, TopologyShard};
+use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
+use tokio::time::{Instant, sleep};
 
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::hints;
 use crate::redis::ownership::probe_reported_owners;
 use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A migration from a former primary of the source or target shard to the current primary of the target shard.
 pub(crate) struct Recovery {
@@ -22,8 +29,7 @@ pub(crate) struct Recovery {
     /// The target shard without the former primary.
     pub(crate) to: TopologyShard,
     pub(crate) slots: Vec<Slot>,
-    /// Where the former primary's writes stand.
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) former: NodeProbe,
     target: NodeProbe,
     /// The node that replaced the former primary.
     successor: NodeId,
@@ -70,39 +76,71 @@ impl Recovery {
                     ..to.clone()
                 },
                 slots,
-                checkpoint: owner.checkpoint.clone(),
+                former: owner.clone(),
                 target: target.clone(),
                 successor: successor.id.clone(),
             })
         })
     }
 
-    /// Tells the target that the former primary owns the slots that an earlier attempt left `IMPORTING`. An importing
-    /// node ignores gossip about the slot, so it does not learn the owner in any other way.
-    pub(crate) async fn redirect_imports(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
-        let owner = &self.from.primary.id;
-        let mut commands = Vec::new();
-        for &slot in &self.slots {
-            if matches!(self.target.view.flag(slot), Some(Flag::Importing(_))) {
-                commands.extend([set_slot(slot, SetSlot::Node(owner)), set_slot(slot, SetSlot::Importing(owner))]);
-            }
-        }
-        if commands.is_empty() {
-            return Ok(());
-        }
-        let conn = pool.shared(&job.cluster, &self.target.node).await?;
-        job.lease.held().await;
-        for reply in deadline::pipeline_with_deadline(&conn, &self.target, deadline_ms(&self.target), commands).await? {
-            reply.map_err(|error| conn.reply_error(error))?;
-        }
-        Ok(())
+    /// Corrects the imports that the failover interrupted, on the target and on the former primary.
+    pub(crate) async fn prepare(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
+        send(pool, job, &self.target, self.redirect_imports()).await?;
+        send(pool, job, &self.former, self.close_imports()).await
+    }
+
+    /// Returns the commands that tell the target that the former primary owns the slots that an earlier attempt left
+    /// `IMPORTING`. An importing node ignores gossip about the slot, so it does not learn the owner in any other way.
+    fn redirect_imports(&self) -> Vec<Cmd> {
+        let owner = &self.former.id;
+        let imported =
+            self.slots.iter().filter(|slot| matches!(self.target.view.flag(**slot), Some(Flag::Importing(_))));
+        imported
+            .flat_map(|&slot| [set_slot(slot, SetSlot::Node(owner)), set_slot(slot, SetSlot::Importing(owner))])
+            .collect()
+    }
+
+    /// Returns the commands that close the former primary's imports, which would keep it from giving up its last slot.
+    /// A server closes them itself when a failover makes it a replica. Their actions continue with the successor, which
+    /// has the confirmed keys, and report the unconfirmed keys that it lacks.
+    fn close_imports(&self) -> Vec<Cmd> {
+        let open = self.former.view.myself().into_iter().flat_map(|myself| &myself.open);
+        let imports = open.filter(|open| matches!(open.flag, Flag::Importing(_)));
+        imports.map(|open| set_slot(open.slot, SetSlot::Stable)).collect()
     }
 
     /// Makes the former primary a replica of its successor. The server refuses while it still has slots or keys.
     pub(crate) async fn reattach(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
-        let conn = pool.shared(&job.cluster, &self.from.primary).await?;
+        let conn = pool.shared(&job.cluster, &self.former.node).await?;
         job.lease.held().await;
         conn.call(&command(&["CLUSTER", "REPLICATE", self.successor.as_str()])).await?;
-        Ok(())
+        // Valkey becomes a replica by itself when a node of its own shard takes its last slot, and keeps that slot
+        // `MIGRATING`. A replica accepts `SETSLOT` only through replication, once it is synchronized.
+        let started = Instant::now();
+        loop {
+            let replica = NodeProbe::fetch(&conn, &self.former.node, &[]).await?;
+            let open = self.slots.iter().filter(|slot| replica.migrates(**slot));
+            let commands: Vec<Cmd> = open.map(|slot| set_slot(*slot, SetSlot::Stable)).collect();
+            if commands.is_empty() {
+                return Ok(());
+            }
+            if started.elapsed() >= hints::stall_timeout(pool, job) {
+                return Err(NodeError::Transient(format!("{} still has open slots", replica.node).into()));
+            }
+            send(pool, job, &self.target, commands).await?;
+            sleep(POLL_INTERVAL).await;
+        }
     }
+}
+
+async fn send(pool: &ConnectionPool, job: &Job, server: &NodeProbe, commands: Vec<Cmd>) -> Result<(), NodeError> {
+    if commands.is_empty() {
+        return Ok(());
+    }
+    let conn = pool.shared(&job.cluster, &server.node).await?;
+    job.lease.held().await;
+    for reply in deadline::pipeline_with_deadline(&conn, server, deadline_ms(server), commands).await? {
+        reply.map_err(|error| conn.reply_error(error))?;
+    }
+    Ok(())
 }

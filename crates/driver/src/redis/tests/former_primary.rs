@@ -90,6 +90,47 @@ async fn move_recovers_slots_and_reattaches_node(flavor: Flavor) {
 }
 test_on!(move_recovers_slots_and_reattaches_node: redis7, redis8, valkey);
 
+/// The replica had confirmed the keys, but had not learned of the slots.
+async fn move_recovers_slots_whose_keys_were_replicated(flavor: Flavor) {
+    let (cluster, job) = split_target_shard(flavor);
+    write_as_importer(&cluster.servers[PROMOTED], &cluster.servers[FORMER].id(), "SET");
+    cluster.execute(&job).await.unwrap();
+    cluster.assert_owned(0, PROMOTED);
+    assert_keys_readable(&cluster);
+    assert_eq!(job.progress.pending_data_loss(), None);
+    assert_eq!(cluster.servers[FORMER].view().myself().unwrap().open, []);
+}
+test_on!(move_recovers_slots_whose_keys_were_replicated: redis7, redis8, valkey);
+
+/// A second action was moving a slot to the former primary when it failed.
+async fn move_recovers_slots_from_node_with_open_import(flavor: Flavor) {
+    let (cluster, job) = split_target_shard(flavor);
+    let former = &cluster.servers[FORMER];
+    former.call(&["CLUSTER", "SETSLOT", "100", "IMPORTING", cluster.servers[SOURCE].id().as_str()]);
+    cluster.execute(&job).await.unwrap();
+    cluster.assert_owned(2, PROMOTED);
+    assert_keys_readable(&cluster);
+    assert!(!former.is_primary());
+    assert_eq!(former.view().myself().unwrap().open, []);
+}
+test_on!(move_recovers_slots_from_node_with_open_import: redis7, redis8, valkey);
+
+/// The former primary has a key of the second action that its replica had not confirmed. Only an operator can tell
+/// whether it is needed, so the node is not reattached.
+#[tokio::test(flavor = "multi_thread")]
+async fn move_recovers_slots_and_keeps_imported_keys() {
+    let (cluster, job) = split_target_shard(Flavor::Redis7);
+    let former = &cluster.servers[FORMER];
+    former.call(&["CLUSTER", "SETSLOT", "100", "IMPORTING", cluster.servers[SOURCE].id().as_str()]);
+    let mut connection = former.connect().unwrap();
+    cmd("ASKING").exec(&mut connection).unwrap();
+    cmd("SET").arg(key_in(100, 0)).arg("unconfirmed").exec(&mut connection).unwrap();
+    cluster.execute(&job).await.unwrap();
+    cluster.assert_owned(2, PROMOTED);
+    assert_keys_readable(&cluster);
+    assert_eq!(former.keys_in(100), 1);
+}
+
 async fn rollback_recovers_slots(flavor: Flavor) {
     let (cluster, job) = split_target_shard(flavor);
     cluster.execute(&Job { direction: Direction::Back, ending: true, ..job }).await.unwrap();
