@@ -250,13 +250,10 @@ impl<'a> SurveyIndex<'a> {
     /// replicates `new`. If both are primaries without slots, a node was reset, which is not a failover.
     fn shows_failover(&self, view: &View, shard: &ShardId, new: &NodeId, old: &NodeId) -> bool {
         let Some(current) = view.node(new).filter(|node| node.role == Role::Master) else { return false };
-        let mut slots = current.ranges.iter().flat_map(|range| range.slots());
-        let serves = slots.any(|slot| self.topology.table.owner(slot) == Some(shard));
-        let slot_count = |node: &NodeEntry| node.ranges.iter().map(|range| range.count()).sum::<usize>();
-        match view.node(old) {
-            None => serves,
-            Some(old) => old.role == Role::ReplicaOf(new.clone()) || serves && slot_count(old) < slot_count(current),
-        }
+        let recorded_slots = |node: &NodeEntry| count_recorded_slots(node, self.topology, shard);
+        let old = view.node(old);
+        old.is_some_and(|old| old.role == Role::ReplicaOf(new.clone()))
+            || recorded_slots(current) > old.map_or(0, recorded_slots)
     }
 
     pub fn view(&self, node: &NodeId) -> Option<&'a View> {
@@ -303,4 +300,10 @@ fn claims<'a>(views: &[(&'a NodeId, &'a View)], primaries: &[(&'a NodeId, &'a Vi
         claims.extend(ranges_of(slots).into_iter().map(|range| (owner, range)));
     }
     claims
+}
+
+/// Returns how many of the slots that `topology` gives `shard` belong to `node`.
+pub(crate) fn count_recorded_slots(node: &NodeEntry, topology: &Topology, shard: &ShardId) -> usize {
+    let slots = node.ranges.iter().flat_map(|range| range.slots());
+    slots.filter(|slot| topology.table.owner(*slot) == Some(shard)).count()
 }

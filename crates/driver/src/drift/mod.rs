@@ -21,6 +21,7 @@ use slotkeeper_core::domain::{Address, Drift, DriftKind, NodeId, NodeState, Shar
 
 pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
+pub(crate) use self::index::count_recorded_slots;
 pub(super) use self::members::{has_expected_id, live_shards, members};
 pub use self::repairs::node_repairs;
 use super::nodes::{NodesError, Survey};

@@ -52,7 +52,7 @@ pub use self::conn::pool::{ConnectionPool, PooledConnection};
 pub use self::failpoints::Failpoints;
 use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
-pub use self::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
+pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_primaries, probe_primary};
 use self::throttle::ByteRateLimiter;
 use crate::nodes::{LeaseGuard, NodesError};
 use crate::{
@@ -195,7 +195,7 @@ impl Redis {
         // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
         // finish even if the source is unreachable.
         if matches!(result, Err(DriverError::Failed(_)))
-            && let Ok(source) = probe_primary(&self.pool, Some(&job.cluster), from, &from.primary.id, slots).await
+            && let Ok(source) = probe_primary(&self.pool, job.into(), from, &from.primary.id, slots).await
         {
             drop(loss_check.compare(&self.pool, job, &source).await);
         }

@@ -17,8 +17,8 @@ use super::conn::pool::ConnectionPool;
 use super::conn::reply::{bytes, command, field, list, number, text};
 use super::protocol::SlotState;
 use super::{hints, method, nodes};
-use crate::drift::live_shards;
-use crate::{DriverError, Hint, Reason};
+use crate::drift::{count_recorded_slots, live_shards};
+use crate::{DriverError, Hint, Job, Reason};
 
 /// A node that replies more slowly than this cannot take part in a migration.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -268,10 +268,13 @@ impl NodeProbe {
     }
 
     /// Returns whether this node knows that it was replaced: it sees another primary of `shard` with a higher config
-    /// epoch and more slots.
-    fn is_former_primary(&self, shard: &TopologyShard) -> bool {
-        let slot_count = |node: &NodeEntry| node.ranges.iter().map(|range| range.count()).sum::<usize>();
-        self.successor(&self.view, shard).is_some_and(|node| slot_count(node) > self.owned().count())
+    /// epoch and at least as many of the shard's recorded slots. Other slots do not count, because a former primary
+    /// keeps the new slots that its replica had not learned of.
+    fn is_former_primary(&self, topology: &Topology, shard: &TopologyShard) -> bool {
+        let recorded_slots = |node: &NodeEntry| count_recorded_slots(node, topology, &shard.id);
+        self.successor(&self.view, shard).is_some_and(|node| {
+            !node.ranges.is_empty() && recorded_slots(node) >= self.view.myself().map_or(0, recorded_slots)
+        })
     }
 
     /// Returns whether this node knows any node of `shard`.
@@ -393,6 +396,26 @@ pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
     members(shard).map(|node| node.id.clone()).collect()
 }
 
+/// The cluster in which to look for a shard's primary. A [`Job`] converts to a scope with fenced connections, and a
+/// [`Topology`] to one without.
+#[derive(Clone, Copy, Debug)]
+pub struct Scope<'a> {
+    cluster: Option<&'a ClusterName>,
+    topology: &'a Topology,
+}
+
+impl<'a> From<&'a Job> for Scope<'a> {
+    fn from(job: &'a Job) -> Self {
+        Self { cluster: Some(&job.cluster), topology: &job.topology }
+    }
+}
+
+impl<'a> From<&'a Topology> for Scope<'a> {
+    fn from(topology: &'a Topology) -> Self {
+        Self { cluster: None, topology }
+    }
+}
+
 /// Probes the current primary of a shard. That is `last_primary` if it has not been replaced. Otherwise it is the
 /// shard's primary with the highest config epoch, preferring one that owns slots.
 ///
@@ -400,7 +423,7 @@ pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
 /// Fails if no node reports itself as a primary. The message includes each node's result.
 pub async fn probe_primary(
     pool: &ConnectionPool,
-    cluster: Option<&ClusterName>,
+    Scope { cluster, topology }: Scope<'_>,
     shard: &TopologyShard,
     last_primary: &NodeId,
     slots: &[Slot],
@@ -442,7 +465,7 @@ pub async fn probe_primary(
     };
     let mut candidates = Vec::new();
     match probe_and_record(preferred).await {
-        Ok(probe) if probe.is_primary && !probe.is_former_primary(shard) => return Ok(probe),
+        Ok(probe) if probe.is_primary && !probe.is_former_primary(topology, shard) => return Ok(probe),
         Ok(probe) if probe.is_primary => candidates.push(probe),
         result => record(preferred, &result),
     }
@@ -470,13 +493,13 @@ pub async fn probe_primary(
 /// Runs [`probe_primary`] concurrently for each shard.
 pub async fn probe_primaries<'a>(
     pool: &ConnectionPool,
-    cluster: Option<&ClusterName>,
+    scope: Scope<'_>,
     shards: impl IntoIterator<Item = &'a TopologyShard>,
     slots: &[Slot],
 ) -> Vec<Result<NodeProbe, NodeError>> {
     let mut pending: Vec<BoxFuture<'_, _>> = Vec::new();
     for shard in shards {
-        let lookup = probe_primary(pool, cluster, shard, &shard.primary.id, slots);
+        let lookup = probe_primary(pool, scope, shard, &shard.primary.id, slots);
         if !members(shard).all(|node| node.state == NodeState::Lost) {
             pending.push(Box::pin(lookup));
             continue;
@@ -496,13 +519,13 @@ pub async fn probe_primaries<'a>(
 /// cluster, because that node's `CLUSTER NODES` output describes another cluster.
 pub(crate) async fn probe_topology<'a>(
     pool: &ConnectionPool,
-    cluster: Option<&ClusterName>,
-    topology: &'a Topology,
+    scope: Scope<'a>,
     excluded: Option<&ShardId>,
     slots: &[Slot],
 ) -> Vec<(&'a TopologyShard, Result<NodeProbe, NodeError>)> {
+    let topology = scope.topology;
     let shards: Vec<&TopologyShard> = topology.shards.iter().filter(|shard| Some(&shard.id) != excluded).collect();
-    let results = probe_primaries(pool, cluster, shards.clone(), slots).await;
+    let results = probe_primaries(pool, scope, shards.clone(), slots).await;
     let mut results: Vec<_> = shards.into_iter().zip(results).collect();
     results.retain(|(shard, result)| {
         topology.table.count_of(&shard.id) > 0 || !result.as_ref().is_ok_and(|probe| probe.has_left_cluster(topology))

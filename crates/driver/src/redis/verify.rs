@@ -21,7 +21,7 @@ const UNKNOWN_SHARD: u16 = UNASSIGNED - 1;
 pub(crate) async fn verify<'a>(pool: &ConnectionPool, topology: &'a Topology) -> Result<(), NodeError> {
     let mut probes = Vec::new();
     let mut is_covered = topology.table.unassigned_count() == 0;
-    for (shard, probe) in probe_topology(pool, None, topology, None, &[]).await {
+    for (shard, probe) in probe_topology(pool, topology.into(), None, &[]).await {
         match probe {
             Ok(probe) => probes.push(probe),
             // A shard without slots may have been removed or turned into replicas.
@@ -66,7 +66,7 @@ pub(crate) async fn verify<'a>(pool: &ConnectionPool, topology: &'a Topology) ->
 
 /// Finds a slot owner that is unreachable for both the controller and another primary, and is not marked as lost.
 pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> Option<Reason> {
-    let results = probe_topology(pool, None, topology, None, &[]).await;
+    let results = probe_topology(pool, topology.into(), None, &[]).await;
     results.iter().find_map(|(shard, result)| {
         let error = result.as_ref().err().filter(|_| shard.primary.state != NodeState::Lost)?;
         let mut entries = results.iter().filter_map(|(_, peer)| peer.as_ref().ok()?.view.node(&shard.primary.id));
@@ -78,13 +78,13 @@ pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> O
 /// Checks that none of `slots` is open on a reachable primary. Drift detection covers unreachable ones when they
 /// return.
 pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slots: &SlotSet) -> Result<(), NodeError> {
-    for (shard, result) in probe_topology(pool, None, topology, None, &[]).await {
+    for (shard, result) in probe_topology(pool, topology.into(), None, &[]).await {
         let Ok(probe) = result else { continue };
         let flags = probe.view.myself().into_iter().flat_map(|myself| &myself.open);
         let open: Vec<_> = flags.filter(|open| slots.contains(open.slot)).collect();
         let Some(first) = open.first() else { continue };
         let numbers: Vec<Slot> = open.iter().map(|open| open.slot).collect();
-        let with_counts = probe_primary(pool, None, shard, &probe.id, &numbers).await?;
+        let with_counts = probe_primary(pool, topology.into(), shard, &probe.id, &numbers).await?;
         let imported =
             |open: &&Open| matches!(open.flag, Flag::Importing(_)) && with_counts.slot_state(open.slot).keys > 0;
         // The key counts cover only database 0, and so does `redis-cli --cluster fix`.
@@ -116,7 +116,7 @@ async fn targets_may_have_keys(pool: &ConnectionPool, topology: &Topology, open:
     }
     for (to, slots) in by_target {
         let Some(shard) = topology.shards.iter().find(|shard| member_ids(shard).contains(to)) else { return true };
-        let Ok(target) = probe_primary(pool, None, shard, to, &slots).await else { return true };
+        let Ok(target) = probe_primary(pool, topology.into(), shard, to, &slots).await else { return true };
         if slots.iter().any(|slot| target.slot_state(*slot).keys > 0) {
             return true;
         }

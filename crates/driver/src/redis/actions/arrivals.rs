@@ -47,7 +47,7 @@ async fn check_shard(
     query: &ShardQuery<'_>,
     shard: &TopologyShard,
 ) -> Result<NodeProbe, NodeError> {
-    let primary = probe_primary(pool, None, shard, &shard.primary.id, &[]).await?;
+    let primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
     if let Some(count) = KeyCount::read(pool, query, &primary, finished, &reloaded).await?

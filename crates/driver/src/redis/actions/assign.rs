@@ -151,7 +151,7 @@ impl SlotAssignment<'_> {
             let owned = |slot: &&Slot| probe.slot_state(**slot).owner.is_some_and(|owner| ids.contains(&owner));
             slots.iter().filter(owned).count()
         };
-        match probe_primary(self.pool, Some(&self.job.cluster), self.to, &self.to.primary.id, &[]).await {
+        match probe_primary(self.pool, self.job.into(), self.to, &self.to.primary.id, &[]).await {
             Ok(target) if !target.has_left_cluster(&self.job.topology) => count_owned(&target),
             _ => self.reachable_primaries(&[]).await.iter().map(count_owned).max().unwrap_or(0),
         }
@@ -166,7 +166,7 @@ impl SlotAssignment<'_> {
         if let Some((node, _)) = members(lost).zip(is_running).find(|(_, is_running)| matches!(is_running, Ok(true))) {
             return Some(node.to_string());
         }
-        let target = probe_primary(self.pool, Some(&self.job.cluster), self.to, &self.to.primary.id, &[]).await.ok()?;
+        let target = probe_primary(self.pool, self.job.into(), self.to, &self.to.primary.id, &[]).await.ok()?;
         let find_entry = |node: &Node| target.view.node(&node.id).filter(|entry| target.is_in_contact(entry));
         let (node, entry) = members(lost).find_map(|node| Some((node, find_entry(node)?)))?;
         Some(entry.host.as_ref().map_or_else(|| node.to_string(), |host| format!("{host}:{}", entry.port)))
@@ -185,7 +185,7 @@ impl SlotAssignment<'_> {
 
     async fn assign_once(&self, slots: &[Slot]) -> Result<(), NodeError> {
         let mut others = self.reachable_primaries(slots).await;
-        let target = probe_primary(self.pool, Some(&self.job.cluster), self.to, &self.to.primary.id, slots).await?;
+        let target = probe_primary(self.pool, self.job.into(), self.to, &self.to.primary.id, slots).await?;
         if target.has_left_cluster(&self.job.topology) {
             let reason =
                 format!("{} does not know this cluster: it was reset or has joined another cluster", target.node);
@@ -345,7 +345,7 @@ impl SlotAssignment<'_> {
 
     async fn probe_all(&self, slots: &[Slot]) -> Vec<(&TopologyShard, Result<NodeProbe, NodeError>)> {
         let lost = self.lost.map(|shard| &shard.id);
-        probe_topology(self.pool, Some(&self.job.cluster), &self.job.topology, lost, slots).await
+        probe_topology(self.pool, self.job.into(), lost, slots).await
     }
 
     /// Fails if other nodes report that a failover has replaced `server`. If `server` claimed a slot now, its raised

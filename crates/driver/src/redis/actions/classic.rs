@@ -414,10 +414,9 @@ impl<'a> ClassicMigration<'a> {
     /// block all of them.
     async fn probe_pair(&mut self, slots: &[Slot], destination: Destination) -> Result<Option<ProbePair>, NodeError> {
         let pool = self.pool;
-        let cluster = Some(&self.job.cluster);
         let (source, target) = futures::join!(
-            probe_primary(pool, cluster, self.from, &self.last_primaries.0, slots),
-            probe_primary(pool, cluster, self.to, &self.last_primaries.1, slots),
+            probe_primary(pool, self.job.into(), self.from, &self.last_primaries.0, slots),
+            probe_primary(pool, self.job.into(), self.to, &self.last_primaries.1, slots),
         );
         let (source, target) = match (source, target) {
             (Ok(source), Ok(target)) => (source, target),

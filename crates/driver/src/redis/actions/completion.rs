@@ -62,7 +62,7 @@ impl Completion<'_> {
     /// a replica forever.
     async fn attempt(&self, must_end: bool) -> Result<Verdict, NodeError> {
         let Self { pool, job, owner, slots, loss_check } = *self;
-        let primary = probe_primary(pool, Some(&job.cluster), owner, &owner.primary.id, slots).await?;
+        let primary = probe_primary(pool, job.into(), owner, &owner.primary.id, slots).await?;
         loss_check.transit.follow(job, &primary, []);
         if let Some(slot) = slots.iter().find(|slot| !primary.owns(**slot)) {
             return Ok(Verdict::NotOwned(format!("{} has lost slot {slot} after the hand-over", primary.node).into()));

@@ -49,8 +49,8 @@ impl Recovery {
             return None;
         }
         let (source, target) = futures::join!(
-            probe_primary(pool, Some(&job.cluster), from, &from.primary.id, &[]),
-            probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[]),
+            probe_primary(pool, job.into(), from, &from.primary.id, &[]),
+            probe_primary(pool, job.into(), to, &to.primary.id, &[]),
         );
         let source = source.ok();
         let target = target.ok()?;

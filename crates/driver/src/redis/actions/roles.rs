@@ -96,7 +96,7 @@ async fn advance_promotion(
         return Ok(Promotion::Wait("waiting for CLUSTER FAILOVER to complete".into()));
     }
     let state = replication(pool, job, to).await?;
-    let force = match probe_primary(pool, Some(&job.cluster), shard, &shard.primary.id, &[]).await {
+    let force = match probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await {
         Ok(current) => {
             if replica.view.myself().map(|entry| &entry.role) != Some(&Role::ReplicaOf(current.id.clone())) {
                 return Ok(Promotion::Wait(format!("the node is not a replica of {}", current.node).into()));
@@ -234,7 +234,7 @@ async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShar
 async fn other_primaries(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> Vec<NodeProbe> {
     let other_primaries: Vec<&TopologyShard> =
         job.topology.shards.iter().filter(|other| other.id != shard.id).collect();
-    probe_primaries(pool, Some(&job.cluster), other_primaries, &[]).await.into_iter().filter_map(Result::ok).collect()
+    probe_primaries(pool, job.into(), other_primaries, &[]).await.into_iter().filter_map(Result::ok).collect()
 }
 
 /// Makes a node a replica of `shard` and waits for the initial sync. If the action is abandoned, the node returns to
@@ -340,7 +340,7 @@ async fn advance_replication(
     node: &Node,
     shard: &TopologyShard,
 ) -> Result<SyncState, NodeError> {
-    let primary = probe_primary(pool, Some(&job.cluster), shard, &shard.primary.id, &[]).await?;
+    let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
     if primary.id == node.id {
         return Err(NodeError::Permanent(format!("{node} is the primary of shard {}", shard.id).into()));
     }
@@ -408,7 +408,7 @@ async fn last_copy_risk(
         return Ok(None);
     }
     let first = primary_of(replica).unwrap_or(&shard.primary.id);
-    let reason = match probe_primary(pool, Some(&job.cluster), shard, first, &[]).await {
+    let reason = match probe_primary(pool, job.into(), shard, first, &[]).await {
         Ok(current) => current.disputed_by(new, shard).map(Reason::from),
         Err(error) => Some(error.reason().clone()),
     };

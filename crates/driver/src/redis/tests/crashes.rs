@@ -106,7 +106,8 @@ async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
     let target = topology.shards.iter().find(|shard| shard.id == cluster.shard(2)).unwrap();
     let pool = ConnectionPool::new(Settings::default());
-    let checkpoint = probe_primary(&pool, None, target, &target.primary.id, &[]).await.unwrap().checkpoint;
+    let checkpoint =
+        probe_primary(&pool, (&*job.topology).into(), target, &target.primary.id, &[]).await.unwrap().checkpoint;
     let job = Job { resumed: true, checkpoint: Some(checkpoint), ..job };
     prepare_all_steps(&cluster, 0, 2);
     let promoted = cluster.fail_over(2);

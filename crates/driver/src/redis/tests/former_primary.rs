@@ -45,6 +45,12 @@ fn write_as_importer(server: &Server, owner: &NodeId, command: &str) {
 /// Returns a cluster in which the former primary has the only copy of the slots, and the interrupted job. A real crash
 /// would have to hit a window of microseconds, so this function adds the slots to the node's `nodes.conf` instead.
 fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
+    split_target_shard_with(flavor, |config| {
+        config.replace(" 0-5460", " 3-5460").replace(" 10922-16383", " 0-2 10922-16383")
+    })
+}
+
+fn split_target_shard_with(flavor: Flavor, add_slots: fn(&str) -> String) -> (Cluster, Job) {
     let mut cluster =
         Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, FORMER, &[(0, 2)]);
@@ -59,7 +65,7 @@ fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
 
     let path = Path::new(&dir).join("nodes.conf");
     let config = std::fs::read_to_string(&path).unwrap();
-    std::fs::write(path, config.replace(" 0-5460", " 3-5460").replace(" 10922-16383", " 0-2 10922-16383")).unwrap();
+    std::fs::write(path, add_slots(&config)).unwrap();
     restart_former_primary(&mut cluster);
     cluster.assert_owned(0, FORMER);
     assert_keys_readable(&cluster);
@@ -68,9 +74,8 @@ fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
 
 fn restart_former_primary(cluster: &mut Cluster) {
     cluster.servers[FORMER].restart();
-    let owned =
-        || cluster.servers[FORMER].view().myself().unwrap().ranges.iter().map(|range| range.count()).sum::<usize>();
-    cluster.wait("the former primary owns only the new slots", || owned() == SLOTS.len());
+    let last_slot = || cluster.servers[FORMER].view().myself().unwrap().ranges.last().unwrap().last().get();
+    cluster.wait("the former primary owns only the new slots", || last_slot() < 10922);
     cluster.settle();
 }
 
@@ -101,6 +106,21 @@ async fn move_recovers_slots_whose_keys_were_replicated(flavor: Flavor) {
     assert_eq!(cluster.servers[FORMER].view().myself().unwrap().open, []);
 }
 test_on!(move_recovers_slots_whose_keys_were_replicated: redis7, redis8, valkey);
+
+/// A new shard has few slots, so the actions in flight can have given the former primary more than its successor has.
+async fn move_recovers_slots_from_node_with_most_slots(flavor: Flavor) {
+    let (cluster, job) = split_target_shard_with(flavor, |config| {
+        let config = config.replace(" 0-5460", " 3001-5460").replace(" 5461-10921", " 9001-10921");
+        config.replace(" 10922-16383", " 0-3000 5461-9000 10922-16383")
+    });
+    let survey = driver(Settings::default()).nodes().unwrap().survey(&job.topology, Depth::Views).await;
+    let failovers = drift::failovers(&job.topology, &survey, &ExpectedChanges::default());
+    assert_eq!(failovers.iter().map(|failover| &failover.to).collect::<Vec<_>>(), [&cluster.servers[PROMOTED].id()]);
+    cluster.execute(&job).await.unwrap();
+    cluster.assert_owned(0, PROMOTED);
+    assert_keys_readable(&cluster);
+}
+test_on!(move_recovers_slots_from_node_with_most_slots: redis7, redis8, valkey);
 
 /// A second action was moving a slot to the former primary when it failed.
 async fn move_recovers_slots_from_node_with_open_import(flavor: Flavor) {

@@ -65,8 +65,8 @@ impl DialectCache {
         slots: &[Slot],
     ) -> Result<Option<Dialect>, NodeError> {
         let probes = futures::join!(
-            probe_primary(pool, Some(&job.cluster), from, &from.primary.id, &[]),
-            probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[])
+            probe_primary(pool, job.into(), from, &from.primary.id, &[]),
+            probe_primary(pool, job.into(), to, &to.primary.id, &[])
         );
         if let (Ok(source), Ok(target)) = &probes
             && !source.knows(to)

@@ -472,12 +472,11 @@ impl AtomicMigration<'_> {
     /// Polls both nodes. Returns `None` if the slots have moved and the emptied source has become a replica.
     async fn observe(&self, slots: &SlotSet, state: &mut PollState) -> Result<Option<Observation>, NodeError> {
         let pool = self.pool;
-        let cluster = Some(&self.job.cluster);
         // Read tasks before ownership, so that a task that ends in between appears to be running and is polled again.
         let task_list = self.tasks(&state.task_holder).await;
         let (source, target) = futures::join!(
-            probe_primary(pool, cluster, self.from, &state.last_primaries.0, &[]),
-            probe_primary(pool, cluster, self.to, &state.last_primaries.1, &[])
+            probe_primary(pool, self.job.into(), self.from, &state.last_primaries.0, &[]),
+            probe_primary(pool, self.job.into(), self.to, &state.last_primaries.1, &[])
         );
         let (source, target) = match (source, target) {
             (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => {
@@ -820,8 +819,8 @@ impl DialectCache {
         slots: &[Slot],
     ) -> Result<(), String> {
         let (source, target) = futures::join!(
-            probe_primary(pool, Some(&job.cluster), from, &from.primary.id, &[]),
-            probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[])
+            probe_primary(pool, job.into(), from, &from.primary.id, &[]),
+            probe_primary(pool, job.into(), to, &to.primary.id, &[])
         );
         if let Ok(source) = &source
             && !source.knows(to)
