@@ -314,6 +314,9 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
                 NodeState::Lost
             }
         };
+        if line.port == 0 {
+            return Err(malformed(*number, format!("port 0: node {id} has no client port")));
+        }
         let host = line.host.clone().expect("only noaddr nodes lack a host");
         let node = Node { id: id.clone(), host, port: line.port, zone: None, state, announced: None };
         members.insert(id, Member { node, number: *number, line });

@@ -106,7 +106,7 @@ pub struct NodeEntry {
     pub id: NodeId,
     /// The host that clients connect to, if known.
     pub host: Option<Host>,
-    /// The client port. Only a `noaddr` node can have port 0.
+    /// The client port, or 0 if it is unknown. A server learns the TLS port of a peer only after their handshake.
     pub port: u16,
     /// Whether this is the reporting node.
     pub myself: bool,

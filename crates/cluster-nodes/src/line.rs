@@ -201,9 +201,6 @@ fn address(
     if host.is_none() {
         return Err(format!("the node's host is empty ({}): specify a default host", quote(text.as_bytes())));
     }
-    if port == 0 {
-        return Err(format!("port 0 in address {}: the node has no client port", quote(text.as_bytes())));
-    }
     Ok((host, hostname, port))
 }
 

@@ -31,6 +31,14 @@ fn parse_valid(text: impl AsRef<[u8]>) -> ImportedCluster {
 }
 
 #[test]
+fn view_accepts_a_peer_whose_port_is_not_known_yet() {
+    for flags in ["handshake", "master"] {
+        let text = primary(A, 7000, "0-16383") + &line(B, "10.0.0.2:0@17001", flags, "-", "");
+        assert_eq!(crate::view(text.as_bytes(), None).unwrap().nodes[1].port, 0);
+    }
+}
+
+#[test]
 fn malformed_input_is_rejected_with_its_line_number() {
     let two = |second: &str| primary(A, 7000, "0-16383") + second;
     for (text, expected) in [

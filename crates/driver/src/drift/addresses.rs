@@ -74,7 +74,7 @@ fn has_dns_name(node: &Node) -> bool {
 fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
     let entries = voters.iter().filter_map(|view| view.node(node)).filter(|entry| entry.health != Health::Addressless);
     let mut tally = BTreeMap::<Address, usize>::new();
-    for entry in entries.clone().filter(|entry| entry.connected) {
+    for entry in entries.clone().filter(|entry| entry.connected && entry.port > 0) {
         *tally.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
     }
     let total = entries.count();

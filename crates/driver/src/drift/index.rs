@@ -198,7 +198,7 @@ impl<'a> SurveyIndex<'a> {
     /// Returns the address that `peer` has for `node` if it differs from the address in the topology. Compares only IP
     /// addresses, and returns `None` if either host is a DNS name.
     pub fn moved(&self, node: &NodeId, peer: &NodeId) -> Option<Address> {
-        let line = self.view(peer)?.node(node)?;
+        let line = self.view(peer)?.node(node).filter(|line| line.port > 0)?;
         let (_, recorded, _) = self.members.get(node)?;
         let ip = |host: &Host| host.as_str().parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
         let current = Address { host: line.host.clone()?, port: line.port };
