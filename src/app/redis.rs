@@ -2,15 +2,20 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use slotkeeper_driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
-use tracing::warn;
+use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::redis::{
+    Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls,
+};
+use tracing::{error, info, warn};
 
 use super::validation::{ConfigError, is_world_readable};
 
 const MAIN: &str = "[redis]";
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `[redis]` section as parsed. [`Self::load`] reads the files it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -79,10 +84,7 @@ impl RedisTable {
             warn!("[redis] password is sent to any address added as a node; set allow_networks to restrict this");
         }
         let defaults = Settings::default();
-        Ok(Settings {
-            credentials: credentials(MAIN, self.username.as_deref(), self.password_file.as_deref())?,
-            tls: self.tls.as_ref().map(|tls| tls.load(MAIN)).transpose()?,
-            overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
+        self.read_files(Settings {
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
             migration_method: self.migration_method,
@@ -90,6 +92,42 @@ impl RedisTable {
             failpoints: failpoints(),
             ..defaults
         })
+    }
+
+    /// Returns `settings` with the passwords and certificates that the files have now.
+    fn read_files(&self, settings: Settings) -> Result<Settings, ConfigError> {
+        Ok(Settings {
+            credentials: credentials(MAIN, self.username.as_deref(), self.password_file.as_deref())?,
+            tls: self.tls.as_ref().map(|tls| tls.load(MAIN)).transpose()?,
+            overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
+            ..settings
+        })
+    }
+
+    /// Gives `pool` and `prober` the new passwords and certificates whenever their files change. Invalid files leave
+    /// the previous ones in use. Never returns.
+    pub async fn watch_files(self, pool: Arc<ConnectionPool>, prober: Arc<Prober>) {
+        let table = Arc::new(self);
+        let mut last_error = None;
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let current = pool.settings();
+            let (table, base) = (Arc::clone(&table), Settings::clone(&current));
+            let Ok(result) = tokio::task::spawn_blocking(move || table.read_files(base)).await else { continue };
+            let failure = result.as_ref().err().map(ToString::to_string);
+            if let Some(error) = failure.as_ref().filter(|_| failure != last_error) {
+                error!(%error, "failed to reload the Redis passwords and certificates; the previous ones stay in use");
+            }
+            last_error = failure;
+            if let Ok(new) = result
+                && (&new.credentials, &new.tls, &new.overrides)
+                    != (&current.credentials, &current.tls, &current.overrides)
+            {
+                prober.set_settings(new.clone());
+                pool.set_settings(new);
+                info!("reloaded the Redis passwords and certificates");
+            }
+        }
     }
 }
 
@@ -135,7 +173,9 @@ impl TlsTable {
             (None, None) => None,
             _ => return Err(ConfigError::Inconsistent(format!("{section} tls: cert and key must be set together"))),
         };
-        Ok(Tls { ca: file(section, "tls.ca", &self.ca)?, identity, server_name: self.server_name.clone() })
+        let tls = Tls { ca: file(section, "tls.ca", &self.ca)?, identity, server_name: self.server_name.clone() };
+        tls.validate().map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
+        Ok(tls)
     }
 }
 
@@ -151,6 +191,10 @@ fn credentials(
         };
     };
     let password = Secret::new(secret(section, "password_file", path)?.trim_end_matches(['\r', '\n']));
+    // A file that is being rewritten is empty for a moment.
+    if password.expose().is_empty() {
+        return Err(ConfigError::Inconsistent(format!("{section} password_file {}: is empty", path.display())));
+    }
     Ok(Some(Credentials { username: username.map(str::to_owned), password }))
 }
 

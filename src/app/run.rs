@@ -119,6 +119,8 @@ async fn run_controller(
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     let prober = Arc::new(Prober::new(redis.clone()));
     let links = Arc::new(ConnectionPool::new(redis));
+    // The task ends with the runtime.
+    tokio::spawn(config.redis.clone().watch_files(Arc::clone(&links), Arc::clone(&prober)));
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
     let address = api_listener.address;

@@ -1,8 +1,10 @@
 //! Probes, flushes and promotes cache servers. Every call opens a new connection, as a new client would.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use redis::Value;
 use slotkeeper_core::domain::{HealthPolicy, Node, ProbeKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -10,7 +12,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::redis::{Connection, ConnectionError, Settings, resolve};
+use super::redis::{Connection, ConnectionError, Settings, tcp};
 
 const LINE_BYTES_MAX: u64 = 1024;
 const ERROR_CHARS_MAX: usize = 200;
@@ -52,17 +54,18 @@ struct ReplicationSource {
 /// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
 /// settings allow.
 #[derive(Debug)]
-pub struct Prober(Settings);
+pub struct Prober(ArcSwap<Settings>);
 
 impl Prober {
     /// Creates a prober. The credentials and TLS settings apply only to Redis servers.
     #[must_use]
-    pub const fn new(mut settings: Settings) -> Self {
-        // Effectively disable the connection's own timeouts. Each call uses the timeout of the health policy instead.
-        settings.connect_timeout = Duration::from_secs(3600);
-        settings.call_timeout = settings.connect_timeout;
-        settings.reply_bytes = 4 * LINE_BYTES_MAX;
-        Self(settings)
+    pub fn new(settings: Settings) -> Self {
+        Self(ArcSwap::from_pointee(adapt_to_probes(settings)))
+    }
+
+    /// Replaces the settings, for example after a password has changed.
+    pub fn set_settings(&self, settings: Settings) {
+        self.0.store(Arc::new(adapt_to_probes(settings)));
     }
 
     /// Probes a node once.
@@ -155,8 +158,8 @@ impl Prober {
     }
 
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {
-        let address = resolve(&self.0, &node.host, node.port, &node.to_string()).await?;
-        Ok(TcpStream::connect(address).await?)
+        let (stream, _) = tcp::connect(&self.0.load_full().networks, &node.host, node.port).await?;
+        Ok(stream)
     }
 
     /// Sends `request` and checks that the reply starts with one of `prefixes`. Errors do not quote the reply.
@@ -175,10 +178,20 @@ impl Prober {
 
     async fn call_redis(&self, node: &Node, command: &redis::Cmd) -> Result<Value, ProbeError> {
         let (_term, term_ended) = watch::channel(false);
-        let (credentials, _) = self.0.access(&node.host, node.port);
-        let connection = Box::pin(Connection::dial(&self.0, credentials, (&node.host, node.port), term_ended)).await?;
+        let settings = self.0.load_full();
+        let (credentials, _) = settings.access(&node.host, node.port);
+        let connection =
+            Box::pin(Connection::dial(&settings, credentials, (&node.host, node.port), term_ended)).await?;
         Ok(connection.call(command).await?)
     }
+}
+
+const fn adapt_to_probes(mut settings: Settings) -> Settings {
+    // Effectively disable the connection's own timeouts. Each call uses the timeout of the health policy instead.
+    settings.connect_timeout = Duration::from_secs(3600);
+    settings.call_timeout = settings.connect_timeout;
+    settings.reply_bytes = 4 * LINE_BYTES_MAX;
+    settings
 }
 
 /// Whether one of `nodes` is the server at `host` and `port`, comparing resolved IP addresses. Host names that do not

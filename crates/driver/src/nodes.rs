@@ -33,6 +33,16 @@ pub trait NodeAdmin: Send + Sync {
     fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
     -> BoxFuture<'a, RouteMethods>;
 
+    /// Makes the source of each route send one key that its target does not store. `sample` has the key counts of the
+    /// slots to move. Returns one message per source that cannot reach a target. Call this only for an approved plan,
+    /// because the target sees the key.
+    fn rehearse<'a>(
+        &'a self,
+        topology: &'a Topology,
+        routes: &'a BTreeSet<Route>,
+        sample: &'a Sample,
+    ) -> BoxFuture<'a, Vec<String>>;
+
     /// Checks that a slot repair can query the primaries of `shards` and migrate keys between each `(source, target)`
     /// pair in `routes`. Returns one message per problem.
     fn check_repair<'a>(

@@ -55,6 +55,10 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         Box::pin(std::future::ready(RouteMethods::new()))
     }
 
+    fn rehearse<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>, _: &'a Sample) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     fn check_repair<'a>(
         &'a self,
         _: &'a Topology,

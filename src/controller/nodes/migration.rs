@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, DriftKind, PlanBody, Rejection, Rollback, RolloutState, Route, RouteError, ShardId, Slot,
-    SlotSet,
+    ActionKind, ActionState, CheckName, DriftKind, PlanBody, Rejection, Rollback, RolloutState, Route, RouteError,
+    ShardId, Slot, SlotSet,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_planner::Facts;
@@ -82,6 +82,12 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
         }
     }
     probe_repairs(nodes, cluster, &repairs, facts).await;
+}
+
+/// Tries the path from each source of an approved plan to its targets. Returns one message per failure.
+pub(super) async fn rehearse(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<String> {
+    let failures = nodes.rehearse(&cluster.topology(), &body.routes(), &facts.sample).await;
+    failures.iter().map(|failure| format!("{}: {failure}", CheckName::MigrationMethod)).collect()
 }
 
 /// Checks that the keys of each slot in `repairs` can be migrated to the shard that should own the slot. Stores any

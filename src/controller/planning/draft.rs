@@ -217,9 +217,9 @@ fn estimate(body: &mut PlanBody, observations: Option<&Observations>) {
     };
     let moves = |action: &&Action| matches!(action.kind, ActionKind::MoveSlots { .. });
     let ranges = body.actions.iter().filter(moves).flat_map(|action| action.kind.ranges());
-    let keys = sample.keys_in(ranges.flat_map(|range| range.slots()));
-    body.summary.keys_est = keys.filter(|_| body.summary.slots > 0);
-    body.summary.bytes_est = body.summary.keys_est.and_then(|keys| sample.bytes_of(keys));
+    let slots: Vec<_> = ranges.flat_map(|range| range.slots()).collect();
+    body.summary.keys_est = sample.keys_in(slots.iter().copied()).filter(|_| body.summary.slots > 0);
+    body.summary.bytes_est = body.summary.keys_est.and_then(|_| sample.bytes_in(slots));
 }
 
 fn plan_revert(

@@ -48,7 +48,7 @@ pub struct Credentials {
 }
 
 /// TLS settings. Certificates and keys are PEM-encoded.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Tls {
     /// The CA certificates that verify the servers.
     pub ca: Vec<u8>,
@@ -68,7 +68,7 @@ impl fmt::Debug for Tls {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MethodSetting {
-    /// Atomic migration where it is safe, otherwise key by key.
+    /// Atomic migration where it is safe and works, otherwise key by key.
     #[default]
     Auto,
     /// Refuse moves for which atomic migration is unsafe or unavailable. Slots that are already `MIGRATING` or
@@ -87,6 +87,8 @@ pub struct ActionTimeouts {
     /// How long a server's atomic migration task may stay in one state that is normally brief before the attempt
     /// fails. The default exceeds the servers' own `repl-timeout` of one minute.
     pub task_stall: Duration,
+    /// How long an atomic migration task may send data or wait for another task. A transfer is sized to take seconds.
+    pub transfer: Duration,
     /// How long an atomic migration task may continue after the rollout starts to abort or roll back.
     pub abort_grace: Duration,
     /// The delay before an atomic migration is retried, multiplied by the number of failures.
@@ -98,6 +100,7 @@ impl Default for ActionTimeouts {
         Self {
             stall: Duration::from_secs(25),
             task_stall: Duration::from_secs(90),
+            transfer: Duration::from_secs(30 * 60),
             abort_grace: Duration::from_secs(10),
             retry_delay: Duration::from_millis(500),
         }
@@ -242,7 +245,7 @@ impl Networks {
 }
 
 /// Credentials and TLS settings for a subset of the servers.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
     /// The servers to which the override applies.
     pub servers: Vec<Addresses>,

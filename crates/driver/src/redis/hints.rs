@@ -76,7 +76,8 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
         Hint::fix("upgrade the target, which cannot read the source's DUMP format")
     } else if mentions("LOADING") {
         Hint::fix("wait until the node has loaded its data")
-    } else if reply.code() == "IOERR" {
+    } else if reply.code() == "IOERR" && mentions("connecting") {
+        // An error while reading or writing can also mean that the target is busy or has rejected a key.
         Hint::fix("check that the servers can reach each other")
     } else {
         Hint::default()

@@ -36,6 +36,7 @@ use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
 use self::actions::atomic::capability::DialectCache;
+use self::actions::atomic::fallback::FailedRoutes;
 use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
 use self::actions::classic::{ClassicMigration, RetryState};
 use self::actions::completion::{Completion, Verdict};
@@ -46,9 +47,9 @@ pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls,
 };
 pub use self::conn::connection::Connection;
-pub(super) use self::conn::connection::resolve;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
+pub(super) use self::conn::tcp;
 pub use self::failpoints::Failpoints;
 use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
@@ -79,6 +80,7 @@ pub struct Redis {
 struct PlanState {
     plan: PlanId,
     limiter: Arc<ByteRateLimiter>,
+    failed_routes: Arc<FailedRoutes>,
     /// The state of incomplete actions, keyed by action and whether it is a rollback.
     retries: BTreeMap<(ActionId, bool), RetryState>,
     /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
@@ -272,6 +274,7 @@ impl Redis {
                 dialect,
                 limiter: self.limiter(job),
                 busy: &self.busy,
+                failed_routes: self.with_plan(job, |state| Arc::clone(&state.failed_routes)),
                 started_at: OnceLock::new(),
                 loss_check,
             };
@@ -347,6 +350,7 @@ impl Redis {
         let new = || PlanState {
             plan: job.plan.clone(),
             limiter: Arc::new(ByteRateLimiter::new()),
+            failed_routes: Arc::default(),
             retries: BTreeMap::new(),
             loss_checks: BTreeMap::new(),
         };

@@ -29,13 +29,14 @@ pub(crate) const LOST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_OVERDUE_MS: u64 = 1000;
 
 /// The commands of a probe, before its key counts. Before Redis 7, `INFO` accepts only one section.
-const QUERIES: [&[&str]; 6] = [
+const QUERIES: [&[&str]; 7] = [
     &["CLUSTER", "NODES"],
     &["ROLE"],
     &["INFO", "server"],
     &["INFO", "replication"],
     &["INFO", "persistence"],
     &["CONFIG", "GET", "appendfsync"],
+    &["CONFIG", "GET", "tls-cluster"],
 ];
 
 /// A failed operation on a node.
@@ -90,6 +91,8 @@ pub struct NodeProbe {
     pub is_valkey: bool,
     /// Whether the server notifies all nodes immediately when it takes ownership of a slot, as Redis 6.2 and later do.
     pub broadcasts_claims: bool,
+    /// Whether the server connects to other nodes with TLS, if it reports `tls-cluster`.
+    pub has_tls_bus: Option<bool>,
     /// The components of `redis_version`.
     version: Vec<u32>,
     /// The parsed `CLUSTER NODES` reply.
@@ -154,7 +157,8 @@ impl NodeProbe {
         let is_primary = role == "master" && myself.role == Role::Master;
         let id = myself.id.clone();
         let persistence = value(4, "INFO").ok().and_then(text).unwrap_or_default();
-        let appendfsync = value(5, "CONFIG").ok().and_then(list).and_then(|pair| text(pair.get(1)?));
+        let setting = |index| value(index, "CONFIG").ok().and_then(list).and_then(|pair| text(pair.get(1)?));
+        let appendfsync = setting(5);
         let durability = nodes::durability(field(persistence, "aof_enabled") == Some("1"), appendfsync, None);
         let checkpoint = parse_checkpoint(&id, info, replication, durability);
         let checkpoint = checkpoint.ok_or_else(|| malformed("a replication ID and offset"))?;
@@ -172,6 +176,7 @@ impl NodeProbe {
             checkpoint,
             is_valkey,
             broadcasts_claims,
+            has_tls_bus: setting(6).map(|value| value == "yes"),
             version: numbers,
             view,
             probed_at,

@@ -84,7 +84,10 @@ fn unknown_facts(facts: &Facts) -> Option<Check> {
     let nodes = facts.nodes.values().filter(|node| !node.unknown.is_empty());
     let reasons = nodes.map(|node| format!("cannot read {} on {}", node.unknown.join(", "), node.address));
     let text = summarize(&reasons.collect())?;
-    Some(Check::warn(CheckName::UnknownFacts, format!("{text}; allow INFO and CONFIG GET for complete checks")))
+    Some(Check::warn(
+        CheckName::UnknownFacts,
+        format!("{text}; allow INFO, CONFIG GET and ACL USERS for complete checks"),
+    ))
 }
 
 /// Joins the first few reasons. Returns `None` if there are none.

@@ -46,6 +46,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
         permissions(&participants),
     ];
     findings.extend(less_durable(&participants, body, facts));
+    findings.extend(server_settings(&participants, body, facts));
     findings.extend(alive(body, shards, facts));
     findings.extend(stale_replicas(body, facts));
     findings.extend(unready_replicas(body, shards, facts));
@@ -318,6 +319,27 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
     (!messages.is_empty()).then(|| Check::ack(CheckName::LessDurable, text()))
 }
 
+/// Warns if a shard that receives its first slots has a server that differs from a source.
+fn server_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let new_shards: BTreeSet<&ShardId> =
+        body.shards.iter().filter(|change| change.before == 0).map(|change| &change.id).collect();
+    let mut seen = BTreeSet::new();
+    let mut messages = Vec::new();
+    for (from, to) in body.routes().iter().filter(|(_, to)| new_shards.contains(to)) {
+        let (Some(source), Some(shard)) = (participants.sources.get(from), participants.shards.get(to)) else {
+            continue;
+        };
+        for node in shard.nodes().filter_map(|id| facts.nodes.get(id)).filter(|node| node.unreachable.is_none()) {
+            let mut differences = node.compare_with(source);
+            differences.retain(|difference| seen.insert((&node.address, difference.clone())));
+            if !differences.is_empty() {
+                messages.push(format!("unlike {}, {} {}", source.address, node.address, differences.join(", ")));
+            }
+        }
+    }
+    (!messages.is_empty()).then(|| Check::warn(CheckName::ServerSettings, summarize(&messages)))
+}
+
 fn permissions(participants: &Participants<'_>) -> Check {
     let participants = participants.all();
     let denied = participants.values().filter(|node| !node.denied.is_empty());
@@ -466,12 +488,11 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
         if capacity == 0 {
             continue;
         }
-        let bytes = facts.sample.keys_in(slots).and_then(|keys| facts.sample.bytes_of(keys));
-        let Some(bytes) = bytes else { continue };
+        let Some(bytes) = facts.sample.bytes_in(slots) else { continue };
         bounded = true;
         let after = node.used_bytes.saturating_add(bytes);
         let text = format!("{} would use {} of {}{suffix}", node.address, format_size(after), format_size(capacity));
-        if after > capacity && node.max_bytes > 0 && node.evicts {
+        if after > capacity && node.max_bytes > 0 && node.eviction_policy.starts_with("allkeys") {
             evicted.push(format!("{text} and evict keys (maxmemory-policy)"));
         } else if after > capacity {
             over.push(text);

@@ -112,6 +112,9 @@ impl Controller {
                 let shards: Vec<_> = current.shards.values().map(|shard| shard.value.clone()).collect();
                 let mut failed = planner::obstacles(body, &shards, &observations.facts);
                 failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acks));
+                if failed.is_empty() {
+                    failed = migration::rehearse(inspector.nodes(), &current, body, &observations.facts).await;
+                }
                 if !failed.is_empty() {
                     return Err(Rejection::ChecksFailed { plan: id.to_string(), failed }.into());
                 }

@@ -147,6 +147,33 @@ async fn drain_of_a_node_with_stray_keys_needs_an_ack(flavor: Flavor) {
     assert!(!propose_drain(&fixture).await["checks"].to_string().contains("stray-keys"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn new_server_is_compared_with_the_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let member_settings =
+        ["--user", "webshop", "on", ">secret", "--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
+    let mut fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &member_settings), "").await;
+    fixture.cluster.servers.push(Server::start(dir.path(), &options(Flavor::Redis7, &["--proto-max-bulk-len", "1mb"])));
+    let new = &fixture.cluster.servers[2];
+    let output = fixture.member.cli(&["node", "add", &new.address().to_string(), "--no-propose"]);
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
+    for difference in [
+        "lacks the ACL user \"webshop\"",
+        "has maxmemory 0 instead of 1073741824",
+        "has maxmemory-policy \"noeviction\" instead of \"allkeys-lru\"",
+        "has proto-max-bulk-len 1048576 instead of 536870912",
+    ] {
+        assert!(said.contains(&format!("{} {difference}", new.address())), "{said}");
+    }
+    assert_check(&fixture.propose(json!({})).await, "server-settings", "warn", "lacks the ACL user \"webshop\"");
+
+    new.query(&["ACL", "SETUSER", "webshop", "on", ">secret"]);
+    new.query(&["CONFIG", "SET", "maxmemory", "2gb", "maxmemory-policy", "allkeys-lru", "proto-max-bulk-len", "1gb"]);
+    let checks = fixture.propose(json!({"reason": "settings aligned"})).await["checks"].to_string();
+    assert!(!checks.contains("server-settings"), "{checks}");
+}
+
 test_on!(incompatible_server_is_refused_before_meet: redis8, valkey);
 async fn incompatible_server_is_refused_before_meet(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();

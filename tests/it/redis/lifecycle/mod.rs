@@ -15,6 +15,7 @@ mod pending_changes;
 mod scoped_tokens;
 mod stats;
 mod tls;
+mod transport;
 mod unassigned_slots;
 
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! What drivers read from the data nodes, and preflight checks evaluate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -46,8 +46,12 @@ pub struct NodeFacts {
     pub max_bytes: u64,
     /// The host's memory in bytes, or 0 if unknown.
     pub host_bytes: u64,
-    /// Whether `maxmemory-policy` is one of the `allkeys-*` policies.
-    pub evicts: bool,
+    /// `maxmemory-policy`, or an empty string if it is unknown.
+    pub eviction_policy: String,
+    /// `proto-max-bulk-len` in bytes, if known.
+    pub bulk_max_bytes: Option<u64>,
+    /// The names of the loaded modules.
+    pub modules: BTreeSet<String>,
     /// The replication offset in bytes.
     pub offset: u64,
     /// Whether the replication link is up. `None` for a primary.
@@ -63,12 +67,46 @@ pub struct NodeFacts {
     pub node_timeout_ms: Option<u64>,
     /// The controller's ACL user.
     pub user: Option<String>,
+    /// The names of all ACL users, if known.
+    pub users: Option<BTreeSet<String>>,
     /// Commands that the controller needs but that its ACL user may not run.
     pub denied: Vec<String>,
     /// True if the controller could not check the permissions of its ACL user.
     pub acl_hidden: bool,
     /// The settings and `INFO` fields that could not be read.
     pub unknown: Vec<&'static str>,
+}
+
+impl NodeFacts {
+    /// Describes each way in which this new server would serve clients worse than `member`, or differently. Every
+    /// entry is a phrase whose subject is the new server. Settings that could not be read are in [`Self::unknown`].
+    #[must_use]
+    pub fn compare_with(&self, member: &Self) -> Vec<String> {
+        let mut differences = Vec::new();
+        if let (Some(own), Some(expected)) = (&self.users, &member.users) {
+            // The controller can have another user on each server.
+            let missing = expected.difference(own).filter(|user| member.user.as_ref() != Some(*user));
+            differences.extend(missing.map(|user| format!("lacks the ACL user {user:?}")));
+        }
+        differences
+            .extend(member.modules.difference(&self.modules).map(|module| format!("lacks the module {module:?}")));
+        // More memory is a common reason to add a server, but no limit at all lets it exhaust its host.
+        if self.max_bytes < member.max_bytes || self.max_bytes > 0 && member.max_bytes == 0 {
+            differences.push(format!("has maxmemory {} instead of {}", self.max_bytes, member.max_bytes));
+        }
+        if self.eviction_policy != member.eviction_policy {
+            differences.push(format!(
+                "has maxmemory-policy {:?} instead of {:?}",
+                self.eviction_policy, member.eviction_policy
+            ));
+        }
+        if let Some((own, expected)) =
+            self.bulk_max_bytes.zip(member.bulk_max_bytes).filter(|(own, expected)| own < expected)
+        {
+            differences.push(format!("has proto-max-bulk-len {own} instead of {expected}"));
+        }
+        differences
+    }
 }
 
 /// The addresses at which clients and peers reach a server.
@@ -125,14 +163,13 @@ impl Durability {
 pub struct Sample {
     /// The key count of each requested slot.
     pub keys: BTreeMap<u16, u64>,
-    /// The estimated size of each slot in bytes, if available.
+    /// The estimated size of each slot in bytes, if available. The estimates for one server add up to at most the
+    /// memory that it uses.
     pub slot_bytes: BTreeMap<u16, u64>,
     /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
     pub slot_busy_us: BTreeMap<u16, u64>,
     /// The number of keys whose size was measured.
     pub measured: u64,
-    /// The total size of the measured keys.
-    pub bytes: u64,
     /// The largest measured keys, in descending order of size.
     pub largest: Vec<LargeKey>,
     /// A lower bound on the keys that a shard's primary holds in slots that it does not own. Known only for shards
@@ -149,15 +186,10 @@ impl Sample {
         slots.into_iter().map(|slot| self.keys.get(&slot.get()).copied()).sum()
     }
 
-    /// Estimates the total bytes of that many `keys` from the mean sampled key size. Returns `None` if there are keys
-    /// but none was measured.
+    /// Returns the estimated total size of `slots` in bytes, or `None` if the size of any of them is unknown.
     #[must_use]
-    pub fn bytes_of(&self, keys: u64) -> Option<u64> {
-        match (keys, self.measured) {
-            (0, _) => Some(0),
-            (_, 0) => None,
-            _ => u64::try_from(u128::from(keys) * u128::from(self.bytes) / u128::from(self.measured)).ok(),
-        }
+    pub fn bytes_in(&self, slots: impl IntoIterator<Item = Slot>) -> Option<u64> {
+        slots.into_iter().try_fold(0_u64, |sum, slot| Some(sum.saturating_add(*self.slot_bytes.get(&slot.get())?)))
     }
 }
 

@@ -68,6 +68,7 @@ check_names! {
     ReplicaLag = "replica-lag",
     ReplicaMigration = "replica-migration",
     ReplicaNotInSync = "replica-not-in-sync",
+    ServerSettings = "server-settings",
     SingleNodeShard = "single-node-shard",
     SlotLossBug = "slot-loss-bug",
     StaleCache = "stale-cache",

@@ -13,7 +13,6 @@ use std::time::Duration;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, ErrorKind, Pipeline, RedisConnectionInfo, RedisError, Value};
 use slotkeeper_core::domain::{Host, NodeId};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -21,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::{ConnectionError, ErrorReply, Reply};
 use super::reply::{command, text};
 use super::stream::{Budget, Stream, detect_tls_mismatch};
+use super::tcp;
 use crate::nodes::NodesError;
 use crate::redis::config::{Credentials, Settings};
 
@@ -64,7 +64,7 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Connects to the first allowed address of `host` and authenticates. All calls fail once `term_ended` is true.
+    /// Connects to an allowed address of `host` and authenticates. All calls fail once `term_ended` is true.
     ///
     /// # Errors
     /// Fails if the address is not allowed, the server is unreachable or rejects the credentials, or the term ends.
@@ -93,12 +93,9 @@ impl Connection {
         let deadline = Instant::now() + time_limit;
         let unreachable = |reason: String| ConnectionError::Unreachable { address: address.clone(), reason };
         let timeout_message = || format!("no connection within {} ms", time_limit.as_millis());
-        let resolved = timeout_at(deadline, resolve(settings, host, port, &address)).await;
-        let socket_addr = resolved.map_err(|_| unreachable(timeout_message()))??;
-        let tcp =
-            timeout_at(deadline, TcpStream::connect(socket_addr)).await.map_err(|_| unreachable(timeout_message()))?;
-        let tcp = tcp.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
-        let tcp = tcp.map_err(|error| unreachable(error.to_string()))?;
+        let connected = timeout_at(deadline, tcp::connect(&settings.networks, host, port)).await;
+        let (tcp, socket_addr) = connected.map_err(|_| unreachable(timeout_message()))??;
+        tcp.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
         let (_, tls) = settings.access(host, port);
         let table = settings.table(host, port);
         let name = tls.and_then(|tls| tls.server_name.as_deref()).unwrap_or(host.as_str());
@@ -349,11 +346,7 @@ pub(crate) async fn diagnose_timeout(
     (host, port): (&Host, u16),
     time_limit: Duration,
 ) -> Option<NodesError> {
-    let accepted = async {
-        let socket_addr = resolve(settings, host, port, "").await.ok()?;
-        TcpStream::connect(socket_addr).await.ok().map(|_| socket_addr)
-    };
-    let socket_addr = timeout(ACCEPT_TIMEOUT, accepted).await.ok()??;
+    let (_, socket_addr) = timeout(ACCEPT_TIMEOUT, tcp::connect(&settings.networks, host, port)).await.ok()?.ok()?;
     // A server without TLS treats a TLS handshake as an incomplete command and waits for more input.
     let is_encrypted = settings.access(host, port).1.is_some();
     let mismatch =
@@ -384,31 +377,6 @@ pub(crate) fn format_address(host: &Host, port: u16) -> String {
 
 fn escape_error(error: &RedisError) -> String {
     error.to_string().escape_debug().to_string()
-}
-
-pub(crate) async fn resolve(
-    settings: &Settings,
-    host: &Host,
-    port: u16,
-    address: &str,
-) -> Result<SocketAddr, ConnectionError> {
-    let candidates = tokio::net::lookup_host((host.as_str(), port))
-        .await
-        .map_err(|error| ConnectionError::Unreachable { address: address.to_owned(), reason: error.to_string() })?;
-    let mut rejection = None;
-    for socket_addr in candidates {
-        match settings.networks.check(socket_addr) {
-            Ok(()) => return Ok(socket_addr),
-            Err(reason) => rejection = Some(reason),
-        }
-    }
-    Err(match rejection {
-        Some(reason) => ConnectionError::Address { address: address.to_owned(), reason },
-        None => ConnectionError::Unreachable {
-            address: address.to_owned(),
-            reason: "the host name did not resolve".to_owned(),
-        },
-    })
 }
 
 fn session(credentials: Option<&Credentials>) -> RedisConnectionInfo {

@@ -7,3 +7,4 @@ mod outages;
 pub(super) mod pool;
 pub(super) mod reply;
 mod stream;
+pub(crate) mod tcp;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use arc_swap::ArcSwap;
 use futures::future::join_all;
 use slotkeeper_core::domain::{Address, ClusterName, Host, Node, NodeId, Topology};
 use tokio::sync::watch;
@@ -23,7 +24,7 @@ type Key = (Option<ClusterName>, String);
 /// Connections, by cluster and address.
 #[derive(Debug)]
 pub struct ConnectionPool {
-    settings: Settings,
+    settings: ArcSwap<Settings>,
     term: Mutex<Term>,
     pub(crate) capabilities: CapabilityCache,
     pub(crate) outages: Outages,
@@ -61,7 +62,7 @@ impl ConnectionPool {
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self {
-            settings,
+            settings: ArcSwap::from_pointee(settings),
             term: Mutex::new(Term::new()),
             capabilities: CapabilityCache::default(),
             outages: Outages::default(),
@@ -70,8 +71,13 @@ impl ConnectionPool {
 
     /// Returns the driver settings.
     #[must_use]
-    pub const fn settings(&self) -> &Settings {
-        &self.settings
+    pub fn settings(&self) -> Arc<Settings> {
+        self.settings.load_full()
+    }
+
+    /// Replaces the settings, for example after a password has changed. Open connections stay in use.
+    pub fn set_settings(&self, settings: Settings) {
+        self.settings.store(Arc::new(settings));
     }
 
     /// Sets the addresses at which the nodes of `cluster` are dialed. From then on, [`Self::shared`] and
@@ -207,7 +213,8 @@ impl ConnectionPool {
     /// Fails if the connection cannot be established.
     pub async fn dial_unfenced(&self, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
         let ended = self.locked(|term| term.ended.subscribe());
-        Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await
+        let settings = self.settings();
+        Connection::dial(&settings, settings.access(host, port).0, (host, port), ended).await
     }
 
     /// Drops every connection. Pending calls fail with [`ConnectionError::SteppedDown`].
@@ -221,7 +228,7 @@ impl ConnectionPool {
         let fence = cluster.and_then(|cluster| self.locked(|term| term.fences.get(cluster).cloned()));
         let conn = self.dial_unfenced(host, port).await?;
         if let Some(fence) = fence {
-            fence.apply(&conn, self.settings.connect_timeout).await?;
+            fence.apply(&conn, self.settings().connect_timeout).await?;
         }
         Ok(conn)
     }

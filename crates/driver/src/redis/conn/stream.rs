@@ -98,6 +98,16 @@ impl Stream {
     }
 }
 
+impl Tls {
+    /// Checks that the certificates and the key can be used together.
+    ///
+    /// # Errors
+    /// Returns a message that names the invalid setting.
+    pub fn validate(&self) -> Result<(), String> {
+        config(self).map(drop)
+    }
+}
+
 pub(crate) fn config(tls: &Tls) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&tls.ca) {

@@ -22,8 +22,6 @@ const KEYS_PER_SLOT: (usize, usize) = (10, 500);
 const LIST_COST: Duration = Duration::from_micros(5);
 const LIST_COST_PER_KEY: Duration = Duration::from_nanos(300);
 const MEASURE_COST: Duration = Duration::from_micros(5);
-/// The `SAMPLES` argument of `MEMORY USAGE`.
-const SAMPLES: u32 = 5;
 /// The assumed size of a key that cannot be measured.
 const UNKNOWN_BYTES: u64 = 512;
 /// The maximum number of keys and bytes in one `MIGRATE`.
@@ -122,7 +120,7 @@ async fn measure(
                 commands.push(command(&["ASKING"]));
             }
             let mut usage = command(&["MEMORY", "USAGE"]);
-            usage.arg(key.name.as_slice()).arg("SAMPLES").arg(SAMPLES);
+            usage.arg(key.name.as_slice());
             commands.push(usage);
         }
         let replies = conn.pipeline(commands, conn.timeout()).await?;

@@ -4,7 +4,6 @@
 //! The handling of error replies follows `migrateCommand` in Redis 7.0.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -14,6 +13,7 @@ use slotkeeper_core::domain::{ActionKind, MIGRATE_BYTES_PER_MS, Slot, SlotSet};
 use tokio::time::sleep;
 
 use super::compare::dump_key;
+use super::destination::Destination;
 use super::in_doubt::{self, GuardOutcome, MigrateGuard};
 use super::listing::{BYTES_MAX, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
 use crate::redis::actions::transit::Transit;
@@ -26,10 +26,10 @@ use crate::redis::hints;
 use crate::redis::migration_state::InDoubtSlots;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
-use crate::{Hint, Job, Reason};
+use crate::{Job, Reason};
 
 /// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
-const MIGRATE_TIMEOUT_MS: u64 = 500;
+pub(super) const MIGRATE_TIMEOUT_MS: u64 = 500;
 /// The default for servers that do not report `cluster-node-timeout`.
 const NODE_TIMEOUT_MS: u64 = 15_000;
 /// How many times a batch with an unknown outcome is resent before both nodes are probed again.
@@ -92,7 +92,9 @@ impl KeyMigrator<'_> {
                 &exclusive
             }
         };
-        let target = self.target_host(conn).await?;
+        let target_conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
+        let settings = self.pool.settings();
+        let target = Destination::find(&settings, (self.source, conn), (&self.target.node, &target_conn)).await?;
         if conn.rtt().is_zero() {
             // Measure the network round-trip time with `PING`. Otherwise the duration of the first batch would be taken
             // as the round-trip time.
@@ -135,33 +137,11 @@ impl KeyMigrator<'_> {
         }
     }
 
-    /// Returns the host argument for `MIGRATE`. If `allow_networks` is set, returns the IP address that passed that
-    /// check instead of the host name, because the source could resolve the name to another address.
-    async fn target_host(&self, source: &Connection) -> Result<String, NodeError> {
-        let node = &self.target.node;
-        // Without an allowlist, let the source resolve the name in its own network.
-        if node.host.as_str().parse::<IpAddr>().is_ok() || self.pool.settings().networks.allowed.is_empty() {
-            return Ok(node.host.as_str().to_owned());
-        }
-        let ip = self.pool.shared(&self.job.cluster, node).await?.ip().to_canonical();
-        if !ip.is_loopback() || source.ip().to_canonical().is_loopback() {
-            return Ok(ip.to_string());
-        }
-        // The target's name resolves to loopback here, as is common if the controller runs on the target's host. The
-        // source is on another host, so it would connect to itself.
-        let reason =
-            format!("{node} resolves to {ip} on this controller, which {} cannot connect to", self.source.node);
-        Err(NodeError::Permanent(Reason::new(
-            reason,
-            Hint::fix("use `node set` to register an address that the other nodes can reach"),
-        )))
-    }
-
-    /// Sends all batches to the host `target` and handles error replies.
+    /// Sends all batches to `target` and handles error replies.
     async fn send(
         &self,
         conn: &Connection,
-        target: &str,
+        target: &Destination,
         mut batches: VecDeque<KeyBatch>,
         outcomes: &mut BTreeMap<Slot, SlotOutcome>,
         sizer: &mut BatchSizer,
@@ -185,7 +165,7 @@ impl KeyMigrator<'_> {
                 let Err(error_reply) = reply.map(|reply| self.record_progress(&batch, &reply)) else { continue };
                 match self.guard().record_error(batch.slot, batch.names(), &error_reply) {
                     GuardOutcome::InDoubt => {
-                        let reason = self.describe_error(&error_reply);
+                        let reason = self.describe_error(&batch, &error_reply);
                         unresponsive = Some(reason.clone());
                         outcomes.insert(batch.slot, SlotOutcome::Retry(reason));
                         continue;
@@ -213,10 +193,10 @@ impl KeyMigrator<'_> {
                         batches.push_back(batch);
                     }
                     MigrateErrorKind::Unknown | MigrateErrorKind::Retry => {
-                        outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&error_reply)));
+                        outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&batch, &error_reply)));
                     }
                     MigrateErrorKind::Denied => {
-                        outcomes.insert(batch.slot, SlotOutcome::Blocked(self.describe_error(&error_reply)));
+                        outcomes.insert(batch.slot, SlotOutcome::Blocked(self.describe_error(&batch, &error_reply)));
                     }
                 }
             }
@@ -233,7 +213,7 @@ impl KeyMigrator<'_> {
     async fn send_group(
         &self,
         conn: &Connection,
-        target: &str,
+        target: &Destination,
         group: &[KeyBatch],
         node_timeout_ms: u64,
         sizer: &mut BatchSizer,
@@ -289,10 +269,14 @@ impl KeyMigrator<'_> {
         MigrateGuard::new(self.in_doubt, self.job, self.source, self.target, self.returns_keys, self.trusted)
     }
 
-    fn describe_error(&self, error_reply: &ErrorReply) -> Reason {
+    fn describe_error(&self, batch: &KeyBatch, error_reply: &ErrorReply) -> Reason {
         let source = &self.source.node;
         let target = &self.target.node;
-        let reason = format!("MIGRATE from {source} to {target} failed: {}", in_doubt::server_message(error_reply));
+        let mut reason = format!("MIGRATE from {source} to {target} failed: {}", in_doubt::server_message(error_reply));
+        // A key of this size travels alone, and can exceed a limit of the target such as `proto-max-bulk-len`.
+        if let Some(key) = batch.keys.iter().find(|key| key.bytes > BYTES_MAX) {
+            reason = format!("{reason}, for key {} of about {} bytes", format_key(&key.name), key.bytes);
+        }
         let settings = self.pool.settings();
         let [mut section, other] = [source, target].map(|node| settings.table(&node.host, node.port));
         if section != other {
@@ -301,23 +285,9 @@ impl KeyMigrator<'_> {
         Reason::new(reason, hints::for_error_reply(error_reply, &section))
     }
 
-    fn migrate(&self, target: &str, batch: &KeyBatch, node_timeout_ms: u64, replace: bool) -> Cmd {
-        let to = &self.target.node;
-        let mut migrate = command(&["MIGRATE", target]);
-        migrate.arg(to.port).arg("").arg(0).arg(migrate_timeout_ms(batch.bytes(), node_timeout_ms));
-        if replace {
-            migrate.arg("REPLACE");
-        }
-        if let Some(credentials) = self.pool.settings().access(&to.host, to.port).0 {
-            match &credentials.username {
-                Some(username) => migrate.arg("AUTH2").arg(username).arg(credentials.password.expose()),
-                None => migrate.arg("AUTH").arg(credentials.password.expose()),
-            };
-        }
-        migrate.arg("KEYS");
-        for key in &batch.keys {
-            migrate.arg(key.name.as_slice());
-        }
+    fn migrate(&self, target: &Destination, batch: &KeyBatch, node_timeout_ms: u64, replace: bool) -> Cmd {
+        let timeout_ms = migrate_timeout_ms(batch.bytes(), node_timeout_ms);
+        let migrate = target.migrate(timeout_ms, replace.then_some("REPLACE"), batch.names());
         self.guard().wrap(migrate, batch.slot, batch.keys.len())
     }
 }
@@ -405,7 +375,7 @@ impl KeyMigrator<'_> {
     async fn reconcile(
         &self,
         conn: &Connection,
-        target: &str,
+        target: &Destination,
         batch: &KeyBatch,
         node_timeout_ms: u64,
     ) -> Result<Option<SlotOutcome>, NodeError> {
@@ -451,7 +421,7 @@ impl KeyMigrator<'_> {
                     let slot = BTreeSet::from([batch.slot]);
                     in_doubt::resume(self.pool, self.in_doubt, self.job, self.source, self.target, &slot).await?;
                 }
-                Some(SlotOutcome::Retry(self.describe_error(&error_reply)))
+                Some(SlotOutcome::Retry(self.describe_error(batch, &error_reply)))
             }
         })
     }

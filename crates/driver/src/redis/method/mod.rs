@@ -13,9 +13,7 @@ use slotkeeper_core::domain::{
 };
 
 pub(super) use self::probe::{count_databases, parse_dialect};
-use self::select::Unmet;
 pub(super) use self::select::check_single_database;
-use super::actions::atomic::protocol::Dialect;
 use super::capabilities::Capabilities;
 use super::config::MethodSetting;
 use super::conn::connection::Connection;
@@ -48,27 +46,13 @@ impl ProbedServer {
         Ok(server)
     }
 
-    async fn check_login(&self, pool: &ConnectionPool, server: &Address, commands: &[&str]) -> Result<(), Unmet> {
-        let conn = pool.dial_unfenced(&self.address.host, self.address.port).await;
-        let conn = conn.map_err(|error| Unmet::Unknown(error.to_string()))?;
-        probe::check_login(pool.settings(), &conn, &self.address, server, commands).await
-    }
-
-    async fn select_method(&self, pool: &ConnectionPool, target: &Self) -> Result<MethodChoice, String> {
-        let setting = pool.settings().migration_method;
-        // Only on Valkey, check that the target accepts the source's replication credentials. Redis servers
-        // authenticate to each other with an internal secret, and ACLs do not apply.
-        let logs_in = [self, target].iter().all(|server| server.capabilities.dialect == Some(Dialect::Valkey));
-        let login = if logs_in && setting != MethodSetting::Classic {
-            self.check_login(pool, &target.address, &probe::IMPORT_PERMISSIONS).await
-        } else {
-            Ok(())
-        };
-        select::select(setting, &self.capabilities, &target.capabilities, login)
+    fn select_method(&self, setting: MethodSetting, target: &Self) -> Result<MethodChoice, String> {
+        select::select(setting, &self.capabilities, &target.capabilities)
     }
 }
 
-/// Selects the method for an action that is about to start. The inner error explains why no method works.
+/// Selects the method for an action that is about to start. The inner error explains why no method that `setting`
+/// permits works.
 ///
 /// This does not test whether the servers accept writes. If one does not, the migration itself reports the error and
 /// the driver retries.
@@ -77,6 +61,7 @@ pub(super) async fn select_for_action(
     cluster: &ClusterName,
     source: &Node,
     target: &Node,
+    setting: MethodSetting,
 ) -> Result<Result<MethodChoice, String>, ConnectionError> {
     let source_conn = pool.shared(cluster, source).await?;
     let target_conn = pool.shared(cluster, target).await?;
@@ -84,7 +69,7 @@ pub(super) async fn select_for_action(
         ProbedServer::read(pool, &source_conn, source.into()),
         ProbedServer::read(pool, &target_conn, target.into())
     );
-    Ok(source?.select_method(pool, &target?).await)
+    Ok(source?.select_method(setting, &target?))
 }
 
 /// Selects the migration method for each `(source shard, target shard)` pair in `routes`.
@@ -95,18 +80,15 @@ pub(super) async fn select_for_routes(
 ) -> RouteMethods {
     let shards = routes.iter().flat_map(|(from, to)| [from.clone(), to.clone()]).collect();
     let servers = probe_primaries(pool, topology, &shards).await;
-    let mut selections = Vec::new();
-    for route in routes {
-        let (Some(source), Some(target)) = (servers.get(&route.0), servers.get(&route.1)) else { continue };
-        selections.push(async move {
-            let choice = match (source, target) {
-                (Ok(source), Ok(target)) => source.select_method(pool, target).await.map_err(RouteError::Unsupported),
-                (Err(error), _) | (_, Err(error)) => Err(RouteError::ProbeFailed(error.to_string())),
-            };
-            (route.clone(), choice)
-        });
-    }
-    stream::iter(selections).buffer_unordered(CONCURRENT_PROBES).collect().await
+    let setting = pool.settings().migration_method;
+    let select = |route: &Route| {
+        let choice = match (servers.get(&route.0)?, servers.get(&route.1)?) {
+            (Ok(source), Ok(target)) => source.select_method(setting, target).map_err(RouteError::Unsupported),
+            (Err(error), _) | (_, Err(error)) => Err(RouteError::ProbeFailed(error.to_string())),
+        };
+        Some((route.clone(), choice))
+    };
+    routes.iter().filter_map(select).collect()
 }
 
 /// Returns the reasons why a repair cannot run. The repair needs to count keys on the primaries of all `shards`, and to
@@ -162,7 +144,8 @@ pub(super) async fn check_join(
     let Some(primary) = primary.filter(|_| compatible.is_ok()) else { return Ok(compatible) };
     // Reject the candidate only if the primary is known to refuse its replication credentials. If they cannot be
     // checked, no data is at risk, because plan checks later report a replica that has no link to its primary.
-    if let Err(Unmet::Failed(reason)) = candidate.check_login(pool, primary, &["PSYNC ? -1"]).await {
+    let conn = pool.dial_unfenced(&candidate.address.host, candidate.address.port).await?;
+    if let Some(reason) = probe::find_login_error(&pool.settings(), &conn, &candidate.address, primary).await {
         return Ok(Err(reason));
     }
     let primary = ProbedServer::connect(pool, primary).await?;

@@ -7,32 +7,18 @@ use redis::Value;
 use slotkeeper_core::domain::{Address, RdbVersion, ServerVersion};
 use tokio::sync::watch;
 
-use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS, Unmet};
+use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS};
 use crate::redis::actions::atomic::protocol::Dialect;
 use crate::redis::capabilities::{Capabilities, CapabilityCache};
 use crate::redis::config::{Credentials, Secret, Settings};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::reply::{bytes, command, field, list, text};
+use crate::redis::nodes::modules;
 
 /// Write commands that an atomic migration never sends to the target. They are not checked, because operators often
 /// disable or rename them.
 const NEVER_IMPORTED: [&str; 6] = ["flushall", "flushdb", "swapdb", "migrate", "restore-asking", "pfdebug"];
-
-/// Examples of the commands that a Valkey source runs on the target during atomic migration. They are passed to
-/// `ACL DRYRUN` to check the permissions of the replication user.
-pub(super) const IMPORT_PERMISSIONS: [&str; 10] = [
-    "CLUSTER SYNCSLOTS ACK",
-    "SELECT 0",
-    "SET slotkeeper-probe v",
-    "DEL slotkeeper-probe",
-    "PEXPIREAT slotkeeper-probe 1",
-    "RPUSH slotkeeper-probe v",
-    "SADD slotkeeper-probe v",
-    "ZADD slotkeeper-probe 1 v",
-    "HMSET slotkeeper-probe f v",
-    "XADD slotkeeper-probe * f v",
-];
 
 async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
     conn.request(&command(words), conn.timeout()).await
@@ -52,8 +38,7 @@ pub(super) async fn capabilities(conn: &Connection, cache: &CapabilityCache) -> 
         // `INFO` has `min_slaves_good_slaves` exactly when `min-replicas-to-write` is in effect, so `CONFIG GET` is not
         // needed.
         requires_replicas: field(info, "connected_slaves").map(|_| field(info, "min_slaves_good_slaves").is_some()),
-        // Valkey lists its script engine as a module, but that module stores no keys.
-        modules: info.lines().filter_map(parse_module).filter(|(name, _)| name != "lua").collect(),
+        modules: modules(info),
         ..Capabilities::default()
     };
     let run_id = field(info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?;
@@ -80,11 +65,6 @@ pub(crate) fn parse_dialect(help: &Value) -> Option<Dialect> {
         "MIGRATION" => Some(Dialect::Redis),
         _ => None,
     })
-}
-
-fn parse_module(line: &str) -> Option<(String, u64)> {
-    let (name, rest) = line.strip_prefix("module:name=")?.split_once(",ver=")?;
-    Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
 }
 
 /// Reads the RDB version from a dump payload, which ends with a two-byte version and an eight-byte checksum.
@@ -177,56 +157,39 @@ pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -
     Ok(())
 }
 
-/// Checks that `server` accepts the replication credentials of `client` and permits `commands` for that user.
+/// Returns why `primary` would not let `replica` replicate, or `None` if no reason is known.
 ///
-/// `conn` is a connection to `client`.
-pub(super) async fn check_login(
+/// `conn` is a connection to `replica`.
+pub(super) async fn find_login_error(
     settings: &Settings,
     conn: &Connection,
-    client: &Address,
-    server: &Address,
-    commands: &[&str],
-) -> Result<(), Unmet> {
-    let unknown = |reason: &dyn std::fmt::Display| {
-        Unmet::Unknown(format!("cannot check the replication credentials of {client} at {server}: {reason}"))
-    };
-    let credentials = replication_credentials(conn).await.map_err(|error| unknown(&error))?;
-    let configured = settings.access(&server.host, server.port).0;
-    // This check sends the replication password of `client` to `server`. That leaks nothing only if the controller uses
-    // the same credentials for both, because `server` could then already use them to read the password from `client`.
-    if credentials.is_some() && configured != settings.access(&client.host, client.port).0 {
-        return Err(unknown(&"the controller uses different credentials for the two servers"));
+    replica: &Address,
+    primary: &Address,
+) -> Option<String> {
+    let credentials = replication_credentials(conn).await.ok()?;
+    let configured = settings.access(&primary.host, primary.port).0;
+    // This check sends the replication password of `replica` to `primary`. That leaks nothing only if the controller
+    // uses the same credentials for both, because `primary` could then already use them to read that password.
+    if credentials.is_some() && configured != settings.access(&replica.host, replica.port).0 {
+        return None;
     }
     let (_keep_open, closed) = watch::channel(false);
-    let endpoint = (&server.host, server.port);
+    let endpoint = (&primary.host, primary.port);
     let accepted = match Connection::dial(settings, credentials.as_ref(), endpoint, closed.clone()).await {
-        Ok(session) => {
-            let reply = query(&session, &["PING"]).await.map_err(|error| unknown(&error))?;
-            !reply.is_err_and(|error| error.code() == "NOAUTH")
-        }
+        Ok(session) => !query(&session, &["PING"]).await.ok()?.is_err_and(|error| error.code() == "NOAUTH"),
         Err(ConnectionError::Denied { .. }) => false,
-        Err(error) => return Err(unknown(&error)),
+        Err(_) => return None,
     };
     if !accepted {
-        return Err(Unmet::Failed(format!(
-            "{server} rejects the replication credentials of {client}: check primaryauth (masterauth on Redis)"
-        )));
+        return Some(format!(
+            "{primary} rejects the replication credentials of {replica}: check primaryauth (masterauth on Redis)"
+        ));
     }
     let user = credentials.as_ref().and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
-    let dry_run =
-        |call: &&str| command(&["ACL", "DRYRUN", user].into_iter().chain(call.split(' ')).collect::<Vec<_>>());
-    let dry_runs = commands.iter().map(dry_run).collect();
-    let admin = Connection::dial(settings, configured, endpoint, closed).await.map_err(|error| unknown(&error))?;
-    for reply in admin.pipeline(dry_runs, admin.timeout()).await.map_err(|error| unknown(&error))? {
-        match text(&reply.map_err(|error| unknown(&error))?) {
-            Some("OK") => {}
-            Some(denial) => {
-                return Err(Unmet::Failed(format!("{server} denies a command to the replication user: {denial:?}")));
-            }
-            None => return Err(unknown(&"unexpected reply to ACL DRYRUN")),
-        }
-    }
-    Ok(())
+    let admin = Connection::dial(settings, configured, endpoint, closed).await.ok()?;
+    let verdict = query(&admin, &["ACL", "DRYRUN", user, "PSYNC", "?", "-1"]).await.ok()?.ok()?;
+    let denial = text(&verdict).filter(|verdict| *verdict != "OK")?;
+    Some(format!("{primary} denies a command to the replication user: {denial:?}"))
 }
 
 async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials>, ConnectionError> {

@@ -21,7 +21,7 @@ pub(super) const GENERATED_COMMANDS: &str = "select multi exec restore set del u
 
 /// A prerequisite of a migration method that does not hold or could not be checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Unmet {
+enum Unmet {
     /// The prerequisite does not hold.
     Failed(String),
     /// The prerequisite could not be checked.
@@ -29,13 +29,10 @@ pub(super) enum Unmet {
 }
 
 /// Selects the method for moving slots from `source` to `target`, or explains why none works.
-///
-/// `login` is the result of checking the source's replication credentials at the target.
 pub(super) fn select(
     setting: MethodSetting,
     source: &Capabilities,
     target: &Capabilities,
-    login: Result<(), Unmet>,
 ) -> Result<MethodChoice, String> {
     use MigrationMethod::{Atomic, Classic};
 
@@ -43,7 +40,7 @@ pub(super) fn select(
     check_writable(target)?;
     let atomic = match setting {
         MethodSetting::Classic => Err(Unmet::Failed("migration_method is \"classic\"".to_owned())),
-        _ => check_atomic(source, target, login),
+        _ => check_atomic(source, target),
     };
     let classic = match setting {
         MethodSetting::Atomic => Err("migration_method is \"atomic\"".to_owned()),
@@ -51,7 +48,7 @@ pub(super) fn select(
     };
     match (atomic, classic) {
         (Ok(()), _) => {
-            let reason = "both servers support it and the target accepts the import".to_owned();
+            let reason = "both servers support it".to_owned();
             Ok(MethodChoice { method: Atomic, reason, verified: true })
         }
         (Err(Unmet::Failed(reason) | Unmet::Unknown(reason)), Ok(())) => Ok(match check_modules(source, target) {
@@ -120,7 +117,7 @@ pub(super) fn check_data(source: &Capabilities, target: &Capabilities) -> Result
     Ok(())
 }
 
-fn check_atomic(source: &Capabilities, target: &Capabilities, login: Result<(), Unmet>) -> Result<(), Unmet> {
+fn check_atomic(source: &Capabilities, target: &Capabilities) -> Result<(), Unmet> {
     let Some(dialect) = target.dialect.filter(|_| source.dialect == target.dialect) else {
         return Err(Unmet::Failed("the servers share no atomic migration protocol".to_owned()));
     };
@@ -136,10 +133,7 @@ fn check_atomic(source: &Capabilities, target: &Capabilities, login: Result<(), 
         }
         check_modules(source, target).map_err(Unmet::Failed)?;
     }
-    match (check_import_commands(source, target), login) {
-        (Err(Unmet::Unknown(_)), Err(unmet)) => Err(unmet),
-        (commands, login) => commands.and(login),
-    }
+    check_import_commands(source, target)
 }
 
 /// Checks that both servers have every write command of the source under its standard name. An atomic migration replays
@@ -237,7 +231,7 @@ mod tests {
         let (source, mut target) = (healthy(dialect), healthy(dialect));
         change(&mut target);
         [MethodSetting::Auto, MethodSetting::Atomic, MethodSetting::Classic]
-            .map(|setting| select(setting, &source, &target, Ok(())).ok().map(|choice| choice.method))
+            .map(|setting| select(setting, &source, &target).ok().map(|choice| choice.method))
     }
 
     #[test]

@@ -202,6 +202,7 @@ impl<'a> NodeClient<'a> {
         let mut commands = vec![command(&["CLUSTER", "NODES"]), command(&["INFO"])];
         commands.extend(facts::SETTINGS.map(|name| command(&["CONFIG", "GET", name])));
         commands.push(command(&["CLUSTER", "INFO"]));
+        commands.push(command(&["ACL", "USERS"]));
         commands.push(command(&["ACL", "WHOAMI"]));
         let mut replies = self.pipeline(commands).await?.into_iter();
         let mut next = || replies.next().expect("one reply per command");
@@ -220,6 +221,14 @@ impl<'a> NodeClient<'a> {
         }
         let mut facts = facts::of(info, &settings);
         facts.serves = serves(next());
+        match next() {
+            Ok(users) => {
+                facts.users = list(&users).map(|users| users.iter().filter_map(text).map(str::to_owned).collect());
+            }
+            Err(refusal) if refusal.is_denied() => facts.unknown.push("ACL users"),
+            // The server has no ACLs.
+            Err(_) => {}
+        }
         let user = next();
         facts.acl_hidden = user.is_err();
         facts.user = user.ok().and_then(|value| text(&value).map(str::to_owned));

@@ -7,8 +7,8 @@ use slotkeeper_core::domain::{Durability, NodeFacts};
 use crate::redis::conn::reply::field;
 
 /// The server settings that are read with `CONFIG GET`.
-pub(super) const SETTINGS: [&str; 4] =
-    ["appendfsync", "save", "cluster-allow-replica-migration", "cluster-node-timeout"];
+pub(super) const SETTINGS: [&str; 5] =
+    ["appendfsync", "save", "cluster-allow-replica-migration", "cluster-node-timeout", "proto-max-bulk-len"];
 
 /// The commands needed to migrate slots and change roles, with sample arguments for `ACL DRYRUN`. Includes those that
 /// `MIGRATE` runs on the target. Commands that a server does not support are ignored.
@@ -69,7 +69,9 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeF
         used_bytes: number("used_memory").unwrap_or(0),
         max_bytes: number("maxmemory").unwrap_or(0),
         host_bytes: number("total_system_memory").unwrap_or(0),
-        evicts: field(info, "maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys")),
+        eviction_policy: field(info, "maxmemory_policy").unwrap_or_default().to_owned(),
+        bulk_max_bytes: setting("proto-max-bulk-len").and_then(|value| value.parse().ok()),
+        modules: modules(info).into_keys().collect(),
         offset: offset.unwrap_or(0),
         link_up: is_replica.then(|| field(info, "master_link_status") == Some("up")),
         link_lost_ms: link_lost_ms(info),
@@ -101,8 +103,18 @@ pub(in super::super) fn link_lost_ms(info: &str) -> Option<u64> {
     Some(u64::try_from(since).map_or(0, |seconds| (now_us / 1000).saturating_sub(seconds * 1000)))
 }
 
+/// Returns the version of each module, from lines such as `module:name=json,ver=2,api=1`.
+pub(in super::super) fn modules(info: &str) -> BTreeMap<String, u64> {
+    let modules = info.lines().filter_map(|line| {
+        let (name, rest) = line.strip_prefix("module:name=")?.split_once(",ver=")?;
+        Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
+    });
+    // Valkey lists its script engine as a module, but that module stores no keys.
+    modules.filter(|(name, _)| name != "lua").collect()
+}
+
 /// Returns the key count of each database that is not empty, from lines such as `db0:keys=5,expires=0,avg_ttl=0`.
-pub(super) fn databases(info: &str) -> BTreeMap<u32, u64> {
+pub(in super::super) fn databases(info: &str) -> BTreeMap<u32, u64> {
     let databases = info.lines().filter_map(|line| {
         let (name, counters) = line.split_once(':')?;
         let keys = counters.split(',').find_map(|counter| counter.strip_prefix("keys="))?;
@@ -148,7 +160,7 @@ mod tests {
             offset: 77,
             durability: Durability::Always,
             node_timeout_ms: Some(15000),
-            unknown: vec!["save", "cluster-allow-replica-migration"],
+            unknown: vec!["save", "cluster-allow-replica-migration", "proto-max-bulk-len"],
             ..NodeFacts::default()
         };
         assert_eq!(facts, expected);

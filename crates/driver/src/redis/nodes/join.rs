@@ -49,6 +49,7 @@ pub(super) async fn inspect(
     let (id, known) = check_candidate(address, &view, &facts, &members, &newcomers)?;
     let bus_port = bus_port(&text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET);
     let mut notes = operator_notes(address, &facts);
+    notes.extend(compare_with_cluster(servers, topology, address, &facts).await);
     if known {
         notes.push(format!("{address} already knows the cluster from an interrupted attempt"));
     }
@@ -129,6 +130,26 @@ fn operator_notes(address: &Address, facts: &NodeFacts) -> Vec<String> {
         notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
     }
     notes
+}
+
+/// Describes how the server at `address` differs from the first primary that owns slots.
+async fn compare_with_cluster(
+    servers: &Servers,
+    topology: &Topology,
+    address: &Address,
+    facts: &NodeFacts,
+) -> Vec<String> {
+    let Some(shard) = live_shards(topology).find(|shard| topology.table.count_of(&shard.id) > 0) else {
+        return Vec::new();
+    };
+    let member = Address::from(&shard.primary);
+    match servers.client(&member).status().await {
+        Ok((_, expected)) => {
+            let differences = facts.compare_with(&expected).into_iter();
+            differences.map(|difference| format!("unlike {member}, {address} {difference}")).collect()
+        }
+        Err(error) => vec![format!("cannot compare the settings of {address} with those of {member}: {error}")],
+    }
 }
 
 /// Refuses a server that cannot work with the cluster's nodes. Runs before `CLUSTER MEET`, which is hard to undo.

@@ -22,11 +22,12 @@ use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, S
 use tokio::time::timeout;
 
 use self::client::NodeClient;
-pub(super) use self::facts::{durability, link_lost_ms};
+pub(super) use self::facts::{databases, durability, link_lost_ms, modules};
 pub(super) use self::vitals::read_vitals;
 use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
-use super::method;
+use super::keys::rehearsal;
+use super::{MethodSetting, method};
 use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Survey};
 
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
@@ -87,7 +88,7 @@ impl Servers {
         let report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
             report
         } else {
-            let error = diagnose_timeout(self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
+            let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
             Err(error.unwrap_or_else(|| {
                 NodesError::Unavailable(format!("no connection within {} ms", SURVEY_TIMEOUT.as_millis()))
             }))
@@ -119,6 +120,19 @@ impl NodeAdmin for Servers {
         routes: &'a BTreeSet<Route>,
     ) -> BoxFuture<'a, RouteMethods> {
         Box::pin(method::select_for_routes(&self.links, topology, routes))
+    }
+
+    fn rehearse<'a>(
+        &'a self,
+        topology: &'a Topology,
+        routes: &'a BTreeSet<Route>,
+        sample: &'a Sample,
+    ) -> BoxFuture<'a, Vec<String>> {
+        // Atomic migration connects to the addresses that the servers announce, and cannot be rehearsed.
+        if self.links.settings().migration_method == MethodSetting::Atomic {
+            return Box::pin(std::future::ready(Vec::new()));
+        }
+        Box::pin(rehearsal::rehearse(&self.links, topology, routes, sample))
     }
 
     fn check_repair<'a>(

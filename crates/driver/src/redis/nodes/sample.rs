@@ -60,7 +60,6 @@ pub(super) async fn sample(servers: &Servers, topology: &Topology, slots: &SlotS
                 sample.slot_bytes.extend(partial.slot_bytes);
                 sample.slot_busy_us.extend(partial.slot_busy_us);
                 sample.measured += partial.measured;
-                sample.bytes += partial.bytes;
                 sample.largest.extend(partial.largest);
                 sample.stray_keys.extend(partial.stray_keys);
             }
@@ -114,7 +113,8 @@ async fn sample_node(server: &NodeClient<'_>, slots: &[Slot], is_complete: bool)
         }
     }
     keep_largest(&mut sample.largest);
-    sample.slot_bytes = slot_bytes(&sample, &sizes);
+    let used_bytes = field(&info, "used_memory").and_then(|bytes| bytes.parse().ok());
+    sample.slot_bytes = estimate_slot_bytes(&sample.keys, &sizes, used_bytes.unwrap_or(u64::MAX));
     // Prefer the server's exact sizes to the estimates.
     sample.slot_bytes.extend(stats.iter().filter_map(|(slot, stats)| Some((*slot, stats.bytes?))));
     Ok((sample, stray_keys))
@@ -145,15 +145,20 @@ fn count_stray_keys(before: &str, owned: u64, after: &str) -> u64 {
 }
 
 /// Estimates each slot's size in bytes as its key count times its mean key size. For a slot that was not sampled, uses
-/// the mean of all keys sampled on the server.
-fn slot_bytes(sample: &Sample, sizes: &Sizes) -> BTreeMap<u16, u64> {
-    let all = (sample.measured, sample.bytes);
+/// the mean of all keys sampled on the server. One large key in the sample can inflate a mean many times, so the
+/// estimates are scaled down to a total of at most `used_bytes`.
+fn estimate_slot_bytes(keys: &BTreeMap<u16, u64>, sizes: &Sizes, used_bytes: u64) -> BTreeMap<u16, u64> {
+    let scale = |value: u64, numerator: u64, denominator: u64| {
+        u64::try_from(u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
+    };
+    let all = sizes.values().fold((0, 0_u64), |sum, slot| (sum.0 + slot.0, sum.1.saturating_add(slot.1)));
     let estimate = |(slot, keys): (&u16, &u64)| {
         let (measured, bytes) = sizes.get(slot).copied().unwrap_or(all);
-        let bytes = u128::from(*keys) * u128::from(bytes) / u128::from(measured.max(1));
-        (measured > 0 || *keys == 0).then(|| (*slot, u64::try_from(bytes).unwrap_or(u64::MAX)))
+        (measured > 0 || *keys == 0).then(|| (*slot, scale(*keys, bytes, measured)))
     };
-    sample.keys.iter().filter_map(estimate).collect()
+    let estimates: BTreeMap<u16, u64> = keys.iter().filter_map(estimate).collect();
+    let total = estimates.values().copied().fold(0, u64::saturating_add);
+    estimates.into_iter().map(|(slot, bytes)| (slot, scale(bytes, used_bytes.min(total), total))).collect()
 }
 
 async fn measure(
@@ -176,7 +181,6 @@ async fn measure(
             let totals = sizes.entry(*slot).or_default();
             *totals = (totals.0 + 1, totals.1 + bytes);
             sample.measured += 1;
-            sample.bytes += bytes;
             let prefix = &name[..name.len().min(NAME_MAX)];
             let more = if prefix.len() < name.len() { "…" } else { "" };
             sample.largest.push(LargeKey { slot: *slot, name: format!("{}{more}", prefix.escape_ascii()), bytes });
@@ -194,6 +198,18 @@ fn keep_largest(keys: &mut Vec<LargeKey>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn estimates_never_exceed_the_used_memory() {
+        let keys = [(1, 30_000), (2, 10_000), (3, 0)].into();
+        // Ten keys of slot 1 were measured, and have a mean size of 500,000 bytes.
+        let sizes = [(1, (10, 5_000_000))].into();
+        assert_eq!(
+            estimate_slot_bytes(&keys, &sizes, u64::MAX),
+            [(1, 15_000_000_000), (2, 5_000_000_000), (3, 0)].into()
+        );
+        assert_eq!(estimate_slot_bytes(&keys, &sizes, 8_000_000), [(1, 6_000_000), (2, 2_000_000), (3, 0)].into());
+    }
 
     #[test]
     fn concurrent_removals_are_not_stray_keys() {

@@ -74,16 +74,16 @@ async fn disabled_or_unknown_commands_select_classic(flavor: Flavor) {
     }
 }
 
-test_on!(unusable_replication_user_selects_classic: valkey);
-async fn unusable_replication_user_selects_classic(flavor: Flavor) {
+test_on!(unusable_replication_user_falls_back_to_classic: valkey);
+async fn unusable_replication_user_falls_back_to_classic(flavor: Flavor) {
     let cluster =
         Cluster::start_with(&flavor.binary(), (2, 0, 0), &["--primaryuser", "sync", "--primaryauth", "secret"]);
-    let (auto, target) = (driver_with(MethodSetting::Auto), &cluster.servers[1]);
-    assert_eq!(migrate(&cluster, &auto, 1).await, Ok(true), "the user does not exist");
+    let (auto, target) = (|| driver_with(MethodSetting::Auto), &cluster.servers[1]);
+    assert_eq!(migrate(&cluster, &auto(), 1).await, Ok(true), "the user does not exist");
     target.call(&["ACL", "SETUSER", "sync", "on", ">secret", "+cluster|syncslots", "+select"]);
-    assert_eq!(migrate(&cluster, &auto, 2).await, Ok(true), "the user cannot write");
+    assert_eq!(migrate(&cluster, &auto(), 2).await, Ok(true), "the user cannot write");
     target.call(&["ACL", "SETUSER", "sync", "~*", "+@write"]);
-    assert_eq!(migrate(&cluster, &auto, 3).await, Ok(false));
+    assert_eq!(migrate(&cluster, &auto(), 3).await, Ok(false));
 }
 
 test_on!(databases_are_detected_without_config: valkey);
@@ -101,4 +101,20 @@ async fn databases_are_detected_without_config(flavor: Flavor) {
     let error = format!("{:?}", auto.verify_slots_closed(&topology, &[slot].into_iter().collect()).await);
     assert!(error.contains("every database") && !error.contains("STABLE"), "{error}");
     importer.call(&["CLUSTER", "SETSLOT", "2", "STABLE"]);
+}
+
+/// The target closes the connection, which the source reports like a network error.
+#[tokio::test(flavor = "multi_thread")]
+async fn key_that_the_target_rejects_is_named() {
+    let cluster = Cluster::start(3, 0, 0, &["--proto-max-bulk-len", "1mb", "--rdbcompression", "no"]);
+    let key = key_in(1, 0);
+    let elements = vec!["x".repeat(500_000); 4];
+    cmd("RPUSH").arg(&key).arg(elements).exec(&mut cluster.servers[0].connect().unwrap()).unwrap();
+    let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(1, 1)]);
+    let driver = driver(Settings::default());
+    let error = driver.execute(&job).await.unwrap_err().to_string();
+    assert!(error.contains(std::str::from_utf8(&key).unwrap()) && !error.contains("reach each other"), "{error}");
+    cluster.servers[1].call(&["CONFIG", "SET", "proto-max-bulk-len", "8mb"]);
+    driver.execute(&job).await.unwrap();
+    assert_eq!(cluster.servers[1].keys_in(1), 1);
 }

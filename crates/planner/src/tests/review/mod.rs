@@ -36,7 +36,7 @@ fn healthy_cluster() -> (Cluster, Facts) {
     }
     facts.sample.keys = Slot::all().map(|slot| (slot.get(), 2)).collect();
     facts.sample.measured = 100;
-    facts.sample.bytes = 100 << 10;
+    facts.sample.slot_bytes = Slot::all().map(|slot| (slot.get(), 2 << 10)).collect();
     (cluster, facts)
 }
 
@@ -64,7 +64,12 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
 /// Sets the target's memory limit, host memory and eviction policy.
 fn set_target_memory(facts: &mut Facts, max_bytes: u64, host_bytes: u64, evicts: bool) {
     let target = node(facts, 3);
-    (target.used_bytes, target.max_bytes, target.host_bytes, target.evicts) = (2 << 20, max_bytes, host_bytes, evicts);
+    (target.used_bytes, target.max_bytes, target.host_bytes) = (2 << 20, max_bytes, host_bytes);
+    // All nodes get the settings, so that only the memory check has a finding.
+    for node in facts.nodes.values_mut() {
+        node.max_bytes = max_bytes;
+        node.eviction_policy = if evicts { "allkeys-lru" } else { "noeviction" }.to_owned();
+    }
 }
 
 fn drift_in(kind: DriftKind, message: &str, slots: impl IntoIterator<Item = usize>) -> Drift {

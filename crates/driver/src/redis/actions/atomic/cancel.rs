@@ -135,7 +135,7 @@ pub(super) async fn cancel_import(
     Ok(())
 }
 
-fn is_active(dialect: Dialect, task: &Task, slots: &[Slot]) -> bool {
+pub(super) fn is_active(dialect: Dialect, task: &Task, slots: &[Slot]) -> bool {
     !dialect.has_ended(task) && slots.iter().any(|slot| task.slots.contains(*slot))
 }
 

@@ -5,6 +5,7 @@
 
 mod cancel;
 pub(crate) mod capability;
+pub(crate) mod fallback;
 pub(crate) mod protocol;
 mod status;
 
@@ -12,7 +13,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, MigrationMethod, Node, NodeId, ShardId, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{
+    ClusterName, MethodChoice, MigrationMethod, Node, NodeId, ShardId, Slot, SlotSet, TopologyShard,
+};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
@@ -21,6 +24,7 @@ use self::cancel::{
     cancel_all_exports, cancel_export, cancel_failed_exports, cancel_import, cancel_task, unknown_status,
 };
 use self::capability::DialectCache;
+use self::fallback::FailedRoutes;
 use self::protocol::{Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task};
 use self::status::TaskList;
 use super::loss_check::LossCheck;
@@ -31,16 +35,18 @@ use crate::redis::conn::reply::{command, number};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
 use crate::redis::keys::listing::{list_first_keys, list_keys};
-use crate::redis::method;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::throttle::ByteRateLimiter;
+use crate::redis::{MethodSetting, method};
 use crate::{Direction, DriverError, Job, Loss, Reason, Transfer};
 
 /// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
 /// step.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The minimum poll interval while other transfers wait for this one to end, if a poll takes less than half of it.
+const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
 const SAMPLE_SLOTS: usize = 16;
 const SAMPLE_KEYS_PER_SLOT: usize = 4;
@@ -68,6 +74,7 @@ pub(crate) struct AtomicMigration<'a> {
     pub(crate) dialect: Dialect,
     pub(crate) limiter: Arc<ByteRateLimiter>,
     pub(crate) busy: &'a Arc<BusyShards>,
+    pub(crate) failed_routes: Arc<FailedRoutes>,
     pub(crate) loss_check: &'a LossCheck,
     /// When this attempt first started a task.
     pub(crate) started_at: OnceLock<Instant>,
@@ -116,6 +123,10 @@ struct PollState {
     permit: Option<ShardPermit>,
     /// The failure to report once the cancelled task has ended.
     failure: Option<String>,
+    /// When the attempt began to wait for a task that it did not start, or that it has given up.
+    obstructed_since: Option<Instant>,
+    /// Whether the attempt has cancelled a task because it stalled.
+    has_cancelled_stall: bool,
     ending_since: Option<Instant>,
     /// The previous step, and when it was first selected.
     last: Option<(Next, Instant)>,
@@ -166,6 +177,8 @@ impl AtomicMigration<'_> {
             is_charged: false,
             permit: None,
             failure: None,
+            obstructed_since: None,
+            has_cancelled_stall: false,
             ending_since: None,
             last: None,
             last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
@@ -181,7 +194,10 @@ impl AtomicMigration<'_> {
             .fold(started, Instant::min);
         loop {
             self.job.lease.held().await;
-            let result = match self.observe(&slots, &mut state).await {
+            let polled_at = Instant::now();
+            let observed = self.observe(&slots, &mut state).await;
+            let quick_interval = (2 * polled_at.elapsed()).clamp(QUICK_POLL_INTERVAL, POLL_INTERVAL.0);
+            let result = match observed {
                 Ok(Some(observed)) => {
                     last_contact = Instant::now();
                     let result = self.advance(&observed, &slots, &mut state).await;
@@ -213,7 +229,8 @@ impl AtomicMigration<'_> {
                 }
             }
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
-            sleep((since.elapsed() / 16).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+            let shortest_interval = if state.permit.is_some() { quick_interval } else { POLL_INTERVAL.0 };
+            sleep((since.elapsed() / 16).clamp(shortest_interval, POLL_INTERVAL.1)).await;
         }
     }
 
@@ -271,7 +288,7 @@ impl AtomicMigration<'_> {
                 {
                     reason = format!("{reason}; {} reports: {}", observed.target.node, status.escape_debug());
                 }
-                return Err(abandon(observed, slots, reason));
+                return self.give_up(observed, slots, state, reason).await;
             }
         };
         let since = match &state.last {
@@ -308,12 +325,15 @@ impl AtomicMigration<'_> {
                 } else if may_cancel && state.lag_checked_at.elapsed() >= LAG_CHECK_INTERVAL {
                     self.check_replicas(observed, state).await;
                     return Ok(NextPoll::Now);
-                } else if !self.dialect.may_last(&status)
-                    && !protocol::is_task_conflict(&status)
-                    && since.elapsed() >= self.pool.settings().action_timeouts.task_stall
-                {
-                    let reason = Reason::from(format!("the task is not progressing: {status}"));
-                    return Err(Interrupt::Driver(DriverError::Incomplete(self.with_context(slots, &reason))));
+                } else if since.elapsed() >= self.time_limit(&status) {
+                    let reason = format!("the task is not progressing: {status}");
+                    if !may_cancel || state.has_cancelled_stall || !self.switch_to_classic(observed, &reason).await? {
+                        return Err(Interrupt::Driver(DriverError::Incomplete(
+                            self.with_context(slots, &reason.into()),
+                        )));
+                    }
+                    self.cancel(observed).await?;
+                    state.has_cancelled_stall = true;
                 }
             }
             Next::Redirect => self.cancel(observed).await?,
@@ -337,7 +357,10 @@ impl AtomicMigration<'_> {
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
         if let Some(reason) = state.failure.take() {
-            return Err(abandon(observed, slots, reason));
+            return self.give_up(observed, slots, state, reason).await;
+        }
+        if self.has_switched_to_classic() {
+            return self.fall_back(observed, slots, state).await;
         }
         if [&observed.source, &observed.target].into_iter().any(has_open_slots) {
             // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
@@ -356,9 +379,8 @@ impl AtomicMigration<'_> {
         }
         // Select the migration method again before every task, because settings and primaries can change during a
         // rollout.
-        let choice =
-            method::select_for_action(self.pool, &self.job.cluster, &observed.source.node, &observed.target.node);
-        let choice = choice.await.map_err(NodeError::from)?.map_err(|reason| abandon(observed, slots, reason))?;
+        let choice = self.select_method(observed, self.pool.settings().migration_method).await?;
+        let choice = choice.map_err(|reason| abandon(observed, slots, reason))?;
         if choice.method == MigrationMethod::Classic {
             tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
             return Err(Interrupt::Finished(Outcome::Classic));
@@ -375,7 +397,7 @@ impl AtomicMigration<'_> {
             // Another client started a task, or the source has not noticed that the previous one ended.
             OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
             state.permit = None;
-            return Ok(NextPoll::Later);
+            return self.wait_for_other_task(slots, state);
         }
         let attempts = state.failures.count.max(state.rejections);
         sleep(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
@@ -402,23 +424,54 @@ impl AtomicMigration<'_> {
                 state.rejections = 0;
                 state.rejection = String::new();
                 state.start_at = None;
+                state.obstructed_since = None;
                 state.failures.requested = true;
             }
             Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
             // Another task started after the poll, or the command missed its deadline.
             Err(rejection) if protocol::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
                 state.rejection = rejection;
+                self.wait_for_other_task(slots, state)?;
             }
             Err(rejection) => {
                 state.rejections += 1;
                 state.rejection.clone_from(&rejection);
                 if state.rejections >= FAILURES_MAX {
-                    return Err(abandon(observed, slots, rejection));
+                    return self.give_up(observed, slots, state, rejection).await;
                 }
             }
         }
         self.reach("after-ask").await;
         Ok(NextPoll::Later)
+    }
+
+    async fn select_method(
+        &self,
+        observed: &Observation,
+        setting: MethodSetting,
+    ) -> Result<Result<MethodChoice, String>, NodeError> {
+        let Observation { source, target, .. } = observed;
+        Ok(method::select_for_action(self.pool, &self.job.cluster, &source.node, &target.node, setting).await?)
+    }
+
+    /// Returns how long a task may keep `status`.
+    fn time_limit(&self, status: &str) -> Duration {
+        let timeouts = self.pool.settings().action_timeouts;
+        if self.dialect.may_last(status) || protocol::is_task_conflict(status) {
+            timeouts.transfer
+        } else {
+            timeouts.task_stall
+        }
+    }
+
+    /// Waits for a task that this attempt cannot cancel, within the limit of a transfer. `state.rejection` says why.
+    fn wait_for_other_task(&self, slots: &SlotSet, state: &mut PollState) -> Result<NextPoll, Interrupt> {
+        if state.obstructed_since.get_or_insert_with(Instant::now).elapsed()
+            < self.pool.settings().action_timeouts.transfer
+        {
+            return Ok(NextPoll::Later);
+        }
+        Err(Interrupt::Driver(DriverError::Incomplete(self.with_context(slots, &state.rejection.as_str().into()))))
     }
 
     /// Records whether the target's replicas keep up with it.
@@ -793,15 +846,6 @@ impl AtomicMigration<'_> {
         // over.
         drop(cancel_all_exports(self.pool, self.job, &observed.source).await?);
         Ok(())
-    }
-
-    /// Cancels the failed exports on a Redis source, because they would block classic migration. Errors are ignored: if
-    /// an export remains, the source rejects `SETSLOT`, the action fails, and its cleanup tries the cancellation again.
-    async fn prepare_fallback(&self, observed: &Observation, slots: &SlotSet) {
-        if self.dialect == Dialect::Redis {
-            let slots: Vec<Slot> = slots.iter().collect();
-            drop(cancel_failed_exports(self.pool, self.job, &observed.source.node, &slots).await);
-        }
     }
 }
 

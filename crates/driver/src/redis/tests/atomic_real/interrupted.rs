@@ -11,7 +11,7 @@ use slotkeeper_test_support::{Flavor, eventually_every, test_on};
 use tokio::time::timeout;
 
 use super::super::binaries::dialect_of;
-use super::super::fixture::{Cluster, TIMEOUT, driver};
+use super::super::fixture::{Cluster, TIMEOUT, atomic_driver, driver};
 use super::{assert_keys_on, cluster, fill, requested_tasks, states, tasks};
 use crate::redis::actions::atomic::protocol::Dialect;
 use crate::redis::{Failpoints, Settings};
@@ -205,7 +205,7 @@ async fn cancelled_task_is_retried_up_to_five_attempts(flavor: Flavor) {
         }
     };
     let moving = async {
-        let result = cluster.execute(&job).await;
+        let result = atomic_driver().execute(&job).await;
         stop.store(true, Ordering::Relaxed);
         result
     };
@@ -395,7 +395,8 @@ async fn stalled_task_is_reported_and_cancelled_on_abort(flavor: Flavor) {
         job.progress.changed().await;
         (job.progress.first_waiting(), std::time::Instant::now())
     };
-    let both = async { tokio::join!(message, async { (cluster.execute(&job).await, std::time::Instant::now()) }) };
+    let both =
+        async { tokio::join!(message, async { (atomic_driver().execute(&job).await, std::time::Instant::now()) }) };
     let ((message, reported_at), (result, returned_at)) = timeout(TIMEOUT, both).await.expect("the stall is reported");
     let (_, message) = message.expect("a wait reason");
     assert!(
@@ -422,3 +423,47 @@ async fn stalled_task_is_reported_and_cancelled_on_abort(flavor: Flavor) {
     assert_keys_on(&cluster, 500..=503, 3);
 }
 test_on!(stalled_task_is_reported_and_cancelled_on_abort: valkey);
+
+/// Valkey only, as above.
+async fn stalled_task_falls_back_to_classic_migration(flavor: Flavor) {
+    let dialect = dialect_of(flavor);
+    let (cluster, topology) = cluster(&flavor.binary(), 1);
+    fill(&cluster.servers[0], 500..=503);
+    let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
+    StallPoint::Replicating.set(&cluster, dialect, true);
+    cluster.execute(&job).await.unwrap();
+    assert_eq!(states(&cluster, dialect, (0, 3)), ["cancelled"]);
+    assert_keys_on(&cluster, 500..=503, 3);
+    let warning = job.progress.warning().unwrap();
+    assert!(warning.contains("by classic migration, because the task is not progressing"), "{warning}");
+    assert_eq!(job.progress.pending_data_loss(), None);
+}
+test_on!(stalled_task_falls_back_to_classic_migration: valkey);
+
+/// Each task is cancelled while the target holds the keys of its snapshot.
+async fn failing_route_falls_back_to_classic_migration(flavor: Flavor) {
+    let dialect = dialect_of(flavor);
+    let (cluster, topology) = cluster(&flavor.binary(), 1);
+    fill(&cluster.servers[0], 400..=403);
+    StallPoint::Replicating.set(&cluster, dialect, true);
+    let driver = driver(Settings::default());
+    let job = cluster.job(&topology, 0, 3, &[(400, 401)]);
+    let cancel_repeatedly = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(400)).await;
+            cancel(&cluster, dialect, (0, 3));
+        }
+    };
+    tokio::select! {
+        result = driver.execute(&job) => result.unwrap(),
+        () = cancel_repeatedly => {}
+    }
+    let warning = job.progress.warning().unwrap();
+    assert!(warning.contains("by classic migration, because atomic migration failed 5 times"), "{warning}");
+    assert_eq!(job.progress.pending_data_loss(), None);
+
+    driver.execute(&cluster.job(&topology, 0, 3, &[(402, 403)])).await.unwrap();
+    assert_eq!(states(&cluster, dialect, (0, 3)).len(), 5, "the second action must start no task");
+    assert_keys_on(&cluster, 400..=403, 3);
+}
+test_on!(failing_route_falls_back_to_classic_migration: redis8, valkey);

@@ -15,7 +15,7 @@ use std::thread;
 use slotkeeper_core::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
 use slotkeeper_test_support::eventually_every;
 
-use super::fixture::{TIMEOUT, driver, key_in, topology_from};
+use super::fixture::{TIMEOUT, atomic_driver, driver, key_in, topology_from};
 use crate::redis::Settings;
 use crate::redis::actions::atomic::protocol::Dialect;
 use crate::{Direction, Driver as _, DriverError, Job, Lease};
@@ -250,6 +250,11 @@ fn start(
     fake
 }
 
+/// Like [`migrate`], without the fallback to classic migration.
+async fn migrate_atomically(fake: &Shared) -> Result<(), DriverError> {
+    atomic_driver().execute(&job(fake)).await
+}
+
 /// Migrates slots 0-3 and 5-9 with a new driver.
 async fn migrate(fake: &Shared) -> Result<(), DriverError> {
     driver(Settings::default()).execute(&job(fake)).await
@@ -339,7 +344,7 @@ async fn repeated_failure_reports_the_server_message() {
             (task.state, task.message) = ("failed", "Target node refused");
         }
     });
-    let error = migrate(&fake).await.unwrap_err();
+    let error = migrate_atomically(&fake).await.unwrap_err();
     let reason = "atomic migration failed 5 times: failed: Target node refused";
     assert_eq!(error, DriverError::Failed(reason.into()));
     assert_eq!(fake.lock().unwrap().commands.len(), 5);
@@ -352,7 +357,7 @@ async fn endlessly_retried_redis_import_is_cancelled() {
             (task.state, task.message, task.retries) = ("failed", "Target out of memory", task.retries + 1);
         }
     });
-    let error = migrate(&fake).await.unwrap_err();
+    let error = migrate_atomically(&fake).await.unwrap_err();
     assert_eq!(error, DriverError::Failed("the import failed 5 times: failed: Target out of memory".into()));
     let commands = fake.lock().unwrap().commands.clone();
     assert_eq!(
@@ -365,7 +370,7 @@ async fn endlessly_retried_redis_import_is_cancelled() {
 async fn rejected_request_reports_the_error_reply() {
     let fake = start(Some(Dialect::Valkey), |_, _, _| {});
     fake.lock().unwrap().error_reply = Some("ERR Slots are not served by this node.");
-    let DriverError::Failed(reason) = migrate(&fake).await.unwrap_err() else { panic!("expected Failed") };
+    let DriverError::Failed(reason) = migrate_atomically(&fake).await.unwrap_err() else { panic!("expected Failed") };
     assert!(reason.message.ends_with("rejected the migration: ERR Slots are not served by this node."), "{reason}");
 }
 
@@ -377,7 +382,7 @@ async fn failure_after_partial_migration_is_incomplete() {
             (task.state, task.message) = ("failed", "gone");
         }
     });
-    assert!(matches!(migrate(&fake).await.unwrap_err(), DriverError::Incomplete(_)));
+    assert!(matches!(migrate_atomically(&fake).await.unwrap_err(), DriverError::Incomplete(_)));
     let commands = fake.lock().unwrap().commands.clone();
     assert_eq!(commands.last().unwrap(), &format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 1 3 5 9 NODE {TARGET}"));
 }

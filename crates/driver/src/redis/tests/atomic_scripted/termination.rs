@@ -8,9 +8,9 @@ use tokio::time::{sleep, timeout};
 
 use super::super::fenced::driver_with_lease_expiring_at;
 use super::super::fixture::{TIMEOUT, driver};
-use super::{SOURCE, Shared, TARGET, job, migrate, start, task};
+use super::{SOURCE, Shared, TARGET, job, migrate_atomically, start, task};
 use crate::redis::actions::atomic::protocol::Dialect;
-use crate::redis::{Settings, hints};
+use crate::redis::{ActionTimeouts, ConnectionPool, MethodSetting, Redis, Settings, hints};
 use crate::{Driver as _, DriverError, Hint, Job, Reason};
 
 const DIALECTS: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
@@ -21,7 +21,9 @@ const DIALECTS: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
 async fn disappearing_tasks_count_as_failed_attempts() {
     for dialect in DIALECTS {
         let fake = start(Some(dialect), |tasks, _, _| tasks.clear());
-        let DriverError::Failed(reason) = migrate(&fake).await.unwrap_err() else { panic!("expected Failed") };
+        let DriverError::Failed(reason) = migrate_atomically(&fake).await.unwrap_err() else {
+            panic!("expected Failed")
+        };
         assert!(reason.message.starts_with("atomic migration failed 5 times: the task has disappeared: "), "{reason}");
         assert_eq!(fake.lock().unwrap().commands.len(), 5);
     }
@@ -79,6 +81,19 @@ async fn wait_for_another_snapshot_is_reported() {
         assert_reported(Dialect::Valkey, "waiting-to-snapshot"),
         assert_reported(Dialect::Redis, "init-rdbchannel")
     );
+}
+
+/// A healthy task can keep these states for long, but not forever.
+#[tokio::test(flavor = "multi_thread")]
+async fn endless_transfer_ends_the_attempt() {
+    for (dialect, state) in [(Dialect::Valkey, "snapshotting"), (Dialect::Redis, "init-rdbchannel")] {
+        let fake = start(Some(dialect), move |tasks, _, _| tasks.iter_mut().for_each(|task| task.state = state));
+        let action_timeouts = ActionTimeouts { transfer: Duration::from_millis(300), ..ActionTimeouts::default() };
+        let settings = Settings { action_timeouts, migration_method: MethodSetting::Atomic, ..Settings::default() };
+        let driver = Redis::new(Arc::new(ConnectionPool::new(settings)));
+        let result = timeout(TIMEOUT, driver.execute(&job(&fake))).await.unwrap();
+        assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains(state)), "{result:?}");
+    }
 }
 
 fn job_with_ranges(fake: &Shared, ranges: &[&str]) -> Job {

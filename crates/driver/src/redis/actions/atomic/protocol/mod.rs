@@ -60,16 +60,16 @@ pub struct PendingSlots {
     pub unconfirmed: SlotSet,
 }
 
-/// The number of consecutive identical failures after which an action fails.
+/// The number of failures after which an attempt gives up.
 pub const FAILURES_MAX: u64 = 5;
 
 /// The error for a task that its server no longer lists. Servers keep tasks only in memory.
 const FORGOTTEN: &str = "the task has disappeared: its server restarted or failed over";
 
-/// Tracks consecutive task failures.
+/// Counts task failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
-    /// The number of consecutive failures with the same error.
+    /// The number of failures.
     pub count: u64,
     /// The latest error.
     pub message: String,
@@ -91,14 +91,9 @@ impl Failures {
     }
 
     fn add(&mut self, message: &str) {
-        self.count = if strip_state(&self.message) == strip_state(message) { self.count + 1 } else { 1 };
+        self.count += 1;
         message.clone_into(&mut self.message);
     }
-}
-
-/// Removes the task state that Redis appends to an error.
-fn strip_state(message: &str) -> &str {
-    message.split(" (state: ").next().unwrap_or_default()
 }
 
 /// Returns whether a server error only reports a conflicting task, which is transient.
@@ -117,7 +112,7 @@ pub struct MigrationRequest<'a> {
     pub target: &'a NodeId,
     /// All nodes of the target shard. A task may name a former primary.
     pub members: &'a [NodeId],
-    /// The limit on consecutive identical failures.
+    /// The limit on failures.
     pub failures_max: u64,
 }
 

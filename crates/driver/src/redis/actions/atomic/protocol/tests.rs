@@ -88,7 +88,7 @@ fn active_task_takes_precedence_then_newest() {
     assert_eq!((failures.count, failures.message.as_str()), (1, "b"));
     let both_failed = [named("d", "failed"), named("b", "failed")];
     assert_eq!(next_step(Dialect::Valkey, "0-9", &both_failed, &mut failures), Ok(Next::Start));
-    assert_eq!((failures.count, failures.message.as_str()), (1, "d"));
+    assert_eq!((failures.count, failures.message.as_str()), (2, "d"));
 }
 
 #[test]
@@ -142,8 +142,8 @@ fn repeated_failure_reports_the_server_error() {
     let tasks = [task("tttttt", "0-9", "cancelled", "another reason")];
     assert_eq!(
         next_step(Dialect::Valkey, "0-9", &tasks, &mut failures),
-        Ok(Next::Start),
-        "a different error resets the count"
+        Err("atomic migration failed 6 times: cancelled: another reason".to_owned()),
+        "alternating errors must not cause endless retries"
     );
 }
 
@@ -168,7 +168,8 @@ fn redis_retries_are_cancelled_at_the_failure_limit() {
     let expected = Next::Cancel("t".to_owned(), reason.to_owned());
     assert_eq!(next_step(Dialect::Redis, "0-9", &retried(14, 14), &mut failures), Ok(expected));
     let canceled = [task("t", "0-9", "canceled", "")];
-    assert_eq!(next_step(Dialect::Redis, "0-9", &canceled, &mut failures), Ok(Next::Start));
+    let ended = Err("atomic migration failed 6 times: canceled".to_owned());
+    assert_eq!(next_step(Dialect::Redis, "0-9", &canceled, &mut failures), ended);
 }
 
 #[test]

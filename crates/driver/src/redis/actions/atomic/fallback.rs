@@ -1,0 +1,86 @@
+//! Falls back to classic migration when atomic migration between two shards keeps failing or stalls.
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+use slotkeeper_core::domain::{Route, Slot, SlotSet};
+
+use super::cancel::{cancel_failed_exports, is_active};
+use super::protocol::Dialect;
+use super::{AtomicMigration, Interrupt, NextPoll, Observation, Outcome, PollState, abandon};
+use crate::redis::MethodSetting;
+use crate::redis::migration_state::locked;
+use crate::redis::probe::NodeError;
+
+/// The routes of a plan that have switched to classic migration. A new leader tries atomic migration again.
+pub(crate) type FailedRoutes = Mutex<BTreeSet<Route>>;
+
+impl AtomicMigration<'_> {
+    fn route(&self) -> Route {
+        (self.from.id.clone(), self.to.id.clone())
+    }
+
+    pub(super) fn has_switched_to_classic(&self) -> bool {
+        locked(&self.failed_routes).contains(&self.route())
+    }
+
+    /// Makes this and all later moves between the two shards classic, and tells the operator `reason`. Returns `false`
+    /// if classic migration is not permitted or would not work, or if the rollout is ending.
+    pub(super) async fn switch_to_classic(&self, observed: &Observation, reason: &str) -> Result<bool, NodeError> {
+        let is_permitted = self.pool.settings().migration_method == MethodSetting::Auto && !self.job.is_ending();
+        if !is_permitted || self.select_method(observed, MethodSetting::Classic).await?.is_err() {
+            return Ok(false);
+        }
+        if locked(&self.failed_routes).insert(self.route()) {
+            let Observation { source, target, .. } = observed;
+            self.job.warn(&format!(
+                "slots now move from {} to {} by classic migration, because {reason}",
+                source.node, target.node
+            ));
+        }
+        Ok(true)
+    }
+
+    /// Ends an attempt whose tasks have failed for `reason`. None of them may be running on the node that holds them.
+    pub(super) async fn give_up(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+        reason: String,
+    ) -> Result<NextPoll, Interrupt> {
+        if self.switch_to_classic(observed, &reason).await? {
+            self.fall_back(observed, slots, state).await
+        } else {
+            Err(abandon(observed, slots, reason))
+        }
+    }
+
+    /// Hands the action to classic migration once the target has discarded the keys of the failed import. A Redis
+    /// target hides such keys and rejects `SETSLOT` until they are gone, so only Valkey needs to be asked.
+    pub(super) async fn fall_back(
+        &self,
+        observed: &Observation,
+        slots: &SlotSet,
+        state: &mut PollState,
+    ) -> Result<NextPoll, Interrupt> {
+        if self.dialect == Dialect::Valkey {
+            let numbers: Vec<Slot> = slots.iter().collect();
+            let imports = self.tasks(&observed.target.node).await?.others;
+            if imports.iter().any(|task| is_active(self.dialect, task, &numbers)) {
+                state.rejection = format!("{} has not ended the failed import", observed.target.node);
+                return self.wait_for_other_task(slots, state);
+            }
+        }
+        Err(Interrupt::Finished(Outcome::Classic))
+    }
+
+    /// Cancels the failed exports on a Redis source, because they would block classic migration. Errors are ignored: if
+    /// an export remains, the source rejects `SETSLOT`, the action fails, and its cleanup tries the cancellation again.
+    pub(super) async fn prepare_fallback(&self, observed: &Observation, slots: &SlotSet) {
+        if self.dialect == Dialect::Redis {
+            let slots: Vec<Slot> = slots.iter().collect();
+            drop(cancel_failed_exports(self.pool, self.job, &observed.source.node, &slots).await);
+        }
+    }
+}

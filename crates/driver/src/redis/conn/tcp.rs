@@ -1,0 +1,100 @@
+//! Opens TCP connections to the allowed addresses of a host.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use slotkeeper_core::domain::Host;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::sleep;
+
+use super::connection::format_address;
+use super::error::ConnectionError;
+use crate::redis::config::Networks;
+
+/// How long an attempt runs alone before the next address is tried as well. This is the minimum that RFC 8305
+/// recommends, because a health probe can have a short timeout.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+
+/// Connects to whichever allowed address of `host` accepts first, and returns the stream and that address. The caller
+/// sets the time limit.
+///
+/// # Errors
+/// Fails if the name does not resolve, `networks` allows none of its addresses, or every attempt fails.
+pub(crate) async fn connect(
+    networks: &Networks,
+    host: &Host,
+    port: u16,
+) -> Result<(TcpStream, SocketAddr), ConnectionError> {
+    let address = format_address(host, port);
+    let unreachable =
+        |error: io::Error| ConnectionError::Unreachable { address: address.clone(), reason: error.to_string() };
+    let mut allowed = Vec::new();
+    let mut rejection = None;
+    for candidate in lookup_host((host.as_str(), port)).await.map_err(unreachable)? {
+        match networks.check(candidate) {
+            Ok(()) => allowed.push(candidate),
+            Err(reason) => rejection = Some(reason),
+        }
+    }
+    if let Some(reason) = rejection.filter(|_| allowed.is_empty()) {
+        return Err(ConnectionError::Address { address, reason });
+    }
+    connect_to_any(allowed).await.map_err(unreachable)
+}
+
+async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, SocketAddr)> {
+    let mut untried = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut last_error = io::Error::other("the host name did not resolve");
+    loop {
+        if let Some(address) = untried.next() {
+            attempts.push(async move { TcpStream::connect(address).await.map(|stream| (stream, address)) });
+        }
+        tokio::select! {
+            result = attempts.next() => match result {
+                Some(Ok(connected)) => return Ok(connected),
+                Some(Err(error)) => last_error = error,
+                None => return Err(last_error),
+            },
+            () = sleep(ATTEMPT_DELAY), if untried.len() > 0 => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    fn bind() -> (TcpSocket, SocketAddr) {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap();
+        (socket, address)
+    }
+
+    #[tokio::test]
+    async fn refusing_and_silent_addresses_are_skipped() {
+        let (_not_listening, refusing) = bind();
+        let (socket, silent) = bind();
+        let _never_accepting = socket.listen(1).unwrap();
+        // Once the backlog is full, the kernel drops further connection requests.
+        let mut backlog = Vec::new();
+        while let Ok(stream) = timeout(Duration::from_millis(300), TcpStream::connect(silent)).await {
+            backlog.push(stream.unwrap());
+        }
+        let (socket, open) = bind();
+        let _listener = socket.listen(8).unwrap();
+
+        for addresses in [vec![refusing, silent, open], vec![silent, open, refusing]] {
+            assert_eq!(connect_to_any(addresses).await.unwrap().1, open);
+        }
+        let error = connect_to_any(vec![refusing, refusing]).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
+}
