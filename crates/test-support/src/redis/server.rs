@@ -49,6 +49,21 @@ pub fn require_redis() {
     }
 }
 
+/// Returns the arguments that give a server the test certificates, and let clients connect without one.
+pub fn certificate_arguments() -> Vec<String> {
+    let mut arguments = ["--tls-auth-clients", "no"].map(str::to_owned).to_vec();
+    for (flag, name) in [
+        ("--tls-ca-cert-file", "ca.pem"),
+        ("--tls-cert-file", "server.pem"),
+        ("--tls-key-file", "server.key"),
+        ("--tls-client-cert-file", "client.pem"),
+        ("--tls-client-key-file", "client.key"),
+    ] {
+        arguments.extend([flag.to_owned(), certificate(name).to_str().unwrap().to_owned()]);
+    }
+    arguments
+}
+
 /// A server process.
 pub struct Server {
     child: Option<Child>,
@@ -130,18 +145,8 @@ impl Server {
             arguments.extend(["--bind-source-addr".to_owned(), self.ip.to_string()]);
         }
         if access.tls {
-            let file = |name: &str| certificate(name).to_str().unwrap().to_owned();
-            arguments
-                .extend("--tls-cluster yes --tls-replication yes --tls-auth-clients no".split(' ').map(str::to_owned));
-            for (flag, name) in [
-                ("--tls-ca-cert-file", "ca.pem"),
-                ("--tls-cert-file", "server.pem"),
-                ("--tls-key-file", "server.key"),
-                ("--tls-client-cert-file", "client.pem"),
-                ("--tls-client-key-file", "client.key"),
-            ] {
-                arguments.extend([flag.to_owned(), file(name)]);
-            }
+            arguments.extend("--tls-cluster yes --tls-replication yes".split(' ').map(str::to_owned));
+            arguments.extend(certificate_arguments());
         }
         arguments.extend(extra_args.iter().cloned());
         arguments

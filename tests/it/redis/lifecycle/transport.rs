@@ -9,7 +9,7 @@ use slotkeeper_test_support::{Flavor, free_port, test_on};
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::{Access, certificate};
-use crate::redis::server::{Options, Server};
+use crate::redis::server::{Options, Server, certificate_arguments};
 use crate::support::harness::eventually;
 
 const KEYS: i64 = 20;
@@ -24,16 +24,7 @@ async fn start(dir: &Path, flavor: Flavor, tls: bool) -> Fixture {
 }
 
 async fn start_with(dir: &Path, flavor: Flavor, tls: bool, arguments: &[&str]) -> Fixture {
-    let mut extra_args = ["--tls-auth-clients", "no"].map(str::to_owned).to_vec();
-    for (flag, name) in [
-        ("--tls-ca-cert-file", "ca.pem"),
-        ("--tls-cert-file", "server.pem"),
-        ("--tls-key-file", "server.key"),
-        ("--tls-client-cert-file", "client.pem"),
-        ("--tls-client-key-file", "client.key"),
-    ] {
-        extra_args.extend([flag.to_owned(), path_of(name)]);
-    }
+    let mut extra_args = certificate_arguments();
     extra_args.extend(arguments.iter().map(ToString::to_string));
     let access = Access { tls, ..Access::default() };
     let options = Options { binary: flavor.binary(), access, durable: false, extra_args, ..Options::default() };
