@@ -207,6 +207,11 @@ bench-large: ## Measure proposals and elections with 4096 shards on three member
 	cargo build $(CARGO_FLAGS) --release
 	benches/large_cluster.py target/release/slotkeeper
 
+.PHONY: bench-polling
+bench-polling: deps ## Measure the CPU time that polling 1,000 nodes takes
+	cargo build $(CARGO_FLAGS) --release
+	benches/polling.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
+
 .PHONY: cargo-deny
 cargo-deny:
 	@scripts/install-tools $(TOOLS) cargo-deny

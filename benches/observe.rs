@@ -1,4 +1,4 @@
-//! Measures the CPU cost of the drift check that the leader runs every second: parsing each node's `CLUSTER NODES` and
+//! Measures the CPU cost of one drift check by the leader: parsing each node's `CLUSTER NODES` and
 //! comparing it with the slot table. Sizes go up to 1000 nodes, the design limit of Redis Cluster.
 //!
 //! `cargo bench --bench observe`

@@ -128,6 +128,16 @@ groups:
           summary: "Replica {{ $labels.address }} of cluster {{ $labels.cluster }} is unreachable"
           runbook: docs/troubleshooting.md#a-node-is-unreachable
 
+      - alert: SlotkeeperNodeUnhealthy
+        expr: >-
+          max without (instance, pod)
+          (slotkeeper_node_condition{condition=~"out-of-memory|refusing-writes|replication-down|wrong-identity"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.address }} of cluster {{ $labels.cluster }} is in condition {{ $labels.condition }}"
+          runbook: docs/troubleshooting.md#a-node-is-not-healthy
+
       - alert: SlotkeeperTopologyDrift
         expr: max without (instance, pod) (slotkeeper_cluster_drift{kind!="unreachable"}) > 0
         for: 5m

@@ -276,3 +276,21 @@ tests:
             exp_annotations:
               summary: Cluster c has drift of kind open-slot
               runbook: docs/troubleshooting.md#a-cluster-has-drift
+
+  - interval: 1m
+    input_series:
+      - series: slotkeeper_node_condition{job="slotkeeper",instance="a",cluster="c",address="h:1",condition="out-of-memory"}
+        values: 1x9
+      - series: slotkeeper_node_condition{job="slotkeeper",instance="b",cluster="c",address="h:1",condition="out-of-memory"}
+        values: 1x9
+      - series: slotkeeper_node_condition{job="slotkeeper",instance="a",cluster="c",address="h:2",condition="synchronizing"}
+        values: 1x9
+    alert_rule_test:
+      - {alertname: SlotkeeperNodeUnhealthy, eval_time: 1m, exp_alerts: []}
+      - alertname: SlotkeeperNodeUnhealthy
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: slotkeeper, cluster: "c", address: "h:1", condition: "out-of-memory"}
+            exp_annotations:
+              summary: Node h:1 of cluster c is in condition out-of-memory
+              runbook: docs/troubleshooting.md#a-node-is-not-healthy

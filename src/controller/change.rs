@@ -132,7 +132,7 @@ impl Controller {
             self.linearize_for(&caller.principal).await?;
         }
         let propose = match (propose, self.previous_receipt(caller)?) {
-            (Some(propose), None) => Some(self.with_live_statistics(&*self.cluster(cluster)?, propose).await),
+            (Some(propose), None) => Some(self.with_live_statistics(&*self.cluster(cluster)?, propose).await?),
             (propose, _) => propose,
         };
         let observations = match (&propose, self.previous_receipt(caller)?) {
@@ -163,7 +163,7 @@ impl Controller {
         propose: Option<Propose>,
     ) -> Result<(), ControlError> {
         let propose = match propose {
-            Some(propose) => Some(self.with_live_statistics(before, propose).await),
+            Some(propose) => Some(self.with_live_statistics(before, propose).await?),
             None => None,
         };
         let request = ChangeRequest {

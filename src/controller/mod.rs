@@ -34,8 +34,9 @@ pub use self::events::{Event, EventKind};
 pub use self::health::HealthChecker;
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
-pub use self::nodes::monitor::ObservedDrift;
+pub use self::nodes::monitor::Observed;
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
+pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::explain::Subject;
 pub use self::telemetry::Counters;
@@ -68,7 +69,7 @@ struct Inner {
     leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
     counters: Counters,
-    observed: ObservedDrift,
+    observed: Observed,
     /// Held while the leader removes servers from a Redis cluster because the plan that added them was discarded.
     departures: tokio::sync::Mutex<()>,
 }
@@ -181,7 +182,7 @@ impl Controller {
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
                 counters: Counters::default(),
-                observed: ObservedDrift::default(),
+                observed: Observed::default(),
                 departures: tokio::sync::Mutex::default(),
             }),
         }

@@ -50,6 +50,8 @@ const OUTAGE_REPORT_MS: u64 = 4_000;
 const OUTAGE_BLOCK_MS: u64 = 25_000;
 /// The time between two checks of the shards while no action runs.
 const IDLE_CHECK_MS: u64 = 2_000;
+/// The minimum time between two commits of the number of migrated keys.
+const MIGRATED_INTERVAL_MS: u64 = 2_000;
 
 /// What to wait for before the next step.
 enum WaitFor {
@@ -86,6 +88,8 @@ pub struct RolloutRunner {
     rejoin_until_ms: u64,
     /// When the shards are checked next, if no action runs.
     idle_check_ms: u64,
+    /// When the number of migrated keys is committed next, if it has changed.
+    migrated_due_ms: u64,
 }
 
 impl RolloutRunner {
@@ -108,6 +112,7 @@ impl RolloutRunner {
             addresses: None,
             rejoin_until_ms: 0,
             idle_check_ms: IDLE_CHECK_MS,
+            migrated_due_ms: 0,
         }
     }
 
@@ -125,7 +130,8 @@ impl RolloutRunner {
                 self.plan = Some(record.plan.id.clone());
                 local = LocalProgress::new(self.now_ms());
                 calls = InFlightCalls::new();
-                self.progress = ProgressReporter::new(self.controller.counters().migration(&self.cluster));
+                let migrated = record.rollout.as_ref().map(|rollout| rollout.migrated).unwrap_or_default();
+                self.progress = ProgressReporter::new(self.controller.counters().migration(&self.cluster), migrated);
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;
@@ -158,9 +164,7 @@ impl RolloutRunner {
             self.progress.set_acks(&record.acks);
             self.read_driver_reports(&mut local);
             local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
-            let now_ms = self.now_ms();
-            let now = self.controller.now();
-            let step = next_step(record, cluster.driver, driver.is_executor_driven(), &mut local, now_ms, now);
+            let step = self.choose_step(&cluster, record, driver.as_ref(), &mut local);
             if !matches!(step, Step::Wait(_)) {
                 debug!(cluster = %self.cluster, ?step, "scheduled step");
             }
@@ -193,6 +197,31 @@ impl RolloutRunner {
                 () = progress.changed() => {}
                 () = self.wait(wait_for, &cluster, &mut applied) => {}
             }
+        }
+    }
+
+    /// Returns the scheduler's next step. In place of a wait or of the end, commits the number of migrated keys.
+    fn choose_step(
+        &mut self,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+        local: &mut LocalProgress,
+    ) -> Step {
+        let now_ms = self.now_ms();
+        let step = next_step(record, cluster.driver, driver.is_executor_driven(), local, now_ms, self.controller.now());
+        let total = self.progress.total();
+        let is_due = step == Step::Complete || matches!(step, Step::Wait(_)) && now_ms >= self.migrated_due_ms;
+        if is_due && record.rollout.as_ref().is_some_and(|rollout| rollout.migrated != total) {
+            self.migrated_due_ms = now_ms + MIGRATED_INTERVAL_MS;
+            return Step::SetMigrated(total);
+        }
+        match step {
+            // The driver does not wake the runner for each batch of keys.
+            Step::Wait(wait_ms) if cluster.driver.capabilities().counts_bytes && !local.executing.is_empty() => {
+                Step::Wait(Some(wait_ms.map_or(MIGRATED_INTERVAL_MS, |ms| ms.min(MIGRATED_INTERVAL_MS))))
+            }
+            step => step,
         }
     }
 
@@ -639,6 +668,7 @@ impl RolloutRunner {
                 Op::Finish { cluster, plan, actions, undone: None, arrivals }
             }
             Step::AddCheckpoints(checkpoints) => Op::AddCheckpoints { cluster, plan, checkpoints },
+            Step::SetMigrated(total) => Op::SetMigrated { cluster, plan, total },
             Step::Retry => Op::Retry { cluster, plan },
             Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },
             Step::Block(cause) => Op::Block { cluster, plan, cause },

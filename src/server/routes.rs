@@ -105,6 +105,8 @@ pub const ROUTES: &[Route] = &[
     large("POST", "/v1/clusters/{cluster}/import", Administer),
     route("GET", "/v1/clusters/{cluster}/drift", Read),
     route("GET", "/v1/clusters/{cluster}/statistics", Read),
+    route("GET", "/v1/clusters/{cluster}/load", Read),
+    route("GET", "/v1/clusters/{cluster}/nodes/{node}/load", Read),
     route("GET", "/v1/clusters/{cluster}/nodes", Read),
     route("POST", "/v1/clusters/{cluster}/nodes", Operate),
     route("GET", "/v1/clusters/{cluster}/nodes/{node}", Read),

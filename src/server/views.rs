@@ -1,20 +1,23 @@
 //! Converts controller records to API response types.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ClusterName, DriftKind, HealthStatus, Instant, Moving, Node, NodeId, NodeState, Rollout, RolloutState, Shard,
-    ShardId, Slot, SlotRange, Version, opens_at,
+    Condition, DriftKind, Exposure, HealthStatus, Instant, Moving, Node, NodeId, NodeState, NodeStatus, Rollout,
+    RolloutState, Shard, ShardId, Slot, SlotRange, Version, opens_at,
 };
-use slotkeeper_core::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
+use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
     AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MemberRole, MemberView,
     MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView, ProgressBody,
-    Revision, RolloutAction, RolloutBrief, RolloutView, ShardView, SlotView, TokenView,
+    Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, SlotView, TokenView, UnhealthyNode,
 };
+use slotkeeper_render::html::plan_title;
+use slotkeeper_render::short_ids::ShortIds;
 
-use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned};
+use crate::controller::{
+    AuditRecord, Cluster, ClusterStatus, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned,
+};
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
@@ -105,7 +108,40 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
         role,
         revision: Revision(*revision),
         health,
+        status: None,
     })
+}
+
+/// Like [`node`], with what the leader's polls have found.
+pub fn node_with_status(cluster: &Cluster, id: &NodeId, status: Option<&ClusterStatus>) -> Option<NodeView> {
+    Some(NodeView { status: status.map(|status| status.node(id).into()), ..node(cluster, id)? })
+}
+
+/// Like [`shard`], with its exposure and what the leader's polls have found.
+pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&ClusterStatus>) -> Option<ShardView> {
+    let view = shard(cluster, id)?;
+    let nodes = cluster.shards.get(id)?.value.nodes().filter_map(|id| Some(&cluster.nodes.get(id)?.value));
+    let nodes: Vec<&Node> = nodes.filter(|node| node.state != NodeState::Lost).collect();
+    let holds_data = view.slots > 0 && cluster.driver.capabilities().moves_data;
+    let exposure = Exposure::of(nodes.iter().map(|node| node.zone.as_ref())).filter(|_| holds_data);
+    let status = status.map(|status| {
+        let replicas = nodes.iter().filter(|node| node.id != view.primary);
+        let replicas: Vec<NodeStatus> = replicas.map(|node| status.node(&node.id)).collect();
+        ShardStatusView::new(&status.node(&view.primary), &replicas)
+    });
+    Some(ShardView { exposure, status, ..view })
+}
+
+/// Lists the nodes that are neither healthy nor marked as lost, most urgent first.
+pub fn unhealthy_nodes(cluster: &Cluster, status: &ClusterStatus) -> Vec<UnhealthyNode> {
+    let unhealthy = status.nodes.iter().filter(|(_, status)| status.diagnosis.is_some());
+    let nodes = unhealthy.filter_map(|(id, status)| {
+        let node = Some(&cluster.nodes.get(id)?.value).filter(|node| node.state != NodeState::Lost)?;
+        Some(UnhealthyNode { address: node.into(), status: status.clone().into() })
+    });
+    let mut nodes: Vec<UnhealthyNode> = nodes.collect();
+    nodes.sort_by_key(|node| node.status.condition);
+    nodes
 }
 
 /// Builds the API view of a shard. Returns `None` if the shard does not exist.
@@ -164,9 +200,15 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     view
 }
 
-pub fn plan_item(record: &PlanRecord) -> PlanItem {
+/// Builds a plan's list entry. Its title names shards by their address in `cluster`.
+pub fn plan_item(cluster: Option<&Cluster>, record: &PlanRecord) -> PlanItem {
     let plan = &record.plan;
+    let address = |id: &ShardId| Some(cluster?.nodes.get(&cluster?.shards.get(id)?.value.primary)?.value.to_string());
+    let name = |id: &ShardId| address(id).unwrap_or_else(|| ShortIds::of([id.as_str()]).show(id.as_str()).to_owned());
+    let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
+    let others: Vec<ActionView> = others.map(Into::into).collect();
     PlanItem {
+        title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name),
         id: plan.id.clone(),
         state: record.state,
         digest: record.digest,
@@ -247,6 +289,7 @@ pub fn rollout(
         plan: plan.id.clone(),
         state: rollout.state,
         cause: CauseView::of_rollout(rollout),
+        unhealthy_nodes: Vec::new(),
         reason: rollout.reason.clone(),
         data_loss: DataLossView::list(&rollout.data_loss),
         required_ack: rollout.data_loss.required_ack().filter(|_| !rollout.state.is_final()),
@@ -339,31 +382,27 @@ pub fn member(member: Member) -> MemberView {
     }
 }
 
-/// Builds one drift summary per cluster. `observed` holds the number of differences that the leader found, by cluster
-/// and kind of drift. `size` returns a cluster's node count.
-pub fn nodes(
-    observed: BTreeMap<(ClusterName, DriftKind), u64>,
-    size: impl Fn(&ClusterName) -> Option<usize>,
-) -> Vec<DriftSummary> {
-    let mut clusters = BTreeMap::<ClusterName, (u64, Vec<&str>)>::new();
-    for ((cluster, kind), count) in observed {
-        let (unavailable, others) = clusters.entry(cluster).or_default();
-        if kind == DriftKind::Unreachable {
-            *unavailable = count;
-        } else {
-            others.push(kind.as_str());
-        }
-    }
-    let summary = |(cluster, (unavailable, others)): (ClusterName, (u64, Vec<&str>))| {
-        let size = size(&cluster)?;
-        // This count includes nodes that are loading or that reject the controller's credentials.
-        let outage = (unavailable > 0).then(|| format!("{unavailable} of {size} nodes are unavailable"));
-        let drift = || format!("topology drift detected: {}", others.join(", "));
-        let causes: Vec<String> = outage.into_iter().chain((!others.is_empty()).then(drift)).collect();
-        let hint = "run `cluster check` for details".to_owned();
-        Some(DriftSummary { cluster, message: causes.join("; "), hint })
-    };
-    clusters.into_iter().filter_map(summary).collect()
+/// Summarizes a cluster's unhealthy nodes and drift. Returns `None` if there are none.
+pub fn drift_summary(cluster: &Cluster, status: &ClusterStatus) -> Option<DriftSummary> {
+    let conditions: Vec<Condition> =
+        unhealthy_nodes(cluster, status).iter().map(|node| node.status.condition).collect();
+    let message = summarize_problems(&conditions, cluster.nodes.len(), status.drift.keys().copied())?;
+    Some(DriftSummary { cluster: cluster.name.clone(), message, hint: "run `cluster check` for details".to_owned() })
+}
+
+/// `conditions` has one entry per unhealthy node, in order.
+fn summarize_problems(
+    conditions: &[Condition],
+    nodes: usize,
+    drift: impl Iterator<Item = DriftKind>,
+) -> Option<String> {
+    let counts = conditions.chunk_by(PartialEq::eq).map(|run| format!("{} {}", run.len(), run[0].as_str()));
+    let counts = counts.collect::<Vec<_>>().join(", ");
+    let unhealthy =
+        (!counts.is_empty()).then(|| format!("{} of {nodes} nodes are not healthy: {counts}", conditions.len()));
+    let kinds: Vec<&str> = drift.filter(|kind| *kind != DriftKind::Unreachable).map(DriftKind::as_str).collect();
+    let drift = (!kinds.is_empty()).then(|| format!("topology drift detected: {}", kinds.join(", ")));
+    unhealthy.into_iter().chain(drift).reduce(|first, second| format!("{first}; {second}"))
 }
 
 /// Converts a collection size to `u32`. The state machine limits its collections to far fewer than 2^32 entries.
@@ -373,35 +412,22 @@ pub fn count(number: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use slotkeeper_core::domain::{Condition, DriftKind};
 
-    use slotkeeper_core::domain::{ClusterName, DriftKind};
-
-    use super::{eta_ms, nodes};
+    use super::{eta_ms, summarize_problems};
 
     #[test]
-    fn drift_summary_counts_unavailable_nodes() {
-        let counts = [
-            ("east", DriftKind::Unreachable, 2),
-            ("gone", DriftKind::Unreachable, 1),
-            ("north", DriftKind::OpenSlot, 7),
-            ("west", DriftKind::ClusterDown, 1),
-            ("west", DriftKind::Unreachable, 1),
-            ("west", DriftKind::UnknownNode, 3),
-        ];
-        let name = |text: &str| ClusterName::new(text).unwrap();
-        let observed: BTreeMap<_, _> =
-            counts.into_iter().map(|(cluster, kind, count)| ((name(cluster), kind), count)).collect();
-        let summaries = nodes(observed, |cluster| (cluster.as_str() != "gone").then_some(4));
-        let summaries: Vec<(&str, &str)> =
-            summaries.iter().map(|summary| (summary.cluster.as_str(), summary.message.as_str())).collect();
-        let expected = [
-            ("east", "2 of 4 nodes are unavailable"),
-            ("north", "topology drift detected: open-slot"),
-            ("west", "1 of 4 nodes are unavailable; topology drift detected: cluster-down, unknown-node"),
-        ];
-        assert_eq!(summaries, expected);
-        assert_eq!(nodes(BTreeMap::new(), |_| None), []);
+    fn drift_summary_counts_nodes_by_condition() {
+        let summary =
+            |conditions: &[Condition], drift: &[DriftKind]| summarize_problems(conditions, 4, drift.iter().copied());
+        assert_eq!(summary(&[], &[]), None);
+        assert_eq!(summary(&[], &[DriftKind::OpenSlot]).unwrap(), "topology drift detected: open-slot");
+        let conditions = [Condition::Unreachable, Condition::Unreachable, Condition::OutOfMemory];
+        assert_eq!(
+            summary(&conditions, &[DriftKind::ClusterDown, DriftKind::Unreachable, DriftKind::UnknownNode]).unwrap(),
+            "3 of 4 nodes are not healthy: 2 unreachable, 1 out-of-memory; topology drift detected: cluster-down, \
+             unknown-node"
+        );
     }
 
     #[test]

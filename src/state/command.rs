@@ -6,8 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest,
-    DriverKind, HealthStatus, Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal,
-    PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
+    DriverKind, HealthStatus, Host, Instant, MemberId, Migrated, Node, NodeId, Permission, Plan, PlanId, Policy,
+    Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone,
+    double_option,
 };
 
 use super::Precondition;
@@ -250,6 +251,15 @@ pub enum Op {
         plan: PlanId,
         /// One checkpoint per shard.
         checkpoints: Vec<(ShardId, Checkpoint)>,
+    },
+    /// Record how much data a rollout has sent.
+    SetMigrated {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The total since the rollout started.
+        total: Migrated,
     },
     /// Retry the failed actions and resume a blocked rollout, because its cause is gone. Has no effect if only an
     /// operator may resume the rollout.
@@ -619,6 +629,7 @@ impl Op {
             Self::Warn { .. } => "rollout.warn",
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::AddCheckpoints { .. } => "rollout.checkpoint",
+            Self::SetMigrated { .. } => "rollout.progress",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
@@ -673,6 +684,7 @@ impl Op {
             | Self::Warn { cluster, .. }
             | Self::ReportDataLoss { cluster, .. }
             | Self::AddCheckpoints { cluster, .. }
+            | Self::SetMigrated { cluster, .. }
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
             | Self::Complete { cluster, .. }
@@ -724,6 +736,7 @@ impl Op {
             | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }
             | Self::AddCheckpoints { .. }
+            | Self::SetMigrated { .. }
             | Self::Retry { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }

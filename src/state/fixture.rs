@@ -66,6 +66,7 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         before: cluster.table.count_of(&shard.value.id),
         after: 0,
         bounds: ShardBounds::default(),
+        memory: None,
     });
     let body = PlanBody {
         summary: Summary::default(),

@@ -39,6 +39,7 @@ def tour(servers, browser, sizes):
     for name, path in {
         "confirm": f"{plan}/abort",
         "overview": "",
+        "node": f"/clusters/{cluster}/nodes/10.0.0.1:6379",
         "empty": "/clusters/default",
         "audit": "/audit",
         "admin": "/admin",

@@ -322,6 +322,49 @@ class OneMember(Case):
         refreshed = self.api(f"{browser.current_url.removeprefix(self.url())}/refresh", {})["plan"]["id"]
         self.assertEqual(self.api(f"/clusters/sessions/plans/{refreshed}")["load"]["costs"]["objective"], "moves")
 
+    def test_console_repairs_drift_and_removes_a_drained_node(self):
+        first, second = self.servers.redis_cluster("real")
+        self.api("/clusters/real", {"policy": {"approvals": 0, "limits": {"slots_per_move": 1024}}}, "PATCH")
+        redis_cli(first, stdin="".join(f"set key:{n} {n}\n" for n in range(1000)))
+        redis_cli(first, "cluster", "setslot", 5, "migrating", redis_cli(second, "cluster", "myid"))
+        browser.sign_in(self.url("/clusters/real"), self.admin)
+        browser.expect("#drift", "Hint: choose Propose repair")
+        browser.expect("#load", "1k")
+        self.assertEqual(browser.texts("#shards .badge.warn"), ["No replica"] * 2)
+        self.assertEqual(browser.accessibility_findings(), [])
+
+        def roll_out():
+            browser.submit("#start")
+            browser.submit("#confirm")
+            browser.expect("#state", "Succeeded")
+
+        browser.submit("#repair")
+        browser.expect("h1", "Repair 1 slot")
+        roll_out()
+
+        keys = int(redis_cli(second, "dbsize"))
+        browser.get(self.url(f"/clusters/real/nodes/127.0.0.1:{second}"))
+        browser.expect("#load", str(keys))
+        self.assertFalse(browser.find("#remove").is_enabled())
+        self.assertEqual(browser.accessibility_findings(), [])
+        browser.submit("#drain")
+        browser.submit("#propose")
+        browser.expect("#shards", "Memory now")
+        roll_out()
+        self.assertEqual(browser.text("#keys-moved"), str(keys))
+
+        browser.get(self.url("/clusters/real"))
+        browser.expect("#plans", f"Drain 127.0.0.1:{second}")
+        self.assertEqual(browser.count("#plans time"), 2)
+        browser.submit("#shards a[href$=remove]")
+        browser.submit("#confirm")
+        browser.expect("main", "1 shard · 1 node")
+        self.assertEqual(len(redis_cli(first, "cluster", "nodes").splitlines()), 1)
+        browser.submit("#hot-slots")
+        browser.expect("#no-cpu", "lists the largest slots")
+        self.assertEqual(browser.count("#slots tbody tr"), 20)
+        self.assertEqual(browser.accessibility_findings(), [])
+
     def test_failed_form_keeps_its_input(self):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
         for field, value in (

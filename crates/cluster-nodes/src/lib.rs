@@ -91,7 +91,7 @@ pub fn adopt_running(
 }
 
 /// One node's view of its cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     /// All entries, sorted by ID.
     pub nodes: Vec<NodeEntry>,

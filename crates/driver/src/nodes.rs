@@ -7,7 +7,8 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use slotkeeper_cluster_nodes::{ImportedCluster, View};
 use slotkeeper_core::domain::{
-    Address, ClusterName, NodeFacts, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
+    Address, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet,
+    Topology,
 };
 use tokio::time::timeout;
 
@@ -27,6 +28,10 @@ pub trait NodeAdmin: Send + Sync {
 
     /// Counts the keys in `slots` on their primaries and samples key sizes.
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
+
+    /// Reads the cumulative CPU time of each slot in microseconds from its primary, without touching any key. Omits the
+    /// slots for which it cannot be read.
+    fn read_busy_us<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, BTreeMap<u16, u64>>;
 
     /// Selects the migration method for each route (a pair of source and target shards) by probing both primaries.
     /// Changes nothing.
@@ -134,7 +139,10 @@ pub enum NodesError {
     /// The server is still loading its data. Transient.
     #[error("{0}")]
     Loading(String),
-    /// The server accepts connections but did not reply in time. Transient.
+    /// The server closes new connections with an error, for example because it has too many. Transient.
+    #[error("{0}")]
+    Closed(String),
+    /// The server accepts connections, but did not reply in time or is running a script. Transient.
     #[error("{0}")]
     Unresponsive(String),
     /// The server is unreachable, or the nodes did not converge in time. Transient.
@@ -142,10 +150,33 @@ pub enum NodesError {
     Unavailable(String),
 }
 
+impl NodesError {
+    /// Returns the condition of a server whose query failed with this error.
+    #[must_use]
+    pub const fn condition(&self) -> Condition {
+        match self {
+            Self::Refused(_) => Condition::Unknown,
+            Self::Denied(_) => Condition::AuthenticationFailed,
+            Self::Loading(_) => Condition::Loading,
+            Self::Closed(_) => Condition::RefusingConnections,
+            Self::Unresponsive(_) => Condition::Busy,
+            Self::Unavailable(_) => Condition::Unreachable,
+        }
+    }
+
+    /// Returns the condition, with this error as its evidence.
+    #[must_use]
+    pub fn diagnosis(&self) -> Diagnosis {
+        self.condition().because(self.to_string())
+    }
+}
+
 /// How much a survey reads from each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// Only `CLUSTER NODES`, [`NodeFacts::serves`] and [`NodeFacts::endpoints`].
+    /// Only the facts in `INFO` and `CLUSTER INFO`. The cost per node does not grow with the size of the cluster.
+    Status,
+    /// Also `CLUSTER NODES` and [`NodeFacts::endpoints`].
     Views,
     /// `CLUSTER NODES` and all [`NodeFacts`].
     Full,
@@ -179,7 +210,7 @@ pub struct NodeSurvey {
 /// The state that a node reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeReport {
-    /// The parsed `CLUSTER NODES` output.
+    /// The parsed `CLUSTER NODES` output. Empty with [`Depth::Status`].
     pub view: View,
     /// The server's status and configuration.
     pub facts: NodeFacts,
@@ -216,6 +247,23 @@ pub struct Candidate {
 pub struct Removal {
     /// Warnings for the operator.
     pub notes: Vec<String>,
+}
+
+impl NodeSurvey {
+    /// Returns what is wrong with the node, or `None` if it is healthy.
+    #[must_use]
+    pub fn diagnosis(&self) -> Option<Diagnosis> {
+        match &self.report {
+            Ok(report) => report.facts.diagnosis.clone(),
+            Err(error) => Some(error.diagnosis()),
+        }
+    }
+
+    /// Returns the node's condition.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        self.diagnosis().map_or(Condition::Healthy, |diagnosis| diagnosis.condition)
+    }
 }
 
 impl Survey {

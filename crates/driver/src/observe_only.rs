@@ -1,6 +1,6 @@
 //! A test driver whose nodes can be queried but not changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{Address, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology};
@@ -49,6 +49,10 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
 
     fn sample<'a>(&'a self, _: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
         ObserveOnlyDriver::sample(self, slots)
+    }
+
+    fn read_busy_us<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, BTreeMap<u16, u64>> {
+        Box::pin(std::future::ready(BTreeMap::new()))
     }
 
     fn select_methods<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>) -> BoxFuture<'a, RouteMethods> {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Route, SlotSet};
+use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Migrated, Route, SlotSet};
 use tokio::sync::{Notify, watch};
 use tracing::error;
 
@@ -26,6 +26,7 @@ struct Inner {
     changed: Notify,
     ending: watch::Sender<bool>,
     migrated: Arc<MigrationCounters>,
+    total: Mutex<Migrated>,
 }
 
 /// The data moved between the nodes of one cluster, including rollbacks.
@@ -69,16 +70,25 @@ struct Reports {
 }
 
 impl ProgressReporter {
-    /// Creates a reporter that counts migrated keys in `migrated`.
+    /// Creates a reporter that counts migrated keys in `migrated`, and adds them to the rollout's `total`.
     #[must_use]
-    pub fn new(migrated: Arc<MigrationCounters>) -> Self {
-        Self(Arc::new(Inner { migrated, ..Inner::default() }))
+    pub fn new(migrated: Arc<MigrationCounters>, total: Migrated) -> Self {
+        Self(Arc::new(Inner { migrated, total: Mutex::new(total), ..Inner::default() }))
+    }
+
+    /// Returns the data that the rollout has sent.
+    #[must_use]
+    pub fn total(&self) -> Migrated {
+        *self.0.total.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts keys that have reached their target.
     pub fn record_migrated(&self, keys: u64, bytes: u64) {
         self.0.migrated.keys.fetch_add(keys, Ordering::Relaxed);
         self.0.migrated.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let mut total = self.0.total.lock().unwrap_or_else(PoisonError::into_inner);
+        total.keys = total.keys.saturating_add(keys);
+        total.bytes = total.bytes.saturating_add(bytes);
     }
 
     /// Records that an action migrated its slots atomically.

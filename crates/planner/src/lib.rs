@@ -46,6 +46,7 @@ pub use repair::repair;
 pub use revert::{revert, with_leading_waves};
 pub use review::facts::Facts;
 pub use review::preflight::{obstacles, unacknowledged};
+pub use review::standing::standing_warnings;
 pub use review::{ReviewInput, checks};
 pub use schedule::eta::eta_seconds;
 pub use select::affinity::OwnerHistory;

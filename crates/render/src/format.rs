@@ -71,6 +71,13 @@ pub fn iec(bytes: u64) -> String {
     scaled(bytes, 1024, &[" B", " KiB", " MiB", " GiB", " TiB", " PiB", " EiB"])
 }
 
+/// Formats the memory in use and its share of the limit, if there is one: `9.7 GiB (61%)`.
+#[must_use]
+pub fn used_memory(bytes: u64, limit: Option<u64>) -> String {
+    let percent = limit.and_then(|limit| (u128::from(bytes) * 100).checked_div(limit.into()));
+    percent.map_or_else(|| iec(bytes), |percent| format!("{} ({percent}%)", iec(bytes)))
+}
+
 fn scaled(number: u64, base: u64, units: &[&str]) -> String {
     let mut unit = 0;
     let mut divisor = 1_u64;

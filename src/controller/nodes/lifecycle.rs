@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::survey::NodeInspector;
-use super::{departure, monitor};
+use super::{departure, monitor, status};
 use crate::controller::events::DRIFT_CALL;
 use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place, Propose};
 use crate::raft::LeaderCallFn;
@@ -80,9 +80,10 @@ impl From<NodesError> for ControlError {
     fn from(error: NodesError) -> Self {
         match error {
             NodesError::Refused(reason) | NodesError::Denied(reason) => Rejection::conflict(reason).into(),
-            NodesError::Unavailable(reason) | NodesError::Unresponsive(reason) | NodesError::Loading(reason) => {
-                Self::NodeUnreachable(reason)
-            }
+            NodesError::Unavailable(reason)
+            | NodesError::Unresponsive(reason)
+            | NodesError::Closed(reason)
+            | NodesError::Loading(reason) => Self::NodeUnreachable(reason),
         }
     }
 }
@@ -233,6 +234,9 @@ async fn handle_leader_call(controller: &Controller, text: &str) -> Option<Strin
     let term = (*leading.borrow_and_update())?;
     if text == DRIFT_CALL {
         return serde_json::to_string(&monitor::drift_counts(controller)).ok();
+    }
+    if let Ok(query) = serde_json::from_str(text) {
+        return status::respond(controller, &query);
     }
     let outcome: Outcome = match serde_json::from_str(text) {
         Ok(request) => tokio::select! {

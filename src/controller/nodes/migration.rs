@@ -117,7 +117,7 @@ pub(super) async fn probe_repairs(
 fn reachable_shards(cluster: &Cluster, facts: &Facts) -> BTreeSet<ShardId> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
     shards
-        .filter(|shard| facts.nodes.get(&shard.primary).is_some_and(|node| node.unreachable.is_none()))
+        .filter(|shard| facts.nodes.get(&shard.primary).is_some_and(|node| node.outage().is_none()))
         .map(|shard| shard.id.clone())
         .collect()
 }

@@ -7,5 +7,6 @@ mod lifecycle;
 mod migration;
 pub(super) mod monitor;
 pub(super) mod slot_stats;
+pub(super) mod status;
 pub(super) mod survey;
 pub(super) mod takeover;

@@ -3,59 +3,81 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use slotkeeper_core::domain::{ClusterName, Drift, DriftKind, HealthStatus, NodeId, ShardId};
+use slotkeeper_core::domain::{ClusterName, Drift, DriftKind, HealthStatus, NodeId, ShardId, Topology, Version};
 use slotkeeper_driver::drift;
-use slotkeeper_driver::nodes::Depth;
+use slotkeeper_driver::nodes::{Depth, Survey};
 use tracing::{info, warn};
 
+use super::status::{ClusterStatus, LoadSample, StatusTracker};
 use super::{address, survey};
 use crate::controller::events::DriftCounts;
 use crate::controller::{Caller, ControlError, Controller, Failover, Op};
 use crate::raft::off_thread;
 
+/// While nothing changes, the leader reads the nodes' views once in `nodes / NODES_PER_SKIPPED_POLL` polls, because
+/// their total size grows quadratically.
+const NODES_PER_SKIPPED_POLL: usize = 64;
+
 /// Identifies a drift item across surveys, even if its message changes.
 type DriftKey = (DriftKind, Option<ShardId>, Option<NodeId>);
 
-/// Tracks one cluster's drift across surveys. A survey is one round of queries to all of the cluster's nodes.
+/// Tracks one cluster across polls. A survey is a poll that also reads every node's view of the cluster.
 #[derive(Debug, Default)]
-struct DriftTracker {
-    /// How many times this leader has queried the cluster's nodes in its current Raft term.
+struct ClusterTracker {
+    /// How many surveys this leader has made in its current Raft term.
     surveys: u64,
     /// The drift found by the last survey. Drift is reported only if the next survey finds it too, because it may just
     /// be gossip delay.
     last: BTreeSet<DriftKey>,
     /// The drift that two consecutive surveys found and that has been logged, with its latest message.
     reported: BTreeMap<DriftKey, String>,
-    /// Whether each node replied to the last survey.
-    health: Vec<(NodeId, bool)>,
+    /// The topology version for which the last two surveys agreed and left the leader nothing to do.
+    settled: Option<Version>,
+    polls_since_survey: usize,
+    statuses: StatusTracker,
 }
 
-/// The drift that the leader last observed in each cluster.
-#[derive(Debug, Default)]
-pub struct ObservedDrift(Mutex<BTreeMap<ClusterName, DriftTracker>>);
-
-impl ObservedDrift {
-    /// Counts the drift items found in at least two consecutive checks of the nodes, by cluster and kind. The result is
-    /// empty on followers, because only the leader monitors the nodes.
-    #[must_use]
-    pub fn counts(&self) -> BTreeMap<(ClusterName, DriftKind), u64> {
-        let observed = self.lock();
+impl ClusterTracker {
+    fn drift_counts(&self) -> BTreeMap<DriftKind, u64> {
         let mut counts = BTreeMap::new();
-        for (cluster, observed) in &*observed {
-            for (kind, ..) in observed.reported.keys() {
-                *counts.entry((cluster.clone(), *kind)).or_default() += 1;
-            }
+        for (kind, ..) in self.reported.keys() {
+            *counts.entry(*kind).or_default() += 1;
         }
         counts
     }
+}
 
-    /// Discards the tracked drift of every cluster for which `keep` returns false.
+/// What this member has observed in each cluster as the leader.
+#[derive(Debug, Default)]
+pub struct Observed(Mutex<BTreeMap<ClusterName, ClusterTracker>>);
+
+impl Observed {
+    /// Returns the node statuses of a cluster, and the drift that two consecutive surveys have found.
+    #[must_use]
+    pub fn status(&self, cluster: &ClusterName) -> ClusterStatus {
+        let unpolled = || StatusTracker::default().status(BTreeMap::new());
+        self.lock().get(cluster).map_or_else(unpolled, |tracker| tracker.statuses.status(tracker.drift_counts()))
+    }
+
+    pub(super) fn history(&self, cluster: &ClusterName, node: Option<&NodeId>) -> Vec<LoadSample> {
+        self.lock().get(cluster).map(|tracker| tracker.statuses.history(node)).unwrap_or_default()
+    }
+
+    /// Counts a poll, and returns whether it may leave out the views.
+    fn begin_poll(&self, cluster: &ClusterName, version: Version, nodes: usize) -> bool {
+        let mut observed = self.lock();
+        let tracker = observed.entry(cluster.clone()).or_default();
+        tracker.polls_since_survey += 1;
+        tracker.settled == Some(version) && tracker.polls_since_survey < nodes / NODES_PER_SKIPPED_POLL
+    }
+
+    /// Discards what is known about every cluster for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&ClusterName) -> bool) {
         self.lock().retain(|cluster, _| keep(cluster));
     }
 
-    /// Stores node health, and logs drift that has become persistent or has been resolved.
-    fn record_survey(&self, cluster: &ClusterName, drift: &[Drift], health: Vec<(NodeId, bool)>) {
+    /// Logs drift that has become persistent or has been resolved.
+    fn record_drift(&self, cluster: &ClusterName, version: Version, drift: &[Drift]) {
         let key = |drift: &Drift| (drift.kind, drift.shard.clone(), drift.node.clone());
         let mut observed = self.lock();
         let observed = observed.entry(cluster.clone()).or_default();
@@ -74,24 +96,27 @@ impl ObservedDrift {
                 warn!(%cluster, kind, detail = drift.message, %hint, "topology drift detected");
             }
         }
+        let needs_leader =
+            drift.iter().any(|drift| matches!(drift.kind, DriftKind::Failover | DriftKind::StaleAddress));
+        observed.settled = (observed.surveys > 0 && observed.last == current && !needs_leader).then_some(version);
+        observed.polls_since_survey = 0;
         observed.last = current;
-        observed.health = health;
         observed.surveys += 1;
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ClusterName, DriftTracker>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ClusterName, ClusterTracker>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Controller {
-    /// Returns the drift that this member has observed as the leader.
+    /// Returns what this member has observed as the leader.
     #[must_use]
-    pub fn observed(&self) -> &ObservedDrift {
+    pub fn observed(&self) -> &Observed {
         &self.inner.observed
     }
 
-    /// Queries all nodes of a cluster once, logs any drift, and commits the failovers and address changes that it
+    /// Polls all nodes of a cluster once, logs any drift, and commits the failovers and address changes that it
     /// finds. Commits succeed only while this member is the leader in `term`.
     ///
     /// # Errors
@@ -103,18 +128,25 @@ impl Controller {
             self.observed().retain(|known| known != cluster);
             return Ok(());
         };
-        let survey = inspector.nodes().survey(&before.topology(), Depth::Views).await;
+        let polled = before.topology();
+        if self.observed().begin_poll(cluster, before.version(), before.nodes.len()) {
+            let poll = inspector.nodes().survey(&polled, Depth::Status).await;
+            if !self.record_statuses(cluster, &polled, &poll) {
+                return Ok(());
+            }
+        }
+        let survey = inspector.nodes().survey(&polled, Depth::Views).await;
+        self.record_statuses(cluster, &polled, &survey);
         let Ok(after) = self.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
         let expected_changes = survey::expected_changes_between(&before, &after);
-        let health = survey.nodes.iter().map(|(id, node)| (id.clone(), node.report.is_ok())).collect();
         let compared = off_thread(move || {
             let drift = drift::drift(&topology, &survey, &expected_changes);
             (drift, drift::failovers(&topology, &survey, &expected_changes), survey)
         });
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
         let Ok((drift, failovers, survey)) = compared.await else { return Ok(()) };
-        self.observed().record_survey(cluster, &drift, health);
+        self.observed().record_drift(cluster, before.version(), &drift);
         let failovers: Vec<Failover> = failovers
             .into_iter()
             .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
@@ -141,34 +173,32 @@ impl Controller {
         address::follow_addresses(self, term, inspector.nodes(), &before, survey).await
     }
 
-    /// Returns each node and whether it is up, according to the last survey or the health checks. The list is empty
-    /// unless this member is the leader.
+    /// Returns whether the poll shows a change.
+    fn record_statuses(&self, cluster: &ClusterName, topology: &Topology, poll: &Survey) -> bool {
+        let now = self.now();
+        self.observed().lock().entry(cluster.clone()).or_default().statuses.record(cluster, topology, poll, now)
+    }
+
+    /// Returns each cache node and whether it passes its health checks. The list is empty unless this member is the
+    /// leader.
     #[must_use]
-    pub fn node_health(&self, cluster: &ClusterName) -> Vec<(NodeId, bool)> {
-        if let Ok(cluster) = self.cluster(cluster)
-            && !cluster.health.is_empty()
-            && self.leading().borrow().is_some()
-        {
-            let known = cluster.health.iter().filter(|(_, health)| health.status != HealthStatus::Unknown);
-            return known.map(|(id, health)| (id.clone(), health.status == HealthStatus::Healthy)).collect();
-        }
-        let observed = self.observed().lock();
-        observed.get(cluster).map(|tracker| tracker.health.clone()).unwrap_or_default()
+    pub fn cache_health(&self, cluster: &ClusterName) -> Vec<(NodeId, bool)> {
+        let Some(cluster) = self.cluster(cluster).ok().filter(|_| self.leading().borrow().is_some()) else {
+            return Vec::new();
+        };
+        let known = cluster.health.iter().filter(|(_, health)| health.status != HealthStatus::Unknown);
+        known.map(|(id, health)| (id.clone(), health.status == HealthStatus::Healthy)).collect()
     }
 }
 
-/// Like [`ObservedDrift::counts`], but includes clusters without drift. Omits clusters that this leader has not
-/// surveyed twice yet, so that a leader change does not look like the end of their drift.
+/// Counts the lasting drift of every cluster. Omits clusters that this leader has not surveyed twice yet, so that a
+/// leader change does not look like the end of their drift.
 pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
     let mut clusters = controller.clusters();
     clusters.retain(|cluster| controller.inspector(cluster.driver).is_none() || cluster.shards.is_empty());
     let mut counts: DriftCounts = clusters.iter().map(|cluster| (cluster.name.clone(), BTreeMap::new())).collect();
     let observed = controller.observed().lock();
-    for (cluster, tracker) in observed.iter().filter(|(_, tracker)| tracker.surveys >= 2) {
-        let kinds = counts.entry(cluster.clone()).or_default();
-        for (kind, ..) in tracker.reported.keys() {
-            *kinds.entry(*kind).or_default() += 1;
-        }
-    }
+    let surveyed = observed.iter().filter(|(_, tracker)| tracker.surveys >= 2);
+    counts.extend(surveyed.map(|(cluster, tracker)| (cluster.clone(), tracker.drift_counts())));
     counts
 }

@@ -1,8 +1,15 @@
 //! Reads live per-slot statistics from the nodes.
 
-use slotkeeper_core::domain::{ClusterName, Instant, Sample, Slot, SlotSet, ranges_of};
+use std::time::Duration;
 
-use crate::controller::{ControlError, Controller};
+use slotkeeper_core::domain::{ClusterName, Instant, Rejection, Sample, Slot, SlotSet, ranges_of};
+use slotkeeper_driver::NodeAdmin;
+use tokio::time::sleep;
+
+use crate::controller::{Cluster, ControlError, Controller};
+
+/// How long the recent CPU time of the slots is measured.
+const RECENT_WINDOW: Duration = Duration::from_secs(2);
 
 /// Statistics for all assigned slots.
 #[derive(Clone, Debug)]
@@ -22,26 +29,25 @@ pub struct SlotStats {
     pub keys: u64,
     /// Memory use in bytes, reported by the node or estimated from sampled keys. `None` if neither is available.
     pub bytes: Option<u64>,
-    /// Cumulative CPU time in microseconds, if the node tracks it.
+    /// CPU time in microseconds, if the node tracks it.
     pub busy_us: Option<u64>,
 }
 
 impl Controller {
-    /// Queries a cluster's primaries for per-slot statistics.
+    /// Queries a cluster's primaries for per-slot statistics. CPU times are cumulative unless `recent` is set.
     ///
     /// # Errors
     /// Returns [`ControlError::Unavailable`] if a shard does not respond, and a conflict if the driver does not query
     /// nodes.
-    pub async fn measure(&self, cluster: &ClusterName) -> Result<LiveSlotStats, ControlError> {
+    pub async fn measure(&self, cluster: &ClusterName, recent: bool) -> Result<LiveSlotStats, ControlError> {
         let current = self.cluster(cluster)?;
         let inspector = self.require_inspector(&current)?;
-        let owned: SlotSet = Slot::all().filter(|slot| current.table.owner(*slot).is_some()).collect();
         let taken_at = self.now();
-        let sample = inspector.nodes().sample(&current.topology(), &owned).await;
+        let sample = sample_all(inspector.nodes(), &current, recent).await;
         if !sample.errors.is_empty() {
             return Err(ControlError::Unavailable(sample.errors.join("; ")));
         }
-        let uncounted = owned.iter().filter(|slot| !sample.keys.contains_key(&slot.get()));
+        let uncounted = assigned_slots(&current).filter(|slot| !sample.keys.contains_key(&slot.get()));
         if let [first, ..] = ranges_of(uncounted).as_slice() {
             let reason =
                 format!("the nodes returned no key counts for some slots, including {first}: run `cluster check`");
@@ -49,6 +55,45 @@ impl Controller {
         }
         Ok(LiveSlotStats { taken_at, slots: slots(&sample) })
     }
+}
+
+fn assigned_slots(cluster: &Cluster) -> impl Iterator<Item = Slot> {
+    Slot::all().filter(|slot| cluster.table.owner(*slot).is_some())
+}
+
+/// Samples all assigned slots. With `recent`, the CPU times cover only [`RECENT_WINDOW`].
+pub(super) async fn sample_all(nodes: &dyn NodeAdmin, cluster: &Cluster, recent: bool) -> Sample {
+    let topology = cluster.topology();
+    let slots: SlotSet = assigned_slots(cluster).collect();
+    if !recent {
+        return nodes.sample(&topology, &slots).await;
+    }
+    // Measure first, because a server counts the sampling of a key as load on its slot.
+    let mut slot_busy_us = nodes.read_busy_us(&topology).await;
+    if !slot_busy_us.is_empty() {
+        sleep(RECENT_WINDOW).await;
+        let after = nodes.read_busy_us(&topology).await;
+        // A counter that has decreased was reset.
+        let increase =
+            |(slot, now): (u16, u64)| Some((slot, now.checked_sub(*slot_busy_us.get(&slot)?).unwrap_or(now)));
+        slot_busy_us = after.into_iter().filter_map(increase).collect();
+    }
+    Sample { slot_busy_us, ..nodes.sample(&topology, &slots).await }
+}
+
+/// Fails unless every shard was sampled and every slot has a CPU time.
+pub(super) fn require_busy_times(sample: &Sample) -> Result<(), ControlError> {
+    if !sample.errors.is_empty() {
+        return Err(ControlError::Unavailable(sample.errors.join("; ")));
+    }
+    let missing = sample.keys.keys().filter(|slot| !sample.slot_busy_us.contains_key(slot));
+    let missing = ranges_of(missing.map(|slot| Slot::at(usize::from(*slot))));
+    let Some(first) = missing.first() else { return Ok(()) };
+    Err(Rejection::conflict(format!(
+        "cannot balance ops: the servers report no CPU time for slots {first}; set cluster-slot-stats-enabled yes on \
+         each server (Valkey 8 or Redis 8.2), or pass --stats"
+    ))
+    .into())
 }
 
 fn slots(sample: &Sample) -> Vec<SlotStats> {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, Node, NodeId, NodeRepair,
-    NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
+    NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardMemory, ShardState, Slot, Statistics,
+    Weight,
 };
 use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Facts, Input, PlanError, ReviewInput};
 
@@ -76,6 +77,9 @@ pub fn draft(
         body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?;
     }
     estimate(&mut body, observations);
+    if let Some(facts) = facts {
+        estimate_memory(&mut body, cluster, facts);
+    }
     body.summary.eta_seconds = planner::eta_seconds(&body, &limits, cluster.driver);
     let checks = planner::checks(&ReviewInput {
         input,
@@ -220,6 +224,30 @@ fn estimate(body: &mut PlanBody, observations: Option<&Observations>) {
     let slots: Vec<_> = ranges.flat_map(|range| range.slots()).collect();
     body.summary.keys_est = sample.keys_in(slots.iter().copied()).filter(|_| body.summary.slots > 0);
     body.summary.bytes_est = body.summary.keys_est.and_then(|_| sample.bytes_in(slots));
+}
+
+/// Fills in the memory of each shard's primary, unless that or the size of one of its moves is unknown.
+fn estimate_memory(body: &mut PlanBody, cluster: &Cluster, facts: &Facts) {
+    // The bytes that each shard sends and receives.
+    let mut traffic: BTreeMap<&ShardId, [Option<u64>; 2]> = BTreeMap::new();
+    for action in &body.actions {
+        let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
+        let bytes = facts.sample.bytes_in(ranges.iter().flat_map(|range| range.slots()));
+        for (direction, shard) in [from, to].into_iter().enumerate() {
+            let sum = &mut traffic.entry(shard).or_insert([Some(0); 2])[direction];
+            *sum = sum.zip(bytes).map(|(sum, bytes)| sum.saturating_add(bytes));
+        }
+    }
+    let memory = |id: &ShardId| {
+        let node = facts.nodes.get(&cluster.shards.get(id)?.value.primary)?;
+        let before_bytes = Some(node.used_bytes).filter(|bytes| *bytes > 0)?;
+        let [sent, received] = traffic.get(id).copied().unwrap_or([Some(0); 2]);
+        let after_bytes = before_bytes.saturating_sub(sent?).saturating_add(received?);
+        Some(ShardMemory { before_bytes, after_bytes, max_bytes: Some(node.max_bytes).filter(|bytes| *bytes > 0) })
+    };
+    for shard in &mut body.shards {
+        shard.memory = memory(&shard.id);
+    }
 }
 
 fn plan_revert(
@@ -420,7 +448,7 @@ fn rank(cluster: &Cluster, node: &NodeId) -> u8 {
 
 /// Returns whether a replica is reachable and connected to its primary, and its replication offset.
 fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
-    let replica = facts.and_then(|facts| facts.nodes.get(node)).filter(|replica| replica.unreachable.is_none());
+    let replica = facts.and_then(|facts| facts.nodes.get(node)).filter(|replica| replica.outage().is_none());
     replica.map_or((false, 0), |replica| (replica.link_up == Some(true), replica.offset))
 }
 

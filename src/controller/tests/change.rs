@@ -133,8 +133,8 @@ async fn most_up_to_date_replica_is_promoted() {
     let after = fixture.cluster().with_changes(&changes).unwrap();
     let promoted = |nodes: &[(&str, Option<&str>, bool, u64)]| {
         let facts = |(name, unreachable, link_up, offset): &(&str, Option<&str>, bool, u64)| {
-            let unreachable = unreachable.map(str::to_owned);
-            (id(name), NodeFacts { unreachable, link_up: Some(*link_up), offset: *offset, ..NodeFacts::default() })
+            let diagnosis = unreachable.map(|detail| slotkeeper_core::domain::Condition::Unreachable.because(detail));
+            (id(name), NodeFacts { diagnosis, link_up: Some(*link_up), offset: *offset, ..NodeFacts::default() })
         };
         let observations = Observations {
             facts: Facts { nodes: nodes.iter().map(facts).collect(), ..Facts::default() },

@@ -118,12 +118,12 @@ async fn drift_is_cleared_when_the_driver_changes() {
     for _ in 0..2 {
         fixture.controller.observe(1, &main()).await.unwrap();
     }
-    let observed = fixture.controller.observed().counts();
-    assert!(observed.contains_key(&(main(), DriftKind::Unreachable)), "{observed:?}");
+    let observed = fixture.controller.observed().status(&main()).drift;
+    assert!(observed.contains_key(&DriftKind::Unreachable), "{observed:?}");
     let driver = Some(DriverKind::Flip);
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observe(1, &main()).await.unwrap();
-    assert_eq!(fixture.controller.observed().counts(), BTreeMap::new());
+    assert_eq!(fixture.controller.observed().status(&main()).drift, BTreeMap::new());
 }
 
 #[tokio::test(start_paused = true)]

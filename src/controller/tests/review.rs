@@ -54,11 +54,17 @@ async fn empty_repair_reports_the_remaining_drift() {
 #[tokio::test]
 async fn checks_are_sorted_by_level_and_name_the_shards() {
     let fixture = Fixture::of(DriverKind::Manual, &THIRDS).await;
-    let place = Place::ReplicaOf { shard: id("a") };
+    let replica = |name, port, shard, zone: &str| Change::AddNode {
+        node: Node { zone: Some(Zone::new(zone).unwrap()), ..node(name, port) },
+        place: Place::ReplicaOf { shard: id(shard) },
+    };
+    // Shard a spans two zones. Shards b and c have never had a replica, which is not this plan's doing.
     let zone = Some(Zone::new("z1").unwrap());
     for (change, zoned) in [
-        (Change::AddNode { node: Node { zone: zone.clone(), ..node("node-r", 7400) }, place }, "node-a"),
+        (replica("node-r", 7400, "a", "z2"), "node-a"),
         (add("d", 7300), "node-a"),
+        (add("e", 7301), "node-e"),
+        (replica("node-s", 7401, "e", "z1"), "node-e"),
     ] {
         let set = Change::SetNode {
             node: id(zoned),
@@ -81,8 +87,8 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
         (CheckLevel::Ok, "open-slots"),
     ];
     assert_eq!(names, expected);
-    assert!(find_check(&record, "single-node-shard").unwrap().text.ends_with("of b, c, d"));
-    assert!(find_check(&record, "zone-single").unwrap().text.contains("all nodes of a are in one zone"));
+    assert!(find_check(&record, "single-node-shard").unwrap().text.ends_with("slots of d"));
+    assert!(find_check(&record, "zone-single").unwrap().text.contains("all nodes of e are in one zone"));
 }
 
 #[tokio::test]

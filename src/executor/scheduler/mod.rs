@@ -10,7 +10,7 @@ mod tests;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Cause, CauseCode, Checkpoint, DataLossReport, DriverKind, Instant,
-    Limits, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, opens_at,
+    Limits, Migrated, PlanBody, Rollout, RolloutState, RolloutVerb, ShardId, opens_at,
 };
 
 use self::limits::ConcurrencyLimits;
@@ -50,6 +50,8 @@ pub enum Step {
     ReportDataLoss(DataLossReport),
     /// Commit where the write sequences of these shards stand.
     AddCheckpoints(Vec<(ShardId, Checkpoint)>),
+    /// Commit how much data the rollout has sent.
+    SetMigrated(Migrated),
     /// Retry the failed actions and resume the rollout, because the cause is gone.
     Retry,
     /// Abort the rollout.

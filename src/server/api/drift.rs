@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use slotkeeper_core::domain::{Condition, DriftKind};
 use slotkeeper_core::wire::{DriftItem, DriftView, Problem};
 
 use super::{ClusterPath, ReadQuery};
@@ -11,7 +12,7 @@ use crate::server::extract::query::{PathParams, Read};
 
 /// Check for topology drift.
 ///
-/// Queries every node and compares its view with the slot table. Makes no changes.
+/// Queries every node, compares its view with the slot table, and reports unhealthy nodes and standing risks. Makes no changes.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/drift", tag = "clusters", params(ClusterPath, ReadQuery),
     responses(
         (status = 200, description = "The differences found, if any.", body = DriftView),
@@ -30,6 +31,13 @@ pub async fn show_drift(
     let report = app.query_nodes(&cluster, async move { controller.drift(&name).await }).await?;
     let drift = report.drift.into_iter().map(|drift| DriftItem {
         kind: drift.kind,
+        condition: match drift.kind {
+            DriftKind::Unreachable | DriftKind::OtherNode | DriftKind::UnhealthyNode => {
+                let condition = drift.node.as_ref().and_then(|node| report.conditions.get(node).copied());
+                condition.filter(|condition| *condition != Condition::Healthy)
+            }
+            _ => None,
+        },
         node: drift.node,
         shard: drift.shard,
         ranges: drift.slots.ranges(),
@@ -42,5 +50,6 @@ pub async fn show_drift(
         nodes_queried: report.nodes.0 as u64,
         nodes_reachable: report.nodes.1 as u64,
         drift: drift.collect(),
+        warnings: report.warnings.iter().map(Into::into).collect(),
     }))
 }

@@ -145,7 +145,7 @@ pub async fn metrics(
     _: Query,
 ) -> Response {
     let format = Format::negotiate(&headers);
-    ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format)).into_response()
+    ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format).await).into_response()
 }
 
 /// The `OpenAPI` document as JSON. It is rendered on first use, because doing so at startup would double the startup

@@ -30,9 +30,9 @@ pub async fn status(
     let status = app.controller.status();
     let leader = status.leader;
     let (state_hash_index, state_hash) = app.controller.state_hash_off_thread().await;
-    let size = |cluster: &ClusterName| Some(app.controller.cluster(cluster).ok()?.nodes.len());
-    let mut drift = app.controller.observed().counts();
-    drift.retain(|(cluster, _), _| scope.allows(cluster));
+    let clusters = app.controller.clusters_in(&scope);
+    let names: Vec<ClusterName> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
+    let statuses = app.controller.statuses(&names).await;
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         member_id: status.id,
@@ -48,8 +48,11 @@ pub async fn status(
         stale_ms: status.stale_ms,
         ready: app.controller.ready().is_ok() && leader.is_some(),
         waiting: app.controller.publisher().waiting() as u64,
-        clusters: views::count(app.controller.clusters_in(&scope).len()),
-        nodes: views::nodes(drift, size),
+        clusters: views::count(clusters.len()),
+        nodes: clusters
+            .iter()
+            .filter_map(|cluster| views::drift_summary(cluster, statuses.get(&cluster.name)?))
+            .collect(),
     }))
 }
 

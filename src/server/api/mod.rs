@@ -70,6 +70,8 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(import::import_cluster))
         .routes(routes!(drift::show_drift))
         .routes(routes!(statistics::show_statistics))
+        .routes(routes!(statistics::show_cluster_load))
+        .routes(routes!(statistics::show_node_load))
         .routes(routes!(nodes::list_nodes, nodes::add_node))
         .routes(routes!(nodes::show_node, nodes::change_node, nodes::remove_node))
         .routes(routes!(nodes::drain_node, nodes::undrain_node))

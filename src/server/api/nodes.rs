@@ -92,7 +92,10 @@ pub async fn list_nodes(
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<NodeView>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let to_view = |id: &NodeId| views::node(&cluster, id).expect("the node exists: its ID is from this cluster");
+    let status = app.controller.cluster_status(&path.cluster).await;
+    let to_view = |id: &NodeId| {
+        views::node_with_status(&cluster, id, status.as_ref()).expect("the node exists: its ID is from this cluster")
+    };
     page(&query, cluster.nodes.keys(), |id| id.as_str(), to_view).map(Json)
 }
 
@@ -136,7 +139,9 @@ pub async fn show_node(
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     let id = node_id(&cluster, &path.node)?;
-    let node = views::node(&cluster, &id).ok_or_else(|| Rejection::not_found("node", &id))?;
+    let status = app.controller.cluster_status(&path.cluster).await;
+    let node =
+        views::node_with_status(&cluster, &id, status.as_ref()).ok_or_else(|| Rejection::not_found("node", &id))?;
     Ok(with_etag(StatusCode::OK, node.revision.0, node))
 }
 

@@ -248,7 +248,7 @@ pub async fn list_plans(
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(record)).map(Json)
+    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(Some(&cluster), record)).map(Json)
 }
 
 /// Query parameters for reading a plan.

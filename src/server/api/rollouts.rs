@@ -22,6 +22,8 @@ use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Rea
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
 
+const UNHEALTHY_NODES_MAX: usize = 10;
+
 /// The actions to include in a rollout response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -163,7 +165,15 @@ pub async fn show_rollout(
     if record.rollout.as_ref().is_some_and(|rollout| rollout.state.is_final()) {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
-    view(&record, app.controller.now(), |action| query.actions.matches(action)).map(Json)
+    let mut rollout = view(&record, app.controller.now(), |action| query.actions.matches(action))?;
+    if rollout.cause.is_some()
+        && !rollout.state.is_final()
+        && let Some(status) = app.controller.cluster_status(&path.cluster).await
+    {
+        rollout.unhealthy_nodes = views::unhealthy_nodes(&cluster, &status);
+        rollout.unhealthy_nodes.truncate(UNHEALTHY_NODES_MAX);
+    }
+    Ok(Json(rollout))
 }
 
 /// Start an approved plan.

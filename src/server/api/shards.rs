@@ -49,7 +49,10 @@ pub async fn list_shards(
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<ShardView>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let to_view = |id: &ShardId| views::shard(&cluster, id).expect("the shard exists: its ID is from this cluster");
+    let status = app.controller.cluster_status(&path.cluster).await;
+    let to_view = |id: &ShardId| {
+        views::shard_with_status(&cluster, id, status.as_ref()).expect("the shard exists: its ID is from this cluster")
+    };
     page(&query, cluster.shards.keys(), |id| id.as_str(), to_view).map(Json)
 }
 
@@ -62,7 +65,9 @@ pub async fn show_shard(
     _: Read,
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let shard = views::shard(&cluster, &path.shard).ok_or_else(|| Rejection::not_found("shard", &path.shard))?;
+    let status = app.controller.cluster_status(&path.cluster).await;
+    let shard = views::shard_with_status(&cluster, &path.shard, status.as_ref());
+    let shard = shard.ok_or_else(|| Rejection::not_found("shard", &path.shard))?;
     Ok(with_etag(StatusCode::OK, shard.revision.0, shard))
 }
 

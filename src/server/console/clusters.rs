@@ -1,8 +1,8 @@
-//! The overview and the cluster page.
+//! The overview, the cluster page and the list of the hottest slots.
 
 use futures::future::try_join_all;
-use slotkeeper_core::wire::{self, ClusterView, NodeView};
-use slotkeeper_render::html::{ClusterPage, ClusterSummary, Overview, Page, Shards};
+use slotkeeper_core::wire::{self, ClusterView, NodeView, ShardView};
+use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, Page, Shards};
 
 use super::{PageRequest, Reply, Result, encode};
 
@@ -36,6 +36,17 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
         key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
     };
     let shards = Shards::of_topology(topology, Some(form.get("shard")));
-    let page = ClusterPage { summary, topology, node_views, shards, lookup, user, form };
+    let views: Vec<ShardView> = rest.list(&format!("{path}/shards")).await?;
+    let shard_views = views.into_iter().map(|shard| (shard.id.clone(), shard)).collect();
+    let history = rest.read(&format!("{path}/load")).await?;
+    let now = request.console.app.controller.now();
+    let page = ClusterPage { summary, topology, node_views, shard_views, history, now, shards, lookup, user, form };
     Ok(Reply::Page(Page::new(name, &page).under(&[]).live()))
+}
+
+pub async fn hot_slots(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
+    let topology = &request.rest.topology(name).await?;
+    let statistics = request.rest.read(&format!("/v1/clusters/{name}/statistics?recent=true")).await?;
+    let page = HotSlots { statistics, table: &topology.table, shards: Shards::of_topology(topology, None) };
+    Ok(Reply::Page(Page::new("Hottest slots", &page).under(&[name])))
 }

@@ -48,6 +48,11 @@ impl HealthCache {
         recent(&entry, MAX_AGE).unwrap_or_else(|| Health::Unknown("the nodes are still being checked".to_owned()))
     }
 
+    /// Discards the cached result, because the user has just changed the cluster.
+    pub fn forget(&self, cluster: &ClusterId) {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).remove(cluster);
+    }
+
     fn entry(&self, rest: &Rest, cluster: &ClusterView) -> Entry {
         let is_usable = |entry: &Entry, age| entry.has_changed().is_ok() || recent(entry, age).is_some();
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,7 +69,7 @@ impl HealthCache {
         tokio::spawn(async move {
             let _turn = turn.lock().await;
             let health = match rest.get::<DriftView>(&path).await {
-                Ok(view) => Health::Checked(view.drift.into()),
+                Ok(view) => Health::Checked(view.into()),
                 Err(problem) => Health::Unknown(problem.detail),
             };
             sender.send_replace(Some((Instant::now(), health)));

@@ -9,6 +9,7 @@ mod audit;
 mod clusters;
 mod health;
 mod new_plan;
+mod nodes;
 mod plans;
 mod rest;
 mod session;
@@ -210,6 +211,9 @@ async fn route(request: &mut PageRequest<'_>, path: &[&str]) -> Result<Reply> {
     match *path {
         [] | [""] => clusters::overview(request).await,
         ["clusters", cluster] => clusters::show(request, cluster).await,
+        ["clusters", cluster, "hot-slots"] => clusters::hot_slots(request, cluster).await,
+        ["clusters", cluster, "nodes", node] => nodes::show(request, cluster, node).await,
+        ["clusters", cluster, "nodes", node, "remove"] => nodes::remove(request, cluster, node).await,
         ["clusters", cluster, "new-plan"] => new_plan::show(request, cluster).await,
         ["clusters", cluster, "plans", plan, "diff", other] => plans::diff(request, cluster, plan, other).await,
         ["clusters", cluster, "plans", plan] => plans::show(request, cluster, plan, None).await,

@@ -9,7 +9,7 @@ use super::{PageRequest, Reply, Result, invalid};
 
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
     let topology = request.rest.topology(cluster).await?;
-    let dry_run = request.form.get("op") != "propose";
+    let dry_run = !matches!(request.form.get("op"), "propose" | "repair");
     let mut response = None;
     if request.is_post {
         let result = propose(request, cluster, &topology, dry_run).await;
@@ -48,6 +48,9 @@ async fn propose(request: &PageRequest<'_>, cluster: &str, topology: &Topology, 
 /// Converts the form to a `PlanRequest`.
 fn body(request: &PageRequest<'_>, topology: &Topology) -> Result<Value> {
     let form = &request.form;
+    if form.get("op") == "repair" {
+        return Ok(json!({"repair": true}));
+    }
     let weight: Option<u32> = request.parse("weight", "an integer")?;
     let replica_of = form.text("replica_of").map(|text| find_shard(topology, "replica_of", text)).transpose()?;
     let mut add = Vec::new();

@@ -1,8 +1,9 @@
 //! Metrics with a `cluster` label.
 //!
 //! Every member exports the metrics that derive from the replicated state, even when their value is zero, so that alert
-//! rules need not handle missing data. Only the leader exports the drift and node health metrics.
+//! rules need not handle missing data. Drift and node statuses come from the leader, and are missing without one.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,16 +12,19 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
-use slotkeeper_core::domain::{PlanState, Rollout, RolloutState, opens_at};
+use slotkeeper_core::domain::{
+    ClusterName, LoadFigures, NodeId, NodeStatus, PlanState, Rollout, RolloutState, opens_at,
+};
 use slotkeeper_core::wire::ProgressBody;
 
 use super::{Labels, gauges};
-use crate::controller::{Cluster, Controller};
+use crate::controller::{Cluster, ClusterStatus, Controller};
 
 /// Collects per-cluster metrics for one `/metrics` request. `clusters` holds those that the caller's token may access.
 pub(super) struct ClusterCollector {
     pub controller: Controller,
     pub clusters: Vec<Arc<Cluster>>,
+    pub statuses: BTreeMap<ClusterName, ClusterStatus>,
 }
 
 impl fmt::Debug for ClusterCollector {
@@ -32,6 +36,7 @@ impl fmt::Debug for ClusterCollector {
 impl Collector for ClusterCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         self.encode_topology(&mut encoder)?;
+        self.encode_nodes(&mut encoder)?;
         self.encode_rollouts(&mut encoder)?;
         self.encode_migrations(&mut encoder)
     }
@@ -46,30 +51,45 @@ impl ClusterCollector {
         let unassigned = self.series(|c| c.table.unassigned().len() as u64);
         gauges(encoder, "cluster_unassigned_slots", "Slots without an owner", unassigned)?;
 
-        let observed = self.controller.observed().counts();
         let drift = self.series_by("kind", |cluster| {
-            let items = observed.iter().filter(|((name, _), _)| *name == cluster.name);
-            items.map(|((_, kind), count)| (kind.as_str(), *count)).collect::<Vec<_>>()
+            let items = self.statuses.get(&cluster.name).into_iter().flat_map(|status| &status.drift);
+            items.map(|(kind, count)| (kind.as_str(), *count)).collect::<Vec<_>>()
         });
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 
         let suspended = self.series(|c| c.is_failover_suspended().into());
-        gauges(encoder, "cluster_failover_suspended", "1 if too many cache nodes are down to eject one", suspended)?;
-        let mut health = Vec::new();
+        gauges(encoder, "cluster_failover_suspended", "1 if too many cache nodes are down to eject one", suspended)
+    }
+
+    fn encode_nodes(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
+        type Figure = fn(LoadFigures) -> Option<u64>;
+        let mut caches = Vec::new();
+        let mut servers: Vec<(Labels, &NodeStatus)> = Vec::new();
         for cluster in &self.clusters {
-            for (id, is_up) in self.controller.node_health(&cluster.name) {
-                let Some((node, shard)) = cluster.nodes.get(&id).zip(cluster.shard_of(&id)) else { continue };
-                let role = if shard.value.primary == id { "primary" } else { "replica" };
-                let labels = vec![
-                    ("cluster", cluster.name.to_string()),
-                    ("node", id.to_string()),
-                    ("address", node.value.to_string()),
-                    ("role", role.to_owned()),
-                ];
-                health.push((labels, u64::from(is_up)));
-            }
+            let health = self.controller.cache_health(&cluster.name).into_iter();
+            caches.extend(health.filter_map(|(id, is_up)| Some((node_labels(cluster, &id)?, u64::from(is_up)))));
+            let statuses = self.statuses.get(&cluster.name).into_iter().flat_map(|status| &status.nodes);
+            servers.extend(statuses.filter_map(|(id, status)| Some((node_labels(cluster, id)?, status))));
         }
-        gauges(encoder, "node_up", "1 if the node passes the leader's checks, otherwise 0", health)
+        let up = servers.iter().map(|(labels, status)| (labels.clone(), status.condition().is_available().into()));
+        gauges(encoder, "node_up", "1 if the node passes the leader's checks, otherwise 0", up.chain(caches))?;
+        let conditions = servers.iter().map(|(labels, status)| {
+            ([labels.as_slice(), &[("condition", status.condition().as_str().to_owned())]].concat(), 1)
+        });
+        gauges(encoder, "node_condition", "1 for the condition of the node", conditions)?;
+        let figures: [(&str, &str, Figure); 5] = [
+            ("node_memory_used_bytes", "Memory that the server uses", |load| Some(load.used_bytes)),
+            ("node_memory_max_bytes", "The server's maxmemory, if it is set", |load| load.max_bytes),
+            ("node_keys", "Keys in all databases", |load| Some(load.keys)),
+            ("node_ops_per_second", "Commands per second", |load| Some(load.ops_per_second)),
+            ("node_replication_lag_bytes", "Replication stream that a replica has not applied", |load| load.lag_bytes),
+        ];
+        for (name, help, figure) in figures {
+            let series =
+                servers.iter().filter_map(|(labels, status)| Some((labels.clone(), figure(status.current_load()?)?)));
+            gauges(encoder, name, help, series)?;
+        }
+        Ok(())
     }
 
     fn encode_rollouts(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
@@ -135,6 +155,16 @@ impl ClusterCollector {
         }
         series
     }
+}
+
+fn node_labels(cluster: &Cluster, id: &NodeId) -> Option<Labels> {
+    let role = if cluster.shard_of(id)?.value.primary == *id { "primary" } else { "replica" };
+    Some(vec![
+        ("cluster", cluster.name.to_string()),
+        ("node", id.to_string()),
+        ("address", cluster.nodes.get(id)?.value.to_string()),
+        ("role", role.to_owned()),
+    ])
 }
 
 fn rollouts(cluster: &Cluster) -> impl Iterator<Item = &Rollout> {

@@ -164,12 +164,17 @@ impl Metrics {
     }
 
     /// Encodes all metrics except those of clusters outside `scope`.
-    #[must_use]
-    pub fn render(&self, scope: &ClusterScope, format: Format) -> String {
+    pub async fn render(&self, scope: &ClusterScope, format: Format) -> String {
         let mut clusters = self.controller.clusters();
         clusters.retain(|cluster| scope.allows(&cluster.name));
+        let names: Vec<_> = clusters.iter().map(|cluster| cluster.name.clone()).collect();
+        let statuses = self.controller.statuses(&names).await;
         let mut scoped = Registry::with_prefix("slotkeeper");
-        scoped.register_collector(Box::new(ClusterCollector { controller: self.controller.clone(), clusters }));
+        scoped.register_collector(Box::new(ClusterCollector {
+            controller: self.controller.clone(),
+            clusters,
+            statuses,
+        }));
         let mut out = String::new();
         let encoded = match format {
             Format::Prometheus => prometheus_text::encode(&mut out, &self.registry)

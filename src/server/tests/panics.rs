@@ -25,7 +25,9 @@ async fn handler_panic_returns_500_and_is_counted() {
     let problem: slotkeeper_core::wire::Problem = serde_json::from_slice(&body).unwrap();
     assert_eq!(("internal", 500, 16), (problem.code.as_str(), problem.status, problem.request_id.len()));
     assert!(!problem.detail.contains("injected panic"), "the panic message must not reach the client");
-    let metrics =
-        app.metrics.render(&slotkeeper_core::domain::ClusterScope::ALL, crate::server::metrics::Format::Prometheus);
+    let metrics = app
+        .metrics
+        .render(&slotkeeper_core::domain::ClusterScope::ALL, crate::server::metrics::Format::Prometheus)
+        .await;
     assert!(metrics.contains("slotkeeper_http_panics_total 1\n"));
 }

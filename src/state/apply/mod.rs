@@ -201,6 +201,9 @@ impl State {
             Op::AddCheckpoints { cluster, plan, checkpoints } => self.update_cluster(context, cluster, |cluster| {
                 rollout::add_checkpoints(cluster, context, plan, checkpoints)
             }),
+            Op::SetMigrated { cluster, plan, total } => {
+                self.update_cluster(context, cluster, |cluster| rollout::set_migrated(cluster, plan, *total))
+            }
             Op::Retry { cluster, plan } => {
                 self.update_cluster(context, cluster, |cluster| rollout::retry(cluster, context, plan))
             }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Ack, ActionState, Cause, CauseCode, CheckName, Checkpoint, DataLossReport, NodeId, PlanId, PlanVerb, Rejection,
-    Rollout, RolloutState, RolloutVerb, ShardId,
+    Ack, ActionState, Cause, CauseCode, CheckName, Checkpoint, DataLossReport, Migrated, NodeId, PlanId, PlanVerb,
+    Rejection, Rollout, RolloutState, RolloutVerb, ShardId,
 };
 
 use super::active::{
@@ -163,6 +163,12 @@ pub(super) fn add_checkpoints(
         audit.push(AuditEvent::CheckpointAdded { shard: shard.clone(), node: checkpoint.node.clone() });
     }
     Ok(rollout_outcome(cluster, id, audit))
+}
+
+pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) -> Result<Outcome, Rejection> {
+    active_rollout(cluster, id, "record progress")?;
+    active_rollout_mut(cluster, id)?.migrated = total;
+    Ok(rollout_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
 }
 
 /// Returns the nodes that `acks` declares lost. Each may be given as an unambiguous prefix of its id.

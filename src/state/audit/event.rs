@@ -62,6 +62,7 @@ pub enum AuditEvent {
     RolloutWaiting { cause: Option<Cause> },
     RolloutWarning { warning: Cause },
     CheckpointAdded { shard: ShardId, node: NodeId },
+    KeysMigrated { keys: u64, bytes: u64 },
     DataLossReported { report: DataLossReport },
     RolloutCompleted { actions: usize, data_loss: bool },
     RolloutAborted,

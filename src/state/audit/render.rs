@@ -99,6 +99,7 @@ impl Display for AuditEvent {
             Self::RolloutWaiting { cause: None } => f.write_str("rollout no longer waiting"),
             Self::RolloutWarning { warning } => write!(f, "warning: {warning}"),
             Self::CheckpointAdded { shard, node } => write!(f, "recorded a checkpoint of shard {shard} on {node}"),
+            Self::KeysMigrated { keys, bytes } => write!(f, "moved {} ({bytes} bytes) so far", plural(*keys, "key")),
             Self::DataLossReported { report } => write!(f, "data loss in slots {}: {}", report.slots, report.evidence),
             Self::RolloutCompleted { actions, data_loss } => {
                 let loss = if *data_loss { " with data loss" } else { "" };

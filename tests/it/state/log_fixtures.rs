@@ -100,6 +100,11 @@ fn members_and_terms() -> Vec<Command> {
             plan: "p-1".parse().unwrap(),
             checkpoints: vec![("a".parse().unwrap(), checkpoint)],
         }),
+        executor(Op::SetMigrated {
+            cluster: "main".parse().unwrap(),
+            plan: "p-1".parse().unwrap(),
+            total: slotkeeper_core::domain::Migrated { keys: 7, bytes: 700 },
+        }),
         executor(Op::Retry { cluster: "main".parse().unwrap(), plan: "p-1".parse().unwrap() }),
         executor(Op::ReportDataLoss {
             cluster: "main".parse().unwrap(),
@@ -205,6 +210,7 @@ kinds!(
         Warn,
         ReportDataLoss,
         AddCheckpoints,
+        SetMigrated,
         Retry,
         Complete,
         Observe,

@@ -411,6 +411,7 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         before: cluster.table.count_of(&shard.value.id),
         after: 0,
         bounds: ShardBounds::from(&shard.value),
+        memory: None,
     });
     let body = PlanBody {
         summary: Summary::default(),

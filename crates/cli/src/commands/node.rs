@@ -3,8 +3,9 @@
 use std::num::NonZeroU16;
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{Address, Host, NodeState};
-use slotkeeper_core::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeRole, NodeView};
+use slotkeeper_core::domain::{Condition, Host, NodeState};
+use slotkeeper_core::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeStatusView, NodeView, ServerView};
+use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 
 use crate::api::Api;
@@ -13,8 +14,8 @@ use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
 use crate::shared::node_spec::{parse_address, parse_optional, parse_weight};
 use crate::shared::prompt::{confirm, require_interactive};
-use crate::shared::proposal;
-use crate::term::output::Format;
+use crate::shared::{hints, load, proposal};
+use crate::term::output::{Format, escape};
 use crate::term::table::{left, notes, render};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -25,7 +26,7 @@ pub enum NodeCommand {
     Drain(DrainArgs),
     /// Mark a draining node as active again
     Undrain(NodeArgs),
-    /// List nodes
+    /// List nodes with their condition and load
     #[command(alias = "ls")]
     List,
     /// Show a node
@@ -144,7 +145,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
         NodeCommand::Show(args) => {
             let node = api.node(&args.node)?;
             let node = api.call(cluster.node(&node))?;
-            if settings.output.is_human_readable() { list(&[node], settings) } else { settings.output.json(&node) }
+            if settings.output.is_human_readable() { show(&node, settings) } else { settings.output.json(&node) }
         }
         NodeCommand::Set(args) => set(&args, &api, settings),
         NodeCommand::Remove(args) => {
@@ -215,13 +216,21 @@ fn print_response(response: &NodeResponse, outcome: &str, settings: &Settings) -
     settings.output.prose(&(head + &notes(&response.notes) + &plan))
 }
 
-fn node_address(node: &NodeView) -> Address {
-    Address { host: node.host.clone(), port: node.port }
-}
-
 /// Formats a node for a prompt. Includes the address because the operator may not recognize the id.
 fn prompt_label(node: &NodeView) -> String {
-    format!("{} ({})", node.id, node_address(node))
+    format!("{} ({})", node.id, node.address())
+}
+
+const fn state_name(state: NodeState) -> &'static str {
+    match state {
+        NodeState::Active => "active",
+        NodeState::Draining => "draining",
+        NodeState::Lost => "lost",
+    }
+}
+
+fn zone_name(node: &NodeView) -> String {
+    node.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string)
 }
 
 fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
@@ -229,28 +238,68 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
         return settings.output.json_list(nodes);
     }
     let ids = nodes.iter().flat_map(|node| [node.id.as_str(), node.shard.as_str()]);
-    let names = if settings.output.format == Format::Wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let is_wide = settings.output.format == Format::Wide;
+    let names = if is_wide { ShortIds::full() } else { ShortIds::of(ids) };
     let has_health = nodes.iter().any(|node| node.health.is_some());
+    let has_status = nodes.iter().any(|node| node.status.is_some());
     let row = |node: &NodeView| {
-        let state = match node.state {
-            NodeState::Active => "active",
-            NodeState::Draining => "draining",
-            NodeState::Lost => "lost",
-        };
         let mut cells = vec![
             names.show(node.id.as_str()).to_owned(),
-            node_address(node).to_string(),
+            node.address().to_string(),
             names.show(node.shard.as_str()).to_owned(),
-            if node.role == NodeRole::Primary { "primary" } else { "replica" }.to_owned(),
-            state.to_owned(),
-            node.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+            node.role.as_str().to_owned(),
+            state_name(node.state).to_owned(),
+            zone_name(node),
         ];
         cells.extend(has_health.then(|| node.health.as_ref().map_or("-", |health| health.status.as_str()).to_owned()));
+        if has_status {
+            let status = node.status.as_ref();
+            cells.push(status.map_or(Condition::Unknown, |status| status.condition).as_str().to_owned());
+            cells.extend(load::cells(status.and_then(NodeStatusView::current_load)));
+            let server = status.and_then(|status| status.server.as_ref());
+            cells.extend(is_wide.then(|| server.map_or_else(|| "-".to_owned(), describe_server)));
+        }
         cells
     };
     let mut columns = vec![left("NODE"), left("ADDRESS"), left("SHARD"), left("ROLE"), left("STATE"), left("ZONE")];
     columns.extend(has_health.then(|| left("HEALTH")));
+    if has_status {
+        columns.push(left("CONDITION"));
+        columns.extend(load::COLUMNS);
+        columns.extend(is_wide.then(|| left("SERVER")));
+    }
     settings.output.text(&render(&columns, &nodes.iter().map(row).collect::<Vec<_>>()))
+}
+
+fn describe_server(server: &ServerView) -> String {
+    let ServerView { product, version, role, age_ms, .. } = server;
+    format!("{product} {version} as {}, read {} ago", role.as_str(), duration(age_ms / 1000))
+}
+
+fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
+    let mut rows = vec![
+        ("node", node.id.to_string()),
+        ("address", node.address().to_string()),
+        ("shard", node.shard.to_string()),
+        ("role", node.role.as_str().to_owned()),
+        ("state", state_name(node.state).to_owned()),
+        ("zone", zone_name(node)),
+    ];
+    let explain =
+        |name: &str, detail: Option<&String>| detail.map_or_else(|| name.to_owned(), |why| format!("{name}: {why}"));
+    rows.extend(node.health.as_ref().map(|health| ("health", explain(health.status.as_str(), health.error.as_ref()))));
+    if let Some(status) = &node.status {
+        if let Some(server) = &status.server {
+            rows.push(("server", describe_server(server)));
+            let [mut memory, keys, ops, lag] = load::cells(Some(server.load));
+            memory.extend(server.load.max_bytes.map(|limit| format!(" of {}", iec(limit))));
+            rows.extend([("memory", memory), ("keys", keys), ("ops/s", ops), ("lag", lag)]);
+        }
+        rows.push(("condition", explain(status.condition.as_str(), status.detail.as_ref())));
+    }
+    let lines: Vec<String> = rows.iter().map(|(name, value)| format!("{name:<11}{}\n", escape(value))).collect();
+    let hint = hints::line(node.status.as_ref().and_then(|status| status.hint.as_deref()), settings);
+    settings.output.text(&(lines.concat() + &hint))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `slotkeeper shard`: manages the shards of a cluster.
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{ShardState, SlotRange};
+use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
 use slotkeeper_core::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -11,13 +11,13 @@ use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
 use crate::shared::node_spec::parse_weight;
 use crate::shared::prompt::{confirm, require_interactive};
-use crate::shared::proposal;
+use crate::shared::{load, proposal};
 use crate::term::output::Format;
 use crate::term::table::{left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ShardCommand {
-    /// List shards
+    /// List shards with their load
     #[command(alias = "ls")]
     List,
     /// Show a shard
@@ -158,29 +158,41 @@ fn print_response(response: &ShardResponse, outcome: &str, settings: &Settings) 
 fn list(shards: &[ShardView], wide: bool) -> String {
     let ids = shards.iter().flat_map(|shard| [shard.id.as_str(), shard.primary.as_str()]);
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let has_status = shards.iter().any(|shard| shard.status.is_some());
+    let has_notes = shards.iter().any(|shard| !note(shard).is_empty());
     let row = |shard: &ShardView| {
         let ranges: Vec<String> = shard.ranges.iter().map(ToString::to_string).collect();
         let shown = if wide { ranges.len() } else { ranges.len().min(3) };
         let more = if shown < ranges.len() { format!(",… {} more", ranges.len() - shown) } else { String::new() };
         let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
-        vec![
+        let mut cells = vec![
             names.show(shard.id.as_str()).to_owned(),
             shard.weight.get().to_string(),
             state.to_owned(),
             names.show(shard.primary.as_str()).to_owned(),
             shard.replicas.len().to_string(),
             shard.slots.to_string(),
-            format!("{}{more}", ranges[..shown].join(",")),
-        ]
+        ];
+        if has_status {
+            cells.extend(load::cells(shard.status.and_then(|status| status.load)));
+        }
+        cells.push(format!("{}{more}", ranges[..shown].join(",")));
+        cells.extend(has_notes.then(|| note(shard)));
+        cells
     };
-    let columns = [
-        left("SHARD"),
-        right("WEIGHT"),
-        left("STATE"),
-        left("PRIMARY"),
-        right("REPLICAS"),
-        right("SLOTS"),
-        left("RANGES"),
-    ];
+    let mut columns =
+        vec![left("SHARD"), right("WEIGHT"), left("STATE"), left("PRIMARY"), right("REPLICAS"), right("SLOTS")];
+    if has_status {
+        columns.extend(load::COLUMNS);
+    }
+    columns.push(left("RANGES"));
+    columns.extend(has_notes.then(|| left("NOTE")));
     render(&columns, &shards.iter().map(row).collect::<Vec<_>>())
+}
+
+/// Names the shard's condition, unless it is healthy, and its exposure.
+fn note(shard: &ShardView) -> String {
+    let condition = shard.status.map(|status| status.condition).filter(|condition| *condition != Condition::Healthy);
+    let names = condition.map(Condition::as_str).into_iter().chain(shard.exposure.map(Exposure::as_str));
+    names.collect::<Vec<_>>().join(", ")
 }

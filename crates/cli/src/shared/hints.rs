@@ -30,7 +30,7 @@ pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Opti
 /// Formats a hint as an indented line. Returns an empty string for `None`.
 #[must_use]
 pub fn line(hint: Option<&str>, settings: &Settings) -> String {
-    hint.map_or_else(String::new, |hint| {
+    hint.filter(|hint| !hint.is_empty()).map_or_else(String::new, |hint| {
         format!("      hint: {}\n", escape(&qualify_commands(hint, &settings.global_flags())))
     })
 }

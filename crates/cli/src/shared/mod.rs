@@ -4,5 +4,6 @@ pub mod prompt;
 pub mod hints;
 pub mod proposal;
 pub mod args;
+pub mod load;
 pub mod node_spec;
 pub mod zones;

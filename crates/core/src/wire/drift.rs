@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::plan::CheckView;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{DriftKind, NodeId, ShardId, SlotRange};
+use crate::domain::{Condition, DriftKind, NodeId, ShardId, SlotRange};
 
 /// The result of comparing the data nodes with the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +21,8 @@ pub struct DriftView {
     pub nodes_reachable: u64,
     /// Differences found, most severe first.
     pub drift: Vec<DriftItem>,
+    /// Risks that are not failures, such as shards without a replica.
+    pub warnings: Vec<CheckView>,
 }
 
 /// A difference between the data nodes and the slot table.
@@ -29,6 +32,10 @@ pub struct DriftItem {
     /// Kind of difference.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::drift_kind))]
     pub kind: DriftKind,
+    /// The node's condition, for the kinds `unreachable`, `other-node` and `unhealthy-node`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::condition))]
+    pub condition: Option<Condition>,
     /// Affected node, if any.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub node: Option<NodeId>,
@@ -40,6 +47,14 @@ pub struct DriftItem {
     pub ranges: Vec<SlotRange>,
     /// Description of the difference.
     pub message: String,
-    /// Suggested next step for the operator.
+    /// Suggested next step for the operator. Empty if the cause is unknown.
     pub hint: String,
+}
+
+impl DriftItem {
+    /// Returns the most specific name of the problem: the node's condition if there is one, or else the kind.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        self.condition.map_or(self.kind.as_str(), Condition::as_str)
+    }
 }

@@ -29,7 +29,8 @@ pub struct LiveSlotView {
     /// Memory usage, reported by the node or estimated by sampling keys. Omitted if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// Cumulative CPU time in microseconds. Omitted unless the node has `cluster-slot-stats-enabled` set.
+    /// CPU time in microseconds: with `recent`, during the measurement, and otherwise since the server started. Omitted
+    /// unless the node has `cluster-slot-stats-enabled` set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_us: Option<u64>,
 }

@@ -157,8 +157,8 @@ pub struct StatusView {
     pub clusters: u32,
     /// All members of the group.
     pub members: Vec<MemberView>,
-    /// Clusters in which the leader found topology drift in two consecutive polls of the nodes, sorted by name. Empty
-    /// on followers, and on a new leader until it has polled twice.
+    /// Clusters in which the leader's polls found unhealthy nodes or lasting drift, sorted by name. Empty while this
+    /// member cannot reach a leader.
     #[serde(default)]
     pub nodes: Vec<DriftSummary>,
 }
@@ -170,8 +170,7 @@ pub struct DriftSummary {
     /// The cluster.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub cluster: ClusterName,
-    /// States how many nodes are unavailable (unreachable, loading or rejecting authentication), and lists any other
-    /// kinds of drift.
+    /// Counts the nodes in each condition other than `healthy`, and lists the kinds of drift.
     pub message: String,
     /// Suggested next step for the operator.
     pub hint: String,

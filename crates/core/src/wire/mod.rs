@@ -16,6 +16,7 @@ mod live_statistics;
 mod member;
 mod node;
 mod node_ref;
+mod node_status;
 mod distinct_keys;
 pub mod plan;
 mod plan_summary;
@@ -50,6 +51,7 @@ pub use member::{
 };
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
 pub use node_ref::{NodeRef, ShardRef};
+pub use node_status::{LoadHistoryView, LoadSample, NodeStatusView, ServerView, ShardStatusView};
 pub use plan::{PlanDiff, PlanView, ShardCount};
 pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
@@ -59,7 +61,7 @@ pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{
     ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutResponse, RolloutView,
-    SteerRequest, ThrottleRequest,
+    SteerRequest, ThrottleRequest, UnhealthyNode,
 };
 pub use shard::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};

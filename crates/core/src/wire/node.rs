@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{FieldError, NodeHealthView, PlanSummary, Revision, ShardRef, Text};
+use super::{FieldError, NodeHealthView, NodeStatusView, PlanSummary, Revision, ShardRef, Text};
 use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.
@@ -18,6 +18,17 @@ pub enum NodeRole {
     Primary,
     /// Replicates the primary.
     Replica,
+}
+
+impl NodeRole {
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Primary => "primary",
+            Self::Replica => "replica",
+        }
+    }
 }
 
 /// A data node.
@@ -53,6 +64,17 @@ pub struct NodeView {
     /// Result of the health checks, if the cluster has probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<NodeHealthView>,
+    /// What the server is doing. Only in responses to `GET`, and only with the `redis` driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<NodeStatusView>,
+}
+
+impl NodeView {
+    /// Returns the address that the controller connects to.
+    #[must_use]
+    pub fn address(&self) -> Address {
+        Address { host: self.host.clone(), port: self.port }
+    }
 }
 
 /// Defines a request that has the fields of a new node, followed by `$fields`. `#[serde(flatten)]` is unsuitable: it

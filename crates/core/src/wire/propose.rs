@@ -99,6 +99,8 @@ pub struct PlanItem {
     /// Plan digest, required to approve the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DigestText))]
     pub digest: Digest,
+    /// What the plan does, such as `Add 10.0.0.4:6379`. The wording may change between versions.
+    pub title: String,
     /// Planning goal.
     pub goal: GoalView,
     /// Reason given by the author. May be empty.

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::plan::ActionView;
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{CauseView, DataLossView, PrincipalBody, Text, Timestamp};
-use crate::domain::{Ack, Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
+use super::{CauseView, DataLossView, NodeStatusView, PrincipalBody, Text, Timestamp};
+use crate::domain::{Ack, Action, ActionState, Address, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
 
 /// The execution state of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -68,6 +68,26 @@ pub struct ProgressBody {
     pub slots_done: u32,
     /// Slots in actions that are in progress.
     pub slots_in_flight: u32,
+    /// Keys that the `redis` driver has sent, including those of actions in progress and of a rollback.
+    #[serde(default)]
+    pub keys_moved: u64,
+    /// Estimated memory usage of those keys.
+    #[serde(default)]
+    pub bytes_moved: u64,
+    /// The plan's estimate of the keys to move, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys_est: Option<u64>,
+}
+
+/// A node that is not healthy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UnhealthyNode {
+    /// The node's `HOST:PORT`.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub address: Address,
+    /// What the node is doing.
+    pub status: NodeStatusView,
 }
 
 /// The execution of a plan.
@@ -82,6 +102,10 @@ pub struct RolloutView {
     pub state: RolloutState,
     /// What blocks or delays the rollout. After the rollout has ended, this is set only if it lost data.
     pub cause: Option<CauseView>,
+    /// While there is a `cause`, up to ten nodes that are not healthy now, most urgent first. Only in responses to
+    /// `GET`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unhealthy_nodes: Vec<UnhealthyNode>,
     /// The reason given with the pause, abort or rollback that is in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -248,7 +272,9 @@ impl ProgressBody {
     /// Counts actions and slots by state.
     #[must_use]
     pub fn new(body: &PlanBody, rollout: &Rollout) -> Self {
-        let mut progress = Self::default();
+        let keys_moved = rollout.migrated.keys;
+        let bytes_moved = rollout.migrated.bytes;
+        let mut progress = Self { keys_moved, bytes_moved, keys_est: body.summary.keys_est, ..Self::default() };
         for action in &body.actions {
             let slots = u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384");
             progress.actions_total += 1;

@@ -3,7 +3,7 @@
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{DriftKind, NodeRepair, PlanState, Role, RolloutState};
+use crate::domain::{Condition, DriftKind, Exposure, NodeRepair, PlanState, Role, RolloutState};
 
 fn one_of<const N: usize>(names: [&'static str; N]) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -41,6 +41,18 @@ pub fn node_repair() -> Object {
 #[must_use]
 pub fn drift_kind() -> Object {
     one_of(DriftKind::ALL.map(DriftKind::as_str))
+}
+
+/// The schema that lists the serialized values of [`Condition`].
+#[must_use]
+pub fn condition() -> Object {
+    one_of(Condition::ALL.map(Condition::as_str))
+}
+
+/// The schema that lists the serialized values of [`Exposure`].
+#[must_use]
+pub fn exposure() -> Object {
+    one_of([Exposure::NoReplica, Exposure::OneZone].map(Exposure::as_str))
 }
 
 /// The schema that lists the serialized values of [`RolloutState`].
@@ -199,3 +211,19 @@ pub struct WindowText(#[expect(dead_code, reason = "only used to generate the sc
 #[derive(ToSchema)]
 #[schema(pattern = "^sha256:[0-9a-f]{64}$")]
 pub struct DigestText(#[expect(dead_code, reason = "only used to generate the schema")] String);
+
+/// The load of a node, a shard or a cluster. Shards and clusters count their primaries, and have the largest lag of
+/// their replicas.
+#[derive(ToSchema)]
+pub struct LoadFigures {
+    /// Memory in use.
+    pub used_bytes: u64,
+    /// `maxmemory`. Omitted if it is not set.
+    pub max_bytes: Option<u64>,
+    /// Keys in all databases.
+    pub keys: u64,
+    /// Commands per second, including those of the controller.
+    pub ops_per_second: u64,
+    /// Bytes of the primary's replication stream that the replica has not applied. Omitted without a connected replica.
+    pub lag_bytes: Option<u64>,
+}

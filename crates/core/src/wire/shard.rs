@@ -4,8 +4,10 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{FieldError, PlanSummary, Revision, Text};
-use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option};
+use super::{FieldError, PlanSummary, Revision, ShardStatusView, Text};
+use crate::domain::{
+    Exposure, NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option,
+};
 
 /// A shard: one primary node and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +42,14 @@ pub struct ShardView {
     pub pinned: Vec<SlotRange>,
     /// Revision of the shard.
     pub revision: Revision,
+    /// Why one failure could take down all nodes of a shard that owns slots. Only in responses to `GET`, and not for
+    /// caches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(schema_with = schema::exposure))]
+    pub exposure: Option<Exposure>,
+    /// What the shard's servers are doing. Only in responses to `GET`, and only with the `redis` driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<ShardStatusView>,
 }
 
 /// Updates a shard. Omitted fields are unchanged.
@@ -117,6 +127,8 @@ impl ShardView {
             max_slots: shard.max_slots,
             pinned: shard.pinned.ranges(),
             revision: Revision(revision),
+            exposure: None,
+            status: None,
         }
     }
 }

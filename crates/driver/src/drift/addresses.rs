@@ -17,7 +17,7 @@ use crate::nodes::{NodesError, Survey};
 pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
     let is_absent = |node: &&Node| match survey.nodes.get(&node.id).map(|node| &node.report) {
         Some(Ok(report)) => !has_expected_id(&node.id, report),
-        None | Some(Err(NodesError::Loading(_) | NodesError::Unresponsive(_))) => false,
+        None | Some(Err(NodesError::Loading(_) | NodesError::Closed(_) | NodesError::Unresponsive(_))) => false,
         Some(Err(_)) => true,
     };
     // Accept address reports only from the nodes of shards that own slots. A node of an empty shard could be an

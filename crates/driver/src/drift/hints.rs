@@ -7,17 +7,13 @@ use slotkeeper_core::domain::{DriftKind, NodeId, Slot};
 /// The placeholder that is replaced with the affected node's address.
 pub const NODE: &str = "ADDRESS";
 
-/// The hint for a node that does not reply. It suggests waiting 15 s, the default `cluster-node-timeout`.
-pub const UNRESPONSIVE: &str = "the node accepts connections but does not reply, so it is hung or overloaded, or the \
-    network just failed; wait 15 s, then check its process and restart it if necessary";
-
 /// The hint for a replica whose primary is down and still owns slots.
 pub const LAST_COPY: &str = "keep this node, which may have the last copy of its primary's slots; start the primary, \
     or run CLUSTER FAILOVER FORCE at ADDRESS";
 
 /// The hint for a node that has no slots and was reset or joined another cluster.
-pub const DEPARTED: &str = "run `node remove ADDRESS`; to add it again, run CLUSTER RESET HARD on it, then run `node \
-    add ADDRESS` (with --replica-of for a replica)";
+pub const DEPARTED: &str = "run `node remove ADDRESS`; to add it again, run `node add ADDRESS` (with --replica-of for \
+    a replica)";
 
 /// The hint for a node that should own slots but was reset or joined another cluster.
 pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, then run `plan create --repair`; if \
@@ -91,6 +87,8 @@ pub const fn for_kind(kind: DriftKind) -> &'static str {
             "if the node moved, run `node set ADDRESS --host HOST --port PORT`; if it is permanently lost, run \
              `node drain --lost ADDRESS`, complete that plan, run `node remove ADDRESS`, and add the new server"
         }
+        // The hint follows from the node's condition.
+        DriftKind::UnhealthyNode => "",
         DriftKind::Failover => "no action needed: the topology is updated once a majority of the primaries agree",
         DriftKind::ReplicaElsewhere => {
             "run CLUSTER REPLICATE on the node with the ID of its recorded primary; to accept the change instead, \

@@ -17,7 +17,9 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Health, Role};
-use slotkeeper_core::domain::{Address, Drift, DriftKind, NodeId, NodeState, ShardId, Slot, SlotSet, Topology};
+use slotkeeper_core::domain::{
+    Address, Condition, Drift, DriftKind, NodeId, NodeState, ShardId, Slot, SlotSet, Topology,
+};
 
 pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
@@ -57,15 +59,14 @@ pub struct Failover {
 }
 
 /// Returns a predicate that tests whether a node is running, even if it is marked as lost. A node is running if it
-/// reports its own ID, denies access, is loading, or is connected to a primary.
+/// reports its own ID, turns the controller away, is loading, or is connected to a primary.
 pub fn runs<'a>(topology: &'a Topology, survey: &'a Survey) -> impl Fn(&NodeId) -> bool + 'a {
     let index = SurveyIndex::new(topology, survey);
     move |node| {
         survey.report(node).is_some_and(|report| has_expected_id(node, report))
-            || survey
-                .nodes
-                .get(node)
-                .is_some_and(|node| matches!(node.report, Err(NodesError::Denied(_) | NodesError::Loading(_))))
+            || survey.nodes.get(node).is_some_and(|node| {
+                matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_) | NodesError::Loading(_)))
+            })
             || !index.connected_primaries(node).is_empty()
     }
 }
@@ -79,6 +80,7 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
     found.extend(open::on_primaries(&index, expected_changes));
     found.extend(open::on_replicas(&index, expected_changes));
     found.extend(unreachable_nodes(&index));
+    found.extend(duplicates(&index));
     found.extend(addresses::stale_addresses(&index));
     found.extend(roles(&index, expected_changes));
     found.extend(membership(&index, expected_changes));
@@ -172,7 +174,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                 (DriftKind::OtherNode, format!("{} reports node ID {}, expected {id}", node.address, me.id))
             }
             Ok(None) => (DriftKind::OtherNode, format!("{} does not report its node ID", node.address)),
-            Err(reason) => (DriftKind::Unreachable, format!("{}: {reason}", node.address)),
+            Err(reason) => (DriftKind::Unreachable, name_node(&node.address, &reason.to_string())),
         };
         if index.is_lost(id) {
             // The operator already knows about a node that is marked as lost, so report it only while it owns slots.
@@ -192,7 +194,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         let mut drift = node_drift(id, kind, message);
         let peers = index.connected_primaries(id);
         let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
-        let is_denied = matches!(node.report, Err(NodesError::Denied(_)));
+        let is_denied = matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_)));
         if is_reset || peers.is_empty() && !is_denied {
             drift.slots = index.unavailable_slots(id);
             drift.message += &describe_outage(index, id, drift.slots.len());
@@ -209,27 +211,73 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             )
             .into();
         } else if let Err(error) = &node.report {
-            drift.hint = match error {
-                NodesError::Unresponsive(_) => hints::UNRESPONSIVE.into(),
-                _ if !peers.is_empty() => format!(
-                    "the node is running and connected to {}; check the controller's password, ACL user and network \
-                     access",
+            drift.hint = match error.condition() {
+                Condition::Unreachable if !peers.is_empty() => format!(
+                    "the node is still connected to {}; if this lasts, check the controller's network access to it",
                     index.names(&peers)
                 )
                 .into(),
-                NodesError::Loading(_) => "the node is running; wait until it has loaded its data".into(),
-                NodesError::Denied(_) => "the node is running; check the controller's password and ACL user".into(),
                 // Most primaries are unreachable, so the nodes may all have changed their addresses.
-                _ if 2 * index.primaries().count() < index.topology.shards.len() => {
+                Condition::Unreachable if 2 * index.primaries().count() < index.topology.shards.len() => {
                     format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", hints::for_kind(kind))
                         .into()
                 }
-                NodesError::Refused(_) | NodesError::Unavailable(_) => hints::for_kind(kind).into(),
+                Condition::Unreachable => hints::for_kind(kind).into(),
+                other => other.hint().unwrap_or_default().into(),
             };
         }
         found.push(drift);
     }
     found
+}
+
+/// Puts the node's address in front of `detail`, unless that begins with it.
+fn name_node(address: &Address, detail: &str) -> String {
+    let address = address.to_string();
+    if detail.starts_with(&address) { detail.to_owned() } else { format!("{address}: {detail}") }
+}
+
+/// Finds nodes whose ID a second server has.
+fn duplicates(index: &SurveyIndex<'_>) -> Vec<Drift> {
+    let found = index.survey.reports().filter_map(|(id, report)| {
+        let message =
+            format!("{} and {} are both running as node {id}", index.name(id), report.facts.duplicate.as_ref()?);
+        Some(Drift {
+            node: Some(id.clone()),
+            shard: index.shard_of(id).cloned(),
+            hint: Condition::WrongIdentity.hint()?.into(),
+            ..new_drift(DriftKind::OtherNode, message)
+        })
+    });
+    found.collect()
+}
+
+/// Returns an item for each node that replies but is not healthy, unless `found` explains that. A replica that is only
+/// synchronizing needs nothing, and is left out.
+#[must_use]
+pub fn unhealthy_nodes(topology: &Topology, survey: &Survey, found: &[Drift]) -> Vec<Drift> {
+    let absent: BTreeSet<&NodeId> =
+        found.iter().filter(|drift| is_node_absent(drift.kind)).filter_map(|drift| drift.node.as_ref()).collect();
+    let mut unhealthy = Vec::new();
+    for shard in &topology.shards {
+        let is_expected = |condition| match condition {
+            Condition::ReplicationDown => absent.contains(&shard.primary.id),
+            other => other == Condition::Synchronizing,
+        };
+        let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
+        for node in nodes.filter(|node| node.state != NodeState::Lost && !absent.contains(&node.id)) {
+            let diagnosis = survey.report(&node.id).and_then(|report| report.facts.diagnosis.as_ref());
+            let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(diagnosis.condition)) else { continue };
+            unhealthy.push(Drift {
+                node: Some(node.id.clone()),
+                shard: Some(shard.id.clone()),
+                hint: diagnosis.condition.hint().unwrap_or_default().into(),
+                ..new_drift(DriftKind::UnhealthyNode, name_node(&node.into(), &diagnosis.detail))
+            });
+        }
+    }
+    unhealthy.sort_by_cached_key(|drift| drift.node.as_ref().map(|node| survey.nodes[node].condition()));
+    unhealthy
 }
 
 /// Returns a message suffix that describes the outage caused by a missing primary, whose `slots` slots are unavailable.

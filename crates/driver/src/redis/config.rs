@@ -87,6 +87,8 @@ pub struct ActionTimeouts {
     /// How long a server's atomic migration task may stay in one state that is normally brief before the attempt
     /// fails. The default exceeds the servers' own `repl-timeout` of one minute.
     pub task_stall: Duration,
+    /// How long a Valkey source may keep a task waiting for its snapshot although it has no child process.
+    pub fork: Duration,
     /// How long an atomic migration task may send data or wait for another task. A transfer is sized to take seconds.
     pub transfer: Duration,
     /// How long an atomic migration task may continue after the rollout starts to abort or roll back.
@@ -100,6 +102,7 @@ impl Default for ActionTimeouts {
         Self {
             stall: Duration::from_secs(25),
             task_stall: Duration::from_secs(90),
+            fork: Duration::from_secs(10),
             transfer: Duration::from_secs(30 * 60),
             abort_grace: Duration::from_secs(10),
             retry_delay: Duration::from_millis(500),

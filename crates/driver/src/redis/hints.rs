@@ -2,7 +2,7 @@
 //! rollout afterwards.
 
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{CheckName, Node, NodeId, Slot, ranges_of};
+use slotkeeper_core::domain::{CheckName, Condition, Node, NodeId, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
 
 use super::conn::error::{ConnectionError, ErrorReply};
@@ -44,9 +44,8 @@ pub(crate) fn big_key() -> Hint {
 
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
     match error {
-        ConnectionError::Unreachable { .. } | ConnectionError::Lost { .. } | ConnectionError::Timeout { .. } => {
-            unreachable_node()
-        }
+        ConnectionError::Unreachable { .. } | ConnectionError::Lost { .. } => unreachable_node(),
+        ConnectionError::Timeout { .. } => for_condition(Condition::Busy),
         ConnectionError::Denied { table, .. } => Hint::fix(format!(
             "check the credentials in {table} and grant the permissions listed by the acl-permissions check"
         )),
@@ -75,13 +74,17 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
     } else if mentions("DUMP payload version") {
         Hint::fix("upgrade the target, which cannot read the source's DUMP format")
     } else if mentions("LOADING") {
-        Hint::fix("wait until the node has loaded its data")
+        for_condition(Condition::Loading)
     } else if reply.code() == "IOERR" && mentions("connecting") {
         // An error while reading or writing can also mean that the target is busy or has rejected a key.
         Hint::fix("check that the servers can reach each other")
     } else {
-        Hint::default()
+        for_condition(reply.condition())
     }
+}
+
+fn for_condition(condition: Condition) -> Hint {
+    condition.hint().map(Hint::fix).unwrap_or_default()
 }
 
 /// Returns the hint for an unexpected slot state. `owner` is the primary that owns `slot` according to the slot table.

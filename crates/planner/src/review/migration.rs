@@ -64,7 +64,7 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Check> {
         ServerVersion::parse(&node.server, &node.version).is_some_and(ServerVersion::has_slot_loss_bug)
     };
     let affected: Vec<&str> = facts.nodes.values().filter(is_affected).map(|node| node.address.as_str()).collect();
-    if affected.is_empty() {
+    if affected.is_empty() || body.actions.iter().all(|action| action.kind.touched() == 0) {
         return None;
     }
     let text = format!("{}: {}", format_list(affected.into_iter()), ServerVersion::SLOT_LOSS_WARNING);

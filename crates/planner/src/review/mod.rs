@@ -4,13 +4,14 @@ pub(super) mod facts;
 mod migration;
 pub(super) mod preflight;
 mod redundancy;
+pub(super) mod standing;
 mod statistics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Check, CheckName, DriftKind, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody,
-    Shard, ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
+    ActionId, ActionKind, Check, CheckName, DriftKind, DriverKind, Exposure, Goal, Limits, Node, NodeId, PlacedShard,
+    PlanBody, Shard, ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
 };
 
 use self::facts::Facts;
@@ -70,9 +71,8 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
         windows(review),
         off_balance(review),
         unreached(review),
-        redundancy::single_node(review),
-        redundancy::one_zone(review),
-        large_move(review),
+        redundancy::added_exposure(review, Exposure::NoReplica),
+        redundancy::added_exposure(review, Exposure::OneZone),
         open_slots(review),
         repairs(review),
         one_way(review),
@@ -390,11 +390,6 @@ fn off_balance(review: &ReviewInput<'_>) -> Option<Check> {
 fn unreached(review: &ReviewInput<'_>) -> Option<Check> {
     let load = review.body.figures.load.as_ref()?;
     load.unreached.as_ref().map(|reason| Check::warn(CheckName::NotReached, reason.clone()))
-}
-
-fn large_move(review: &ReviewInput<'_>) -> Option<Check> {
-    let slots = review.body.summary.slots;
-    (slots > 8192).then(|| Check::warn(CheckName::LargeMove, format!("{slots} of 16384 slots move: more than half")))
 }
 
 pub(super) fn format_list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {

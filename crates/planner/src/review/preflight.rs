@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Drift, DriftKind, Durability,
-    MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, ServerVersion, Shard, ShardId, Slot, max_safe_key_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift, DriftKind,
+    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, ServerVersion, Shard, ShardId, Slot,
+    max_safe_key_bytes,
 };
 
 use super::facts::Facts;
@@ -12,7 +13,7 @@ use super::format_list;
 use super::migration;
 
 /// The replication lag above which a warning is raised.
-const LAG_MAX_BYTES: u64 = 16 << 20;
+pub(super) const LAG_MAX_BYTES: u64 = 16 << 20;
 /// Warn if `cluster-node-timeout` is below this value, because a blocking `MIGRATE` could then trigger a failover.
 const NODE_TIMEOUT_MIN_MS: u64 = 2_000;
 /// The oldest supported server version.
@@ -39,12 +40,9 @@ pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &B
 /// Runs all preflight checks.
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
     let participants = Participants::of(body, shards, facts);
-    let mut findings = vec![
-        reachable(shards, facts),
-        agreement(body, shards, facts),
-        durability(&participants),
-        permissions(&participants),
-    ];
+    let mut findings =
+        vec![reachable(&participants, shards, facts), agreement(body, shards, facts), permissions(&participants)];
+    findings.extend(writable(&participants, body, facts));
     findings.extend(less_durable(&participants, body, facts));
     findings.extend(server_settings(&participants, body, facts));
     findings.extend(alive(body, shards, facts));
@@ -57,7 +55,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(memory(&participants, body, facts));
     findings.extend(stray_keys(&participants, facts));
     findings.extend(replica_migration(&participants, body, facts));
-    findings.extend(node_timeout(&participants));
+    findings.extend(node_timeout(&participants).filter(|_| body.summary.slots > 0));
     findings.extend(unsampled(facts));
     findings.extend(abort(body));
     findings
@@ -83,7 +81,7 @@ impl<'a> Participants<'a> {
         let shards: BTreeMap<&ShardId, &Shard> = shards.iter().map(|shard| (&shard.id, shard)).collect();
         let primary = |id: &ShardId| {
             let node = facts.nodes.get(&shards.get(id)?.primary)?;
-            node.unreachable.is_none().then_some(node)
+            node.outage().is_none().then_some(node)
         };
         let mut sources = BTreeMap::new();
         let mut targets = BTreeMap::new();
@@ -110,24 +108,48 @@ impl<'a> Participants<'a> {
     }
 }
 
-/// Fails for unreachable primaries and warns about unreachable replicas.
-fn reachable(shards: &[Shard], facts: &Facts) -> Check {
-    let unreachable = |node: &slotkeeper_core::domain::NodeId| {
+/// Fails for unavailable primaries, and warns about unavailable replicas of the shards that the plan involves.
+fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -> Check {
+    let outage = |node: &NodeId| {
         let node = facts.nodes.get(node).filter(|node| !node.lost)?;
-        node.unreachable.as_ref().map(|reason| format!("{} ({reason})", node.address))
+        Some((node, node.outage()?))
     };
-    let primaries: Vec<String> = shards.iter().filter_map(|shard| unreachable(&shard.primary)).collect();
-    let replicas: Vec<String> = shards.iter().flat_map(|shard| &shard.replicas).filter_map(unreachable).collect();
-    let names = |nodes: &[String]| format_list(nodes.iter().map(String::as_str));
+    let primaries: Vec<_> = shards.iter().filter_map(|shard| outage(&shard.primary)).collect();
+    let involved = participants.all();
+    let replicas = shards.iter().filter(|shard| involved.contains_key(&shard.id)).flat_map(|shard| &shard.replicas);
+    let replicas: Vec<_> = replicas.filter_map(outage).collect();
+    let names = |nodes: &[(&NodeFacts, &Diagnosis)]| {
+        let names: Vec<String> = nodes.iter().map(|(node, outage)| format!("{} ({outage})", node.address)).collect();
+        format_list(names.iter().map(String::as_str))
+    };
     match (primaries.as_slice(), replicas.as_slice()) {
-        ([], []) => Check::ok(CheckName::Reachable, "every node is reachable"),
-        ([], _) => Check::warn(CheckName::Reachable, format!("unreachable replicas: {}", names(&replicas))),
-        _ => {
-            let hint = "run `cluster check`; once they are reachable, run `plan refresh`, or start the plan again if \
-                it is approved";
-            Check::fail(CheckName::Reachable, format!("unreachable primaries: {}: {hint}", names(&primaries)))
+        ([], []) => Check::ok(CheckName::Reachable, "every node that the plan needs is reachable"),
+        ([], _) => Check::warn(CheckName::Reachable, format!("unavailable replicas: {}", names(&replicas))),
+        ([(_, first), ..], _) => {
+            let fix = first.condition.hint().unwrap_or("run `cluster check`");
+            let retry = "then run `plan refresh`, or start the plan again if it is approved";
+            Check::fail(CheckName::Reachable, format!("unavailable primaries: {}: {fix}; {retry}", names(&primaries)))
         }
     }
+}
+
+/// Fails if keys must move from or to a primary that rejects all writes. `MIGRATE` is a write on both servers.
+fn writable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let mut shards = BTreeSet::new();
+    for action in &body.actions {
+        if let ActionKind::MoveSlots { from, to, ranges } = &action.kind
+            && facts.sample.keys_in(ranges.iter().flat_map(|range| range.slots())) != Some(0)
+        {
+            shards.extend([from, to]);
+        }
+    }
+    let nodes = participants.all().into_iter().filter(|(id, _)| shards.contains(id)).map(|(_, node)| node);
+    let messages = nodes.filter_map(|node| {
+        let diagnosis = node.diagnosis.as_ref().filter(|diagnosis| diagnosis.condition == Condition::RefusingWrites)?;
+        Some(format!("{} rejects writes: {}", node.address, diagnosis.detail))
+    });
+    let messages: Vec<String> = messages.collect();
+    (!messages.is_empty()).then(|| Check::fail(CheckName::Writable, summarize(&messages)))
 }
 
 /// Fails if a node that is marked as lost is running, because the plan would discard recoverable keys.
@@ -183,7 +205,7 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
 }
 
 /// Joins the first few messages and counts the rest.
-fn summarize(messages: &[String]) -> String {
+pub(super) fn summarize(messages: &[String]) -> String {
     let more = messages.len().saturating_sub(MESSAGES_MAX);
     let more = if more > 0 { format!("; and {more} more") } else { String::new() };
     messages[..messages.len().min(MESSAGES_MAX)].join("; ") + &more
@@ -196,10 +218,10 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
         shards.iter().find(|shard| shard.primary == *from && shard.replicas.contains(to))?;
         let from = facts.nodes.get(from)?;
         let to = facts.nodes.get(to)?;
-        let reason = match &to.unreachable {
-            Some(reason) => format!("is unreachable ({reason})"),
+        let reason = match to.outage() {
+            Some(outage) => format!("is unavailable ({outage})"),
             None if to.link_up.is_none() => "is not a replica".to_owned(),
-            None if !from.lost && from.unreachable.is_none() && to.link_up != Some(true) => {
+            None if !from.lost && from.outage().is_none() && to.link_up != Some(true) => {
                 "has no replication link".to_owned()
             }
             None => return None,
@@ -272,17 +294,6 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
     Check::fail(name, summarize(&messages) + more)
 }
 
-fn durability(participants: &Participants<'_>) -> Check {
-    let participants = participants.all();
-    let lossy = participants.values().filter(|node| node.durability != Durability::Always);
-    let names: Vec<String> = lossy.map(|node| format!("{} ({})", node.address, node.durability.as_str())).collect();
-    if names.is_empty() {
-        return Check::ok(CheckName::Durability, "acknowledged writes survive a crash (appendfsync always)");
-    }
-    let text = format!("a crash can lose writes: {}", format_list(names.iter().map(String::as_str)));
-    Check::warn(CheckName::Durability, text)
-}
-
 /// Requires an acknowledgement if keys move to a shard that protects them less than their source does, or whose
 /// replicas cannot confirm them.
 fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
@@ -290,7 +301,7 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
         let ids = participants.shards.get(id).map_or(&[][..], |shard| &shard.replicas);
         ids.iter().filter_map(|id| facts.nodes.get(id)).filter(|node| !node.lost)
     };
-    let has_replica = |id: &ShardId| replicas(id).any(|node| node.unreachable.is_none());
+    let has_replica = |id: &ShardId| replicas(id).any(|node| node.outage().is_none());
     let gains_replica = |id: &ShardId| {
         body.actions.iter().any(|action| matches!(&action.kind, ActionKind::SetReplicaOf { shard, .. } if shard == id))
     };
@@ -329,7 +340,7 @@ fn server_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Fac
         let (Some(source), Some(shard)) = (participants.sources.get(from), participants.shards.get(to)) else {
             continue;
         };
-        for node in shard.nodes().filter_map(|id| facts.nodes.get(id)).filter(|node| node.unreachable.is_none()) {
+        for node in shard.nodes().filter_map(|id| facts.nodes.get(id)).filter(|node| node.outage().is_none()) {
             let mut differences = node.compare_with(source);
             differences.retain(|difference| seen.insert((&node.address, difference.clone())));
             if !differences.is_empty() {
@@ -411,10 +422,12 @@ fn replica_lag(participants: &Participants<'_>, facts: &Facts) -> Option<Check> 
     for (id, primary) in participants.all() {
         let replicas = participants.shards.get(id).into_iter().flat_map(|shard| &shard.replicas);
         for node in
-            replicas.filter_map(|node| facts.nodes.get(node)).filter(|node| node.unreachable.is_none() && !node.lost)
+            replicas.filter_map(|node| facts.nodes.get(node)).filter(|node| node.outage().is_none() && !node.lost)
         {
             let lag = primary.offset.saturating_sub(node.offset);
-            if node.link_up == Some(false) {
+            if node.diagnosis.as_ref().is_some_and(|diagnosis| diagnosis.condition == Condition::Synchronizing) {
+                behind.push(format!("{} is still synchronizing", node.address));
+            } else if node.link_up == Some(false) {
                 behind.push(format!("{} has no link to its primary", node.address));
             } else if lag > LAG_MAX_BYTES {
                 behind.push(format!("{} is {} MiB behind (limit {})", node.address, lag >> 20, LAG_MAX_BYTES >> 20));
@@ -524,7 +537,7 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
     })
 }
 
-/// Warns if Redis would automatically turn a drained primary into a replica of the node that takes its last slot.
+/// Tells the reviewer if Redis will automatically turn a drained primary into a replica of the node that takes its last slot.
 fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the
@@ -532,7 +545,7 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
     let emptied = body.shards.iter().filter(|change| (change.before > 0 || repairs) && change.after == 0);
     let migrates = |node: &&NodeFacts| node.replica_migration != Some(false);
     let primary =
-        |id: &ShardId| facts.nodes.get(&participants.shards.get(id)?.primary).filter(|node| node.unreachable.is_none());
+        |id: &ShardId| facts.nodes.get(&participants.shards.get(id)?.primary).filter(|node| node.outage().is_none());
     let nodes = emptied.filter_map(|change| primary(&change.id)).filter(migrates);
     let names: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
@@ -541,7 +554,7 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
             "{names} will become a replica of another shard once empty; remove it afterwards, or prevent this with \
              `CONFIG SET cluster-allow-replica-migration no` on that node only"
         );
-        Check::warn(CheckName::ReplicaMigration, text)
+        Check::ok(CheckName::ReplicaMigration, text)
     })
 }
 

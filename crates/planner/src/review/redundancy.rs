@@ -1,45 +1,50 @@
-//! Checks the redundancy of each shard after the plan.
+//! Finds shards that the plan exposes to a single failure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ActionKind, Check, CheckName, NodeId, NodeState, Shard, ShardId};
+use slotkeeper_core::domain::{ActionKind, Check, CheckName, Exposure, NodeId, NodeState, Shard, ShardChange, ShardId};
 
 use super::{ReviewInput, format_list};
 
-pub(super) fn single_node(review: &ReviewInput<'_>) -> Option<Check> {
-    if !review.driver.capabilities().moves_data {
+/// Warns about shards that have `exposure` only after the plan. A shard that gets its first slots counts unless every
+/// shard with slots is exposed in that way already.
+pub(super) fn added_exposure(review: &ReviewInput<'_>, exposure: Exposure) -> Option<Check> {
+    if exposure == Exposure::NoReplica && !review.driver.capabilities().moves_data {
         return None;
     }
-    let single = serving(review).filter(|shard| active(review, shard).len() < 2);
-    let names: Vec<&str> = single.map(|shard| shard.id.as_str()).collect();
-    (!names.is_empty()).then(|| {
-        let text = format!("no replica could take over the slots of {}", format_list(names.iter().copied()));
-        Check::warn(CheckName::SingleNodeShard, text)
-    })
-}
-
-pub(super) fn one_zone(review: &ReviewInput<'_>) -> Option<Check> {
-    let exposed = serving(review).filter(|shard| {
-        let nodes = active(review, shard);
-        let zones: BTreeSet<_> = nodes.iter().map(|id| review.nodes.get(*id)?.zone.as_ref()).collect();
-        nodes.len() > 1 && zones.len() == 1 && zones.first().is_some_and(Option::is_some)
+    let classify = |nodes: Vec<&NodeId>| Exposure::of(nodes.into_iter().map(|id| review.nodes.get(id)?.zone.as_ref()));
+    let is_lost = |id: &NodeId| review.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
+    // A shard without a replica is in one zone too.
+    let was_exposed = |shard: &Shard| {
+        let before = classify(shard.nodes().filter(|id| !is_lost(id)).collect());
+        before == Some(exposure) || before == Some(Exposure::NoReplica)
+    };
+    let is_usual = changes(review).filter(|(change, _)| change.before > 0).all(|(_, shard)| was_exposed(shard));
+    // With live nodes, `less-durable` reports a new shard without a replica.
+    let ignores_new = is_usual || exposure == Exposure::NoReplica && review.facts.is_some();
+    let exposed = changes(review).filter(|(change, shard)| {
+        let is_known = if change.before == 0 { ignores_new } else { was_exposed(shard) };
+        change.after > 0 && !is_known && classify(active(review, shard)) == Some(exposure)
     });
-    let names: Vec<&str> = exposed.map(|shard| shard.id.as_str()).collect();
-    (!names.is_empty()).then(|| {
-        Check::warn(
-            CheckName::ZoneSingle,
-            format!("all nodes of {} are in one zone", format_list(names.iter().copied())),
-        )
+    describe(exposure, &exposed.map(|(_, shard)| shard.id.as_str()).collect::<Vec<_>>())
+}
+
+/// Returns the warning about the shards with these `names`, unless there are none.
+pub(super) fn describe(exposure: Exposure, names: &[&str]) -> Option<Check> {
+    let list = format_list(names.iter().copied());
+    (!names.is_empty()).then(|| match exposure {
+        Exposure::NoReplica => {
+            Check::warn(CheckName::SingleNodeShard, format!("no replica could take over the slots of {list}"))
+        }
+        Exposure::OneZone => Check::warn(CheckName::ZoneSingle, format!("all nodes of {list} are in one zone")),
     })
 }
 
-/// Shards that own slots when the plan is done.
-fn serving<'a>(review: &ReviewInput<'a>) -> impl Iterator<Item = &'a Shard> {
+fn changes<'a>(review: &ReviewInput<'a>) -> impl Iterator<Item = (&'a ShardChange, &'a Shard)> {
     let shards = review.input.shards;
-    let changes = &review.body.shards;
-    changes.iter().filter(|change| change.after > 0).filter_map(|change| {
+    review.body.shards.iter().filter_map(|change| {
         let index = shards.binary_search_by(|shard| shard.id.cmp(&change.id)).ok()?;
-        Some(&shards[index])
+        Some((change, &shards[index]))
     })
 }
 

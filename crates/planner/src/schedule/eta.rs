@@ -1,14 +1,27 @@
-//! Estimates rollout duration from the rate limits.
+//! Estimates rollout duration from the rate limits and the amount of data.
+
+use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{ActionKind, DriverKind, Limits, PlanBody};
 
 /// The assumed maximum overhead of committing one wave of actions. Added per wave to the upper duration estimate.
 const WAVE_MS_MAX: u64 = 100;
 
-/// Returns the minimum and maximum rollout duration in seconds, based on the slower of the slot and byte rate limits.
+/// How long one server takes to send or receive data.
+struct Speed {
+    us_per_slot: u64,
+    keys_per_ms: u64,
+    bytes_per_ms: u64,
+}
+
+/// Rounded from `docs/benchmarks.md`: atomic migration on an idle cluster, and classic migration under client load.
+const FAST: Speed = Speed { us_per_slot: 100, keys_per_ms: 500, bytes_per_ms: 1_000_000 };
+const SLOW: Speed = Speed { us_per_slot: 2_000, keys_per_ms: 20, bytes_per_ms: 20_000 };
+
+/// Returns the minimum and maximum rollout duration in seconds. Each is the longest time that the slot rate limit, the
+/// byte rate limit or, with the `redis` driver, the speed of the busiest server allows.
 ///
-/// Returns `None` if no rate limit applies, or if the plan repairs slots or resynchronizes replicas, whose duration the
-/// limits do not determine.
+/// Returns `None` if none of these is known, or if the plan repairs slots or resynchronizes replicas.
 #[must_use]
 pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<(u64, u64)> {
     if body.is_unpaced(driver) {
@@ -31,9 +44,27 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     let by_slots = limits.slots_per_second.map(|rate| slots.div_ceil(rate.into()));
     let bytes_per_second = limits.bytes_per_second.filter(|_| driver.capabilities().counts_bytes);
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));
-    let shortest = by_slots.max(by_bytes)?;
+    let by_speed = |speed| migration_seconds(body, speed).filter(|_| driver.capabilities().counts_bytes);
+    let shortest = by_slots.max(by_bytes).max(by_speed(&FAST))?;
     let more_ms = limits.overlap_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
-    Some((shortest, shortest + more_ms.div_ceil(1000)))
+    Some((shortest, shortest.max(by_speed(&SLOW).unwrap_or(0)) + more_ms.div_ceil(1000)))
+}
+
+/// Returns the time that the shard with the most moved slots needs, if every moved slot has the average size.
+fn migration_seconds(body: &PlanBody, speed: &Speed) -> Option<u64> {
+    let mut slots_by_shard = BTreeMap::new();
+    for action in &body.actions {
+        if let ActionKind::MoveSlots { from, to, .. } = &action.kind {
+            for shard in [from, to] {
+                *slots_by_shard.entry(shard).or_insert(0) += action.kind.slots() as u64;
+            }
+        }
+    }
+    let busiest = slots_by_shard.into_values().max()?;
+    let summary = &body.summary;
+    let data_ms = summary.keys_est? / speed.keys_per_ms + summary.bytes_est.unwrap_or(0) / speed.bytes_per_ms;
+    let share_ms = data_ms.saturating_mul(busiest) / u64::from(summary.slots.max(1));
+    Some((share_ms + busiest * speed.us_per_slot / 1000).div_ceil(1000))
 }
 
 #[cfg(test)]
@@ -68,6 +99,27 @@ mod tests {
             ActionKind::Promote { shard: "a".parse().unwrap(), from: "p".parse().unwrap(), to: "r".parse().unwrap() };
         let by_driver = |kind| [DriverKind::Flip, DriverKind::Redis].map(|driver| has_estimate(kind, driver));
         assert_eq!([&repair, &copy, &promotion].map(by_driver), [[false, false], [true, false], [true, true]]);
+    }
+
+    #[test]
+    fn eta_without_limits_follows_the_busiest_server() {
+        let eta = |targets: [&str; 2]| {
+            let action = |(id, from, to, range): (u32, &str, &str, &str)| Action {
+                id: ActionId(id),
+                kind: ActionKind::MoveSlots {
+                    from: from.parse().unwrap(),
+                    to: to.parse().unwrap(),
+                    ranges: vec![range.parse().unwrap()],
+                },
+            };
+            let actions = [(1, "a", targets[0], "0-2499"), (2, "b", targets[1], "2500-4999")].map(action).into();
+            let mut body = PlanBody { actions, ..body(Some(2_000_000_000)) };
+            body.summary.keys_est = Some(10_000_000);
+            eta_seconds(&body, &DriverKind::Redis.default_limits(), DriverKind::Redis)
+        };
+        // Fast: 20 s for the keys, 2 s for the bytes and 0.5 s for the slots. Slow: 500 s, 100 s, 10 s, and 1 s for waves.
+        assert_eq!(eta(["c", "c"]), Some((23, 611)));
+        assert_eq!(eta(["c", "d"]), Some((12, 306)));
     }
 
     #[test]

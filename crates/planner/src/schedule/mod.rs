@@ -81,6 +81,7 @@ pub(crate) fn body_from_steps(
         before: indexed.counts[i],
         after: desired.targets[i],
         bounds: shard.into(),
+        memory: None,
     };
     let certificate = Certificate {
         surplus: bound.surplus,

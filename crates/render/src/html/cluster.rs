@@ -1,24 +1,31 @@
 //! The overview and the cluster page.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    DriftKind, Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology,
-    TopologyShard,
+    DriftKind, Exposure, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardId,
+    ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
+use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
-    ClusterHealthView, ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, RolloutAction,
-    WhoAmI,
+    ClusterHealthView, ClusterView, DriftItem, DriftView, KeySlotView, LoadHistoryView, MemberRole, MemberView,
+    NodeView, PlanItem, RolloutAction, ShardView, Timestamp, WhoAmI,
 };
 
 use super::form::{Button, Buttons};
+use super::hint::hint;
+use super::load::{LoadCharts, meter};
 use super::slot_map::SlotMap;
 use super::text::{Markup, Number, ToHtml, Words};
-use super::{Form, Shards, review_path};
+use super::{Form, Shards, node, review_path};
+use crate::format::si;
 use crate::short_ids::ShortIds;
 
+/// The cluster page lists this many problems unless the user asks for all.
+const PROBLEMS_SHOWN: usize = 5;
 const PLANS_SHOWN: usize = 4;
 
 /// The result of querying a cluster's nodes.
@@ -28,14 +35,22 @@ pub enum Health {
     Unmonitored,
     /// The node query has not finished or has failed. The string explains which, for display.
     Unknown(String),
-    Checked(Arc<[DriftItem]>),
+    Checked(Arc<DriftView>),
     /// The results of a cache cluster's health checks.
     Probed(ClusterHealthView),
 }
 
 impl Health {
     fn drift(&self) -> &[DriftItem] {
-        if let Self::Checked(drift) = self { drift } else { &[] }
+        if let Self::Checked(view) = self { &view.drift } else { &[] }
+    }
+
+    fn warnings(&self) -> &[CheckView] {
+        if let Self::Checked(view) = self { &view.warnings } else { &[] }
+    }
+
+    fn has_unhealthy_node(&self) -> bool {
+        self.drift().iter().any(|item| item.condition.is_some())
     }
 
     fn problems(&self) -> &[String] {
@@ -46,7 +61,8 @@ impl Health {
         match self {
             Self::Unmonitored => "not monitored",
             Self::Unknown(_) => "unknown",
-            Self::Checked(drift) if drift.is_empty() => "healthy",
+            Self::Checked(view) if view.drift.is_empty() => "healthy",
+            Self::Checked(_) if self.has_unhealthy_node() => "unhealthy",
             Self::Checked(_) => "drift",
             Self::Probed(health) => health.status.as_str(),
         }
@@ -69,6 +85,7 @@ struct Item {
     title: String,
     detail: String,
     href: String,
+    created_at: Option<Timestamp>,
 }
 
 impl ClusterSummary {
@@ -82,14 +99,17 @@ impl ClusterSummary {
         let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
         Item {
             state: plan.rollout_state.map_or(plan.state.as_str(), RolloutState::as_str),
-            title: if plan.reason.trim().is_empty() { format!("Plan {}", plan.id) } else { plan.reason.clone() },
+            title: plan.title.clone(),
             detail: format!(
-                "{} · {} · {} · by {}",
+                "{}{}{} · {} · {} · by {}",
+                plan.reason.trim(),
+                if plan.reason.trim().is_empty() { "" } else { " · " },
                 self.cluster.name,
                 plan.id,
                 plan.slots.counted("slot"),
                 plan.author
             ),
+            created_at: Some(plan.created_at),
             href: review_path(&self.cluster.name, &plan.id) + page,
         }
     }
@@ -124,13 +144,17 @@ impl Overview {
             }
             let (title, detail) = match (&summary.health, summary.health.drift().first()) {
                 (Health::Unknown(reason), _) => (format!("The node health of {name} is unknown"), reason.sentence()),
+                (health, Some(drift)) if health.has_unhealthy_node() => {
+                    (format!("Unhealthy nodes in {name}"), drift.message.sentence())
+                }
                 (_, Some(drift)) => (format!("Topology drift in {name}"), drift.message.sentence()),
                 (Health::Probed(health), _) if !health.problems.is_empty() => {
                     (format!("Health checks fail in {name}"), health.problems[0].sentence())
                 }
                 _ => continue,
             };
-            items.push(Item { state: summary.health.state(), title, detail, href: format!("/ui/clusters/{name}") });
+            let href = format!("/ui/clusters/{name}");
+            items.push(Item { state: summary.health.state(), title, detail, href, created_at: None });
         }
         for item in &mut items {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
@@ -148,6 +172,9 @@ pub struct ClusterPage<'a> {
     pub topology: &'a Topology,
     /// The state and health of each node, which the topology omits.
     pub node_views: BTreeMap<NodeId, NodeView>,
+    pub shard_views: BTreeMap<ShardId, ShardView>,
+    pub history: LoadHistoryView,
+    pub now: Instant,
     pub shards: Shards<'a>,
     pub lookup: Option<KeySlotView>,
     pub user: &'a WhoAmI,
@@ -162,6 +189,11 @@ struct Row<'a> {
     target: u32,
     ranges: Vec<SlotRange>,
     bar: Markup,
+    exposure: Option<&'static str>,
+    /// The cells for memory, keys, operations and lag, if they are known.
+    load: Option<[Markup; 4]>,
+    /// A node that has been drained and can be removed.
+    removable: Option<&'a Node>,
 }
 
 impl<'a> ClusterPage<'a> {
@@ -184,26 +216,55 @@ impl<'a> ClusterPage<'a> {
         SlotMap::new("Slot owners", &cells, &self.shards)
     }
 
+    fn is_polled(&self) -> bool {
+        self.shard_views.values().any(|shard| shard.status.is_some())
+    }
+
+    fn load_of(&self, shard: &ShardId) -> Option<LoadFigures> {
+        self.shard_views.get(shard)?.status?.load
+    }
+
+    fn charts(&self) -> LoadCharts {
+        let counted = self.shard_views.values().filter(|shard| shard.slots > 0 || self.load_of(&shard.id).is_some());
+        let loads: Option<Vec<LoadFigures>> = counted.map(|shard| self.load_of(&shard.id)).collect();
+        LoadCharts::new(loads.and_then(LoadFigures::total), &self.history, self.now)
+    }
+
+    fn problems(&self) -> &[DriftItem] {
+        let all = self.summary.health.drift();
+        if self.form.text("all").is_some() { all } else { &all[..all.len().min(PROBLEMS_SHOWN)] }
+    }
+
+    /// Returns the button that proposes a repair, unless all problems are conditions of single nodes.
+    fn repair_button(&self) -> Option<Buttons> {
+        let button = Button::new("repair", "Propose repair", "").require(self.user, Permission::Operate);
+        let is_drift = |item: &DriftItem| !matches!(item.kind, DriftKind::Unreachable | DriftKind::UnhealthyNode);
+        self.summary.health.drift().iter().any(is_drift).then(|| Buttons { buttons: vec![button] })
+    }
+
     fn nodes(&self, shard: &'a TopologyShard) -> Vec<(&'a Node, Vec<&'static str>)> {
-        let health = &self.summary.health;
         let badges = |node: &Node| {
-            let observed = match health.drift().iter().find(|item| item.node.as_ref() == Some(&node.id)) {
-                Some(item) if matches!(item.kind, DriftKind::Unreachable | DriftKind::MarkedFailed) => {
-                    Some("unreachable")
-                }
-                Some(_) => Some("drift"),
-                None => matches!(health, Health::Checked(_)).then_some("healthy"),
-            };
-            let view = self.node_views.get(&node.id);
-            let probed = view.and_then(|view| view.health.as_ref()).map(|health| health.status.as_str());
-            let observed = observed.or(probed);
-            match view.map(|view| view.state).filter(|state| *state != NodeState::Active) {
-                Some(NodeState::Lost) => probed.into_iter().chain(["lost"]).collect(),
-                Some(_) if shard.state == ShardState::Active => observed.into_iter().chain(["draining"]).collect(),
-                _ => observed.into_iter().collect(),
+            let mut badges = self.node_views.get(&node.id).map(node::badges).unwrap_or_default();
+            // The row already says that the shard is draining.
+            badges.retain(|badge| *badge != "draining" || shard.state == ShardState::Active);
+            let mut items = self.summary.health.drift().iter();
+            if items.any(|item| item.condition.is_none() && item.node.as_ref() == Some(&node.id)) {
+                badges.retain(|badge| *badge != "healthy");
+                badges.push("drift");
             }
+            badges
         };
         std::iter::once(&shard.primary).chain(&shard.replicas).map(|node| (node, badges(node))).collect()
+    }
+
+    /// Returns the first node of the shard that is drained. A primary can be removed only after its replicas.
+    fn removable(&self, shard: &'a TopologyShard, slots: u32) -> Option<&'a Node> {
+        let is_drained = |node: &&Node| {
+            let is_leaving = self.node_views.get(&node.id).is_some_and(|view| view.state != NodeState::Active);
+            if shard.state == ShardState::Draining { slots == 0 } else { is_leaving }
+        };
+        let primary = (slots == 0 && shard.replicas.is_empty()).then_some(&shard.primary);
+        shard.replicas.iter().chain(primary).find(is_drained)
     }
 
     fn rows(&self) -> Vec<Row<'a>> {
@@ -213,17 +274,51 @@ impl<'a> ClusterPage<'a> {
         let target = |shard: &TopologyShard| (16_384 * weight(shard) + total / 2) / total;
         let counts: BTreeMap<_, _> = table.shards().iter().zip(table.counts()).collect();
         let max = shards.iter().map(target).chain(counts.values().copied()).max().unwrap_or(0);
+        let is_cut = shards.len() > self.form.row_limit();
         let mut sorted: Vec<_> = shards.iter().collect();
         sorted.sort_by_cached_key(|&shard| {
             let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
             let is_settled = shard.state == ShardState::Active && counts.get(&shard.id).is_some_and(|slots| *slots > 0);
-            (!self.shards.is_selected(&shard.id), is_healthy, is_settled, self.shards.order(&shard.id))
+            // If not all shards fit, show those that use the most memory.
+            let used_bytes = self.load_of(&shard.id).filter(|_| is_cut).map(|load| load.used_bytes);
+            (
+                !self.shards.is_selected(&shard.id),
+                is_healthy,
+                is_settled,
+                Reverse(used_bytes),
+                self.shards.order(&shard.id),
+            )
         });
+        let loads: Vec<LoadFigures> = shards.iter().filter_map(|shard| self.load_of(&shard.id)).collect();
+        let largest = |figure: fn(&LoadFigures) -> u64| loads.iter().map(figure).max().unwrap_or(0);
+        let largest_bytes = largest(|load| load.used_bytes);
+        let largest_keys = largest(|load| load.keys);
+        let largest_ops = largest(|load| load.ops_per_second);
+        let largest_lag = largest(|load| load.lag_bytes.unwrap_or(0));
+        let cells = |load: LoadFigures| {
+            let lag = load.lag_bytes.map(|bytes| meter(&bytes.iec(), bytes, None, largest_lag));
+            [
+                meter(&load.used_bytes.iec(), load.used_bytes, load.max_bytes, largest_bytes),
+                meter(&si(load.keys), load.keys, None, largest_keys),
+                meter(&si(load.ops_per_second), load.ops_per_second, None, largest_ops),
+                lag.unwrap_or_else(|| Markup("–".to_owned())),
+            ]
+        };
         let row = |shard: &'a TopologyShard| {
             let slots = counts.get(&shard.id).copied().unwrap_or(0);
             let target = target(shard);
             let bar = self.shards.bar(&shard.id, None, slots, target, max);
-            Row { shard, nodes: self.nodes(shard), slots, target, ranges: table.ranges_of(&shard.id), bar }
+            Row {
+                shard,
+                nodes: self.nodes(shard),
+                slots,
+                target,
+                ranges: table.ranges_of(&shard.id),
+                bar,
+                exposure: self.shard_views.get(&shard.id).and_then(|view| view.exposure).map(Exposure::as_str),
+                load: self.load_of(&shard.id).map(cells),
+                removable: self.removable(shard, slots),
+            }
         };
         sorted.into_iter().take(self.form.row_limit()).map(row).collect()
     }

@@ -106,7 +106,12 @@ impl Button {
 
     /// Makes the button a link to `{parent}/{op}`.
     pub fn page_of(self, parent: &str) -> Self {
-        Self { href: Some(format!("{parent}/{}", self.op)), ..self }
+        let href = format!("{parent}/{}", self.op);
+        self.link_to(href)
+    }
+
+    pub fn link_to(self, href: String) -> Self {
+        Self { href: Some(href), ..self }
     }
 
     /// Passes the fields of the enclosing form to the page that the button opens.

@@ -6,19 +6,26 @@
 mod cluster;
 mod flows;
 mod form;
+mod hint;
+mod load;
+mod node;
 mod pages;
 mod review;
 mod rollout;
 mod shards;
 mod slot_map;
 mod text;
+mod title;
 
 pub use cluster::{ClusterPage, ClusterSummary, Health, Overview};
 pub use form::Form;
+pub use load::HotSlots;
+pub use node::NodePage;
 pub use pages::{Admin, Audit, Confirm, Diff, ErrorPage, Export, Layout, NewPlan, Page, SignIn};
 pub use review::{Mode, Review, Reviewer};
 pub use rollout::RolloutPage;
 pub use shards::Shards;
+pub use title::plan_title;
 
 /// The stylesheet of all pages.
 pub const STYLESHEET: &str = include_str!("assets/console.css");

@@ -10,6 +10,7 @@ use slotkeeper_core::wire::{
 };
 
 use super::form::{Button, Buttons};
+use super::hint::hint;
 use super::text::{Number, ToHtml, Words};
 use super::{Form, Review, Shards};
 

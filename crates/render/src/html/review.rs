@@ -4,17 +4,17 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
-use slotkeeper_core::domain::{
-    CheckLevel, Permission, PlanId, PlanState, Rollback, ShardId, ShardState, Slot, SlotTable,
-};
+use slotkeeper_core::domain::{CheckLevel, Permission, PlanId, PlanState, Rollback, ShardState, Slot, SlotTable};
 use slotkeeper_core::wire::plan::{ActionKindView, CheckView, GoalView, MoveView, ShardChangeView};
 use slotkeeper_core::wire::{ClusterView, PlanView, WhoAmI};
 
 use super::flows::Flows;
 use super::form::{Button, Buttons, ROWS_SHOWN};
+use super::hint::hint;
+use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
-use super::text::{Markup, Number, ToHtml, Words};
-use super::{Form, Shards, review_path};
+use super::text::{Markup, Number, ToHtml, Words, escape};
+use super::{Form, Shards, plan_title, review_path};
 use crate::format::{duration, span};
 
 /// The signed-in user who views a stored plan.
@@ -52,6 +52,8 @@ struct Row<'a> {
     change: String,
     target: u32,
     bar: Markup,
+    /// The primary's memory before and after the plan, if it is known.
+    memory: Option<[Markup; 2]>,
 }
 
 impl<'a> Review<'a> {
@@ -75,37 +77,8 @@ impl<'a> Review<'a> {
     /// Describes the change in one sentence.
     #[must_use]
     pub fn title(&self) -> String {
-        let intent = &self.plan.intent;
-        let mut parts: Vec<_> = self.plan.reverts.iter().map(|plan| format!("revert {plan}")).collect();
-        let groups: [(&str, Vec<&ShardId>); 3] = [
-            ("add", intent.add.iter().map(|entry| &entry.shard).collect()),
-            ("drain", intent.drain.iter().collect()),
-            ("reweight", intent.reweight.iter().map(|entry| &entry.shard).collect()),
-        ];
-        for (verb, ids) in groups {
-            match ids.as_slice() {
-                [] => {}
-                [id] => parts.push(format!("{verb} {}", self.shards.name(id))),
-                _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
-            }
-        }
-        let mut others = BTreeMap::<_, usize>::new();
-        for action in &self.plan.actions {
-            let words = match action.kind {
-                ActionKindView::Promote { .. } => ("promote", "replica"),
-                ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
-                ActionKindView::RepairSlot { .. } => ("repair", "slot"),
-                ActionKindView::RepairNode { repair, .. } => (repair.as_str(), "node"),
-                _ => continue,
-            };
-            *others.entry(words).or_default() += 1;
-        }
-        parts.extend(others.into_iter().map(|((verb, noun), count)| format!("{verb} {}", count.counted(noun))));
-        match parts.as_slice() {
-            [] => "Rebalance the cluster".to_owned(),
-            [only] => only.sentence(),
-            [first @ .., last] => format!("{} and {last}", first.join(", ")).sentence(),
-        }
+        let PlanView { intent, reverts, actions, .. } = self.plan;
+        plan_title(intent, reverts.as_ref(), actions, |id| self.shards.name(id).to_owned())
     }
 
     /// Returns each slot's owner for the slot map. A slot that the plan moves belongs to its target shard if
@@ -145,7 +118,13 @@ impl<'a> Review<'a> {
             let priority = (self.shards.is_selected(&shard.id), shard.after.abs_diff(shard.before));
             (Reverse(priority), self.shards.order(&shard.id))
         });
+        let memories = self.plan.shards.iter().filter_map(|shard| shard.memory);
+        let largest_bytes = memories.map(|memory| memory.before_bytes.max(memory.after_bytes)).max().unwrap_or(0);
         let row = |shard: &'a ShardChangeView| Row {
+            memory: shard.memory.map(|memory| {
+                [memory.before_bytes, memory.after_bytes]
+                    .map(|bytes| meter(&bytes.iec(), bytes, memory.max_bytes, largest_bytes))
+            }),
             shard,
             is_new: self.plan.intent.add.iter().any(|added| added.shard == shard.id),
             change: match shard.after.cmp(&shard.before) {
@@ -157,6 +136,16 @@ impl<'a> Review<'a> {
             bar: self.shards.bar(&shard.id, Some(shard.before), shard.after, quota(shard), max),
         };
         shards.into_iter().take(self.limit).map(row).collect()
+    }
+
+    fn has_memory(&self) -> bool {
+        self.plan.shards.iter().any(|shard| shard.memory.is_some())
+    }
+
+    /// Renders the message of a check. Only the console has buttons to refer to.
+    fn message(&self, check: &CheckView) -> Markup {
+        let text = self.shards.describe(&check.message);
+        if self.reviewer().is_some() { hint(&text) } else { Markup(escape(text).to_string()) }
     }
 
     /// Describes the plan's actions other than slot moves, such as promotions and repairs.

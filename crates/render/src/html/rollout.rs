@@ -6,6 +6,7 @@ use slotkeeper_core::wire::RolloutView;
 use slotkeeper_core::wire::plan::MoveView;
 
 use super::form::{Button, Buttons};
+use super::hint::hint;
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
 use super::{Review, Reviewer, review_path};
@@ -35,7 +36,17 @@ impl RolloutPage<'_> {
     fn percent(&self) -> u32 {
         let progress = &self.rollout.progress;
         let by_actions = 100 * progress.actions_done / progress.actions_total.max(1);
-        (100 * progress.slots_done).checked_div(progress.slots_total).unwrap_or(by_actions)
+        let by_slots = (100 * progress.slots_done).checked_div(progress.slots_total).unwrap_or(by_actions);
+        // Keys also show the progress within a large slot. Their total is an estimate, so they stop short of 100%.
+        let by_keys = self.keys_est().and_then(|keys| progress.keys_moved.saturating_mul(100).checked_div(keys));
+        by_keys.map_or(by_slots, |percent| percent.min(99) as u32)
+    }
+
+    /// Returns the plan's estimate of the keys to move, while they are moving to their targets.
+    fn keys_est(&self) -> Option<u64> {
+        let is_moving =
+            matches!(self.rollout.state, RolloutState::Running | RolloutState::Paused | RolloutState::Blocked);
+        self.rollout.progress.keys_est.filter(|_| is_moving)
     }
 
     fn elapsed_seconds(&self) -> u64 {

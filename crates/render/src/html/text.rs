@@ -3,7 +3,7 @@
 use std::fmt;
 
 use askama::filters::{Html, HtmlSafe};
-use slotkeeper_core::domain::SlotRange;
+use slotkeeper_core::domain::{Condition, SlotRange};
 use slotkeeper_core::wire::{MemberView, Timestamp};
 
 use crate::format::{duration, iec};
@@ -53,6 +53,8 @@ impl Number for usize {}
 pub trait Words {
     /// Capitalizes the first word, unless it looks like an identifier or an address.
     fn sentence(&self) -> String;
+    /// Returns the CSS class for the name of a state.
+    fn tone(&self) -> &'static str;
     /// Renders the name of a state as a coloured label.
     fn badge(&self) -> Markup;
 }
@@ -67,24 +69,29 @@ impl Words for str {
         text
     }
 
-    fn badge(&self) -> Markup {
-        let tone = match self {
+    fn tone(&self) -> &'static str {
+        match self {
             "approved" | "succeeded" | "healthy" | "passed" | "new" => "good",
-            "proposed" | "running" | "leader" | "moving" => "info",
-            "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" => "warn",
+            "proposed" | "running" | "leader" | "moving" | "synchronizing" => "info",
+            "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" | "no-replica"
+            | "one-zone" => "warn",
             "failed"
             | "action failed"
             | "blocked"
             | "rejected"
             | "completed_with_data_loss"
             | "drift"
-            | "unreachable"
             | "unhealthy"
             | "lost" => "bad",
+            _ if Condition::ALL.iter().any(|condition| condition.as_str() == self) => "bad",
             _ => "",
-        };
+        }
+    }
+
+    fn badge(&self) -> Markup {
+        let tone = self.tone();
         let label = if self == "proposed" { "awaiting review" } else { self };
-        Markup(format!(r#"<span class="badge {tone}">{}</span>"#, escape(label.replace('_', " ").sentence())))
+        Markup(format!(r#"<span class="badge {tone}">{}</span>"#, escape(label.replace(['_', '-'], " ").sentence())))
     }
 }
 

@@ -13,7 +13,7 @@ use slotkeeper_core::wire::timestamp::Timestamp;
 
 use super::labels::Labels;
 use super::{Screen, WIDTH, fit};
-use crate::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span};
+use crate::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span, used_memory};
 use crate::short_ids::ShortIds;
 use crate::text::{Style, escape, plural};
 
@@ -116,15 +116,22 @@ impl Screen<'_> {
         let width = shown.iter().map(|shard| name(shard).chars().count()).max().unwrap_or(0).max(5);
         let digits = deltas.iter().map(String::len).max().unwrap_or(0).max(5);
         let head = if notes.iter().all(String::is_empty) { "" } else { "   NOTE" };
-        let mut text = format!("{:width$}     WEIGHT  BEFORE  AFTER  {:>digits$}{head}\n", "SHARD", "DELTA");
-        for ((shard, delta), note) in shown.iter().zip(deltas).zip(notes) {
+        let memories: Vec<String> = shown.iter().map(|shard| memory(shard)).collect();
+        let memory_width = memories.iter().map(String::len).max().unwrap_or(0);
+        let memory_head = if memory_width > 0 { "   MEMORY" } else { "" };
+        let header = format!(
+            "{:width$}     WEIGHT  BEFORE  AFTER  {:>digits$}{memory_head:memory_width$}{head}",
+            "SHARD", "DELTA"
+        );
+        let mut text = format!("{}\n", header.trim_end());
+        for (((shard, delta), note), memory) in shown.iter().zip(deltas).zip(notes).zip(memories) {
             let flag = if self.is_new(shard) { "NEW" } else { "" };
             let note = if self.wide { note } else { fit(&note, WIDTH.saturating_sub(width + digits + 31)) };
             let weight = shard.weight.get();
             let before = shard.before;
             let after = shard.after;
             let row = format!(
-                "{:width$}  {flag:3}{weight:>6}  {before:>6}  {after:>5}  {delta:>digits$}   {note}",
+                "{:width$}  {flag:3}{weight:>6}  {before:>6}  {after:>5}  {delta:>digits$}{memory:memory_width$}   {note}",
                 name(shard)
             );
             let _ = writeln!(text, "{}", row.trim_end());
@@ -221,6 +228,13 @@ impl Screen<'_> {
         }
         text
     }
+}
+
+/// Formats the `MEMORY` cell with its leading gap, or returns an empty string if the memory is unknown.
+fn memory(shard: &ShardChangeView) -> String {
+    let Some(memory) = shard.memory else { return String::new() };
+    let after = used_memory(memory.after_bytes, memory.max_bytes);
+    format!("   {} -> {after}", iec(memory.before_bytes))
 }
 
 fn placement_summary(placement: &PlacementView) -> String {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::join;
 use slotkeeper_core::domain::{
-    Action, ActionKind, ClusterName, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric, NodeFacts, NodeId,
-    NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics, Topology, Version,
+    Action, ActionKind, Check, ClusterName, Condition, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric,
+    NodeFacts, NodeId, NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics, Topology,
+    Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -15,7 +16,7 @@ use slotkeeper_driver::{Driver, NodeAdmin};
 use slotkeeper_planner::{self as planner, Facts};
 use tokio::time::{self, sleep};
 
-use super::migration;
+use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
 use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose, Receipt};
 use crate::raft::off_thread;
@@ -24,6 +25,8 @@ use crate::raft::off_thread;
 /// rather than a retry count, because unreachable nodes make each survey slow.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 const GOSSIP_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A replica tries to connect once per second, so it briefly has no link after a join or a failover.
+const RECONNECT_DELAY: Duration = Duration::from_millis(1_200);
 
 /// The drivers of this controller by kind.
 pub type Drivers = BTreeMap<DriverKind, Arc<dyn Driver>>;
@@ -48,8 +51,12 @@ pub struct DriftReport {
     pub version: Version,
     /// The number of nodes queried, and the number that responded.
     pub nodes: (usize, usize),
-    /// The differences, the most urgent first.
+    /// The differences and the unhealthy nodes, the most urgent first.
     pub drift: Vec<Drift>,
+    /// The condition of each node.
+    pub conditions: BTreeMap<NodeId, Condition>,
+    /// The risks that are not failures.
+    pub warnings: Vec<Check>,
 }
 
 impl Controller {
@@ -82,13 +89,27 @@ impl Controller {
     pub async fn drift(&self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
         let before = self.cluster(cluster)?;
         let inspector = self.require_inspector(&before)?;
-        let survey = inspector.nodes().survey(&before.topology(), Depth::Views).await;
+        let mut survey = inspector.nodes().survey(&before.topology(), Depth::Full).await;
+        if survey.unreachable().is_empty()
+            && survey.nodes.values().any(|node| node.condition() == Condition::ReplicationDown)
+        {
+            sleep(RECONNECT_DELAY).await;
+            survey = inspector.nodes().survey(&before.topology(), Depth::Full).await;
+        }
         let after = self.cluster(cluster)?;
         let topology = after.topology();
         let expected_changes = expected_changes_between(&before, &after);
         let nodes = (survey.nodes.len(), survey.reports().count());
-        let drift = compare_off_thread(move || drift::drift(&topology, &survey, &expected_changes)).await;
-        Ok(DriftReport { version: after.version(), nodes, drift })
+        let conditions = survey.nodes.iter().map(|(id, node)| (id.clone(), node.condition())).collect();
+        let version = after.version();
+        let report = compare_off_thread(move || {
+            let mut drift = drift::drift(&topology, &survey, &expected_changes);
+            drift.extend(drift::unhealthy_nodes(&topology, &survey, &drift));
+            let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&after, id, node, |_| false));
+            let warnings = planner::standing_warnings(&topology, &survey.nodes.iter().map(facts).collect());
+            DriftReport { version, nodes, drift, conditions, warnings }
+        });
+        Ok(report.await)
     }
 
     /// Repeats the preflight checks against the live nodes, then starts an approved plan.
@@ -123,19 +144,23 @@ impl Controller {
         self.submit(caller, op).await
     }
 
-    /// Adds key counts and estimated sizes from the nodes to a request that needs statistics and has none. If sampling
-    /// fails, the planner reports the missing statistics.
-    pub(in crate::controller) async fn with_live_statistics(&self, cluster: &Cluster, propose: Propose) -> Propose {
-        let needed = match propose.goal {
-            Goal::BalanceLoad { metric, .. } => metric != LoadMetric::Ops,
-            _ => propose.choice.objective.is_some(),
-        };
+    /// Adds statistics from the nodes to a request that needs them and has none. If keys cannot be sampled, the planner
+    /// reports the missing statistics.
+    pub(in crate::controller) async fn with_live_statistics(
+        &self,
+        cluster: &Cluster,
+        propose: Propose,
+    ) -> Result<Propose, ControlError> {
+        let needed = matches!(propose.goal, Goal::BalanceLoad { .. }) || propose.choice.objective.is_some();
         let needed = needed && propose.choice.statistics.is_none();
-        let Some(inspector) = self.inspector(cluster.driver).filter(|_| needed) else { return propose };
-        let owned: SlotSet = Slot::all().filter(|slot| cluster.table.owner(*slot).is_some()).collect();
-        let sample = inspector.nodes().sample(&cluster.topology(), &owned).await;
-        let statistics = statistics(&sample, self.now()).map(Arc::new);
-        Propose { choice: Choice { statistics, ..propose.choice }, ..propose }
+        let Some(inspector) = self.inspector(cluster.driver).filter(|_| needed) else { return Ok(propose) };
+        let needs_ops = matches!(propose.goal, Goal::BalanceLoad { metric: LoadMetric::Ops, .. });
+        let sample = slot_stats::sample_all(inspector.nodes(), cluster, needs_ops).await;
+        if needs_ops {
+            slot_stats::require_busy_times(&sample)?;
+        }
+        let statistics = statistics(&sample, needs_ops, self.now()).map(Arc::new);
+        Ok(Propose { choice: Choice { statistics, ..propose.choice }, ..propose })
     }
 
     /// Collects the node data for a new plan. Returns `None` if the driver does not query nodes.
@@ -289,11 +314,12 @@ fn busy(cluster: &Cluster) -> BTreeMap<Slot, BTreeSet<ShardId>> {
 }
 
 /// Converts a sample to per-slot statistics. Returns `None` if any server could not be sampled.
-fn statistics(sample: &Sample, now: Instant) -> Option<Statistics> {
-    let mut statistics = Statistics::new(&[LoadMetric::Keys, LoadMetric::Bytes], Some(now)).ok()?;
+fn statistics(sample: &Sample, with_ops: bool, now: Instant) -> Option<Statistics> {
+    let metrics = &[LoadMetric::Keys, LoadMetric::Bytes, LoadMetric::Ops][..2 + usize::from(with_ops)];
+    let mut statistics = Statistics::new(metrics, Some(now)).ok()?;
     for (number, keys) in sample.keys.iter().filter(|_| sample.errors.is_empty()) {
-        let bytes = sample.slot_bytes.get(number)?;
-        statistics.add(Slot::at(usize::from(*number)), &[*keys, *bytes]).ok()?;
+        let values = [*keys, *sample.slot_bytes.get(number)?, sample.slot_busy_us.get(number).copied().unwrap_or(0)];
+        statistics.add(Slot::at(usize::from(*number)), &values[..metrics.len()]).ok()?;
     }
     (!statistics.listed().is_empty()).then_some(statistics)
 }
@@ -305,13 +331,12 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&
     let (view, facts) = match &node.report {
         Ok(answer) => (&answer.view, &answer.facts),
         Err(reason) => {
-            return NodeFacts { address, unreachable: Some(reason.to_string()), lost, alive, ..NodeFacts::default() };
+            return NodeFacts { address, diagnosis: Some(reason.diagnosis()), lost, alive, ..NodeFacts::default() };
         }
     };
-    let replicated_shard = cluster.shards.values().map(|shard| &shard.value).find(|shard| shard.replicas.contains(id));
+    let replicated_shard = cluster.shard_of(id).map(|shard| &shard.value).filter(|shard| shard.primary != *id);
     NodeFacts {
         address,
-        unreachable: facts.loading.then(|| "the node is still loading its data".to_owned()),
         lost,
         alive,
         missed_s: replicated_shard.and_then(|shard| missed_s(view, &shard.primary, facts.link_lost_ms)),

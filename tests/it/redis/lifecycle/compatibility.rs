@@ -86,7 +86,7 @@ async fn disabled_commands_are_reported_at_review() {
     let plan = propose_drain(&fixture).await;
     assert_check(&plan, "migration-method", "fail", "MIGRATE is disabled");
     assert_check(&plan, "unknown-facts", "warn", "cluster-node-timeout");
-    assert_check(&plan, "durability", "warn", "unknown");
+    assert_check(&plan, "unknown-facts", "warn", "appendfsync");
     assert_check(&plan, "acl-permissions", "warn", "+acl|dryrun");
     assert_check(&plan, "big-key", "warn", "MEMORY USAGE");
 }

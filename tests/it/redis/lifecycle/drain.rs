@@ -70,7 +70,7 @@ async fn drain_requires_synced_replica_and_is_idempotent() {
     let reason = check(&refused, "replica-not-in-sync");
     assert_eq!(reason["level"], "fail", "{reason}");
     let (dead, text) = (fixture.cluster.servers[4].address().to_string(), reason["message"].as_str().unwrap());
-    assert!(text.starts_with(&dead) && text.contains("is unreachable"), "{text}");
+    assert!(text.starts_with(&dead) && text.contains("is unavailable (unreachable: "), "{text}");
     assert_eq!(drain(&fixture)["id"], refused["id"], "an unchanged plan is reused");
     let output = fixture.member.cli_ok(&["node", "drain", &primary, "--yes", "-o", "wide"]);
     assert!(

@@ -96,13 +96,10 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     let ids: Vec<String> = fixture.cluster.servers.iter().map(crate::redis::server::Server::id).collect();
     // Write a big key to slot 0.
     fixture.cluster.servers[0].query(&["SETRANGE", "{06S}big", "70000000", "x"]);
-    fixture.cluster.servers[0].query(&["CONFIG", "SET", "appendfsync", "everysec"]);
     let plan = fixture.propose(json!({"reweight": {(ids[0].clone()): 0}})).await;
     let big = check(&plan, "big-key");
     assert_eq!((&big["level"], &big["needs_ack"]), (&json!("warn"), &json!(true)), "{plan}");
     assert!(big["message"].as_str().unwrap().contains("{06S}big"), "{big}");
-    let lossy = check(&plan, "durability")["message"].as_str().unwrap().to_owned();
-    assert!(lossy.contains("a crash can lose writes") && lossy.contains("everysec"), "{lossy}");
     assert_eq!(check(&plan, "reachable")["level"], "ok");
     assert_eq!(plan["summary"]["keys_est"], 1, "{plan}");
     let output = fixture.verify_plan(dir.path(), &plan).await;
@@ -180,7 +177,7 @@ async fn status_reports_number_of_unreachable_nodes() {
     for dead in [1, 2] {
         fixture.cluster.servers[dead].kill_9();
     }
-    let cause = "2 of 3 nodes are unavailable";
+    let cause = "2 of 3 nodes are not healthy: 2 unreachable";
     eventually("the status reports the outage", || async {
         let status = fixture.member.get("/v1/status").await.expect(200);
         status["nodes"][0]["message"].as_str().is_some_and(|text| text.starts_with(cause)).then_some(())

@@ -3,11 +3,13 @@
 mod addresses;
 mod blocked_rollouts;
 mod compatibility;
+mod conditions;
 mod degraded;
 mod drain;
 mod drift;
 mod import;
 mod leadership;
+mod load;
 mod membership;
 mod moved_keys;
 mod pacing;

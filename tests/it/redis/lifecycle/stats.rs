@@ -59,6 +59,9 @@ async fn stats_report_keys_and_bytes_per_slot() {
     assert_eq!(refused.status.code(), Some(3));
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(reason.contains("no CPU statistics for slots 0-16383"), "{reason}");
+    let refused = fixture.member.cli(&["plan", "create", "--metric", "ops"]);
+    let reason = String::from_utf8_lossy(&refused.stderr);
+    assert!(reason.contains("no CPU time for slots 0-16383; set cluster-slot-stats-enabled"), "{reason}");
     // If one server rejects the controller, the command must fail instead of printing partial statistics.
     let mut connection = fixture.cluster.servers[2].connect().unwrap();
     let lockout: [&[&[u8]]; 2] =
@@ -92,8 +95,15 @@ async fn stats_report_load_during_the_sampling_interval(flavor: Flavor) {
         }
     });
     let csv = fixture.member.cli_ok(&["cluster", "stats", "--over", "1"]);
+    let request = serde_json::json!({"goal": {"kind": "balance_load", "metric": "ops", "tolerance_ppm": 50_000}});
+    let proposed = fixture.member.post(&format!("{}/plans?dry_run=true", super::CLUSTER), request).await.expect(200);
+    let page = fixture.member.get("/ui/clusters/default/hot-slots").await.expect(200);
     stop.store(true, Ordering::Relaxed);
     load.join().unwrap();
+    // One slot has all the load, so no plan can spread it.
+    assert!(proposed.to_string().contains(&format!("slot {}", slot_of(b"tag-1"))), "{proposed:.2000}");
+    let listed: Vec<&str> = page.as_str().unwrap().split("<tr><td><b>").skip(1).collect();
+    assert!(listed.len() == 1 && listed[0].starts_with(&format!("{}<", slot_of(b"tag-1"))), "{listed:?}");
     let rows = rows(&csv, "slot,keys,bytes,ops");
     assert_eq!(rows.len(), 16384);
     let (hot, quiet) = (slot_of(b"tag-1"), slot_of(b"tag-2"));

@@ -1,9 +1,9 @@
-//! `slotkeeper cluster check`: reports unassigned slots and topology drift.
+//! `slotkeeper cluster check`: reports unassigned slots, unhealthy nodes, topology drift and standing risks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use slotkeeper_core::domain::{DriftKind, NodeId, Topology, Zone};
+use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Topology, Zone};
 use slotkeeper_core::wire::{DriftItem, DriftView};
 
 use crate::error::{CliError, Exit};
@@ -14,7 +14,7 @@ use crate::term::output::{Format, escape, plural};
 /// Maximum number of drift items of one kind listed without `-o wide`.
 const MAX_ITEMS: usize = 5;
 
-/// Prints the report. Returns [`Exit::Conflict`] if it contains any problem.
+/// Prints the report. Returns [`Exit::Conflict`] if it contains any problem. Warnings do not count.
 pub fn check(
     topology: &Topology,
     drift: Option<&DriftView>,
@@ -24,6 +24,7 @@ pub fn check(
     let mut violations = violations(topology);
     violations.extend_from_slice(health);
     let items = drift.map_or(&[][..], |drift| &drift.drift);
+    let warnings = drift.map_or(&[][..], |drift| &drift.warnings);
     if settings.output.is_human_readable() {
         let mut text = heading(topology, drift, &settings.cluster);
         for moving in &topology.moving {
@@ -38,10 +39,15 @@ pub fn check(
         let mut report = Report::default();
         report.push_str(&text);
         report.append(format_drift(topology, items, settings));
+        for warning in warnings {
+            let _ = writeln!(report, "warn  {}: {}", warning.name, escape(&warning.message));
+        }
         settings.output.text(&report.render(settings.output))?;
     } else {
         let ok = violations.is_empty() && items.is_empty();
-        settings.output.json(&serde_json::json!({"ok": ok, "violations": violations, "drift": items}))?;
+        settings
+            .output
+            .json(&serde_json::json!({"ok": ok, "violations": violations, "drift": items, "warnings": warnings}))?;
     }
     if violations.is_empty() && items.is_empty() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
 }
@@ -70,13 +76,14 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
 pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
-        Report::entry(&format!("FAIL  {}: {}", item.kind.as_str(), escape(message)), Some(&item.hint), settings)
+        Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), Some(&item.hint), settings)
     };
     let mut text = Report::default();
-    for group in items.chunk_by(|one, other| (one.kind, one.ranges.is_empty()) == (other.kind, other.ranges.is_empty()))
+    for group in
+        items.chunk_by(|one, other| (one.label(), one.ranges.is_empty()) == (other.label(), other.ranges.is_empty()))
     {
         let all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
-        if !all && group[0].kind == DriftKind::Unreachable && group[0].ranges.is_empty() {
+        if !all && group[0].condition == Some(Condition::Unreachable) && group[0].ranges.is_empty() {
             for (message, item) in by_zone(topology, items, group) {
                 text.append(format_item(&message, item));
             }
@@ -97,8 +104,11 @@ pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &
 /// Returns a summary line for each zone that has a node in `candidates`, paired with that node's drift item. The line
 /// counts the zone's unreachable nodes in `items` and quotes the paired item as an example.
 fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftItem]) -> Vec<(String, &'a DriftItem)> {
-    let unreachable: BTreeSet<&NodeId> =
-        items.iter().filter(|item| item.kind == DriftKind::Unreachable).filter_map(|item| item.node.as_ref()).collect();
+    let unreachable: BTreeSet<&NodeId> = items
+        .iter()
+        .filter(|item| item.condition == Some(Condition::Unreachable))
+        .filter_map(|item| item.node.as_ref())
+        .collect();
     let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
     let mut zones: BTreeMap<Option<&Zone>, BTreeSet<&NodeId>> = BTreeMap::new();
     for node in nodes {
@@ -159,6 +169,7 @@ mod tests {
     fn item(kind: DriftKind, node: &str, ranges: &[&str]) -> DriftItem {
         DriftItem {
             kind,
+            condition: (kind == DriftKind::Unreachable).then_some(Condition::Unreachable),
             node: Some(node.parse().unwrap()),
             shard: None,
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
@@ -174,7 +185,8 @@ mod tests {
         let mut drift = vec![item(DriftKind::Unreachable, "p0", &["0-99", "200-299"])];
         drift.extend((0..7).map(|n| item(DriftKind::Unreachable, &format!("r{n}"), &[])));
         drift.extend((0..7).map(|n| item(DriftKind::MissingNode, &format!("r{n}"), &[])));
-        let drift = DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift };
+        let drift =
+            DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift, warnings: Vec::new() };
         let topology = topology();
         let heading = heading(&topology, Some(&drift), &settings.cluster);
         let expected = "cluster prod-07, epoch 41: 8 shards, 1 range, 16384 of 16384 slots assigned; 8 of 16 nodes reachable; \

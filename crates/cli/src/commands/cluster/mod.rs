@@ -35,7 +35,7 @@ pub enum ClusterCommand {
     Configure(ConfigureArgs),
     /// Import a running cluster from a seed node or from CLUSTER NODES output
     Import(ImportArgs),
-    /// Check slot coverage and topology drift; exits with 3 if there are problems
+    /// Check slot coverage, node conditions and topology drift; exits with 3 if there are problems
     Check(NameArgs),
     /// Print per-slot statistics as CSV for plan create --stats
     Stats(StatsArgs),
@@ -186,17 +186,12 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
         ]
     };
     let causes: String = clusters.iter().map(|cluster| health(cluster) + &cause(cluster, settings)).collect();
-    let text = nodes(clusters, status, settings) + &causes;
+    let text = nodes(status, settings) + &causes;
     render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &text
 }
 
-/// Formats node problems with their hints. Only the leader monitors nodes, so other members print a notice instead.
-fn nodes(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
-    let is_monitored = |cluster: &ClusterView| cluster.driver.capabilities().observes_nodes && cluster.nodes > 0;
-    if let Some(monitored) = clusters.iter().find(|cluster| is_monitored(cluster)).filter(|_| status.role != "leader") {
-        let message = format!("member {} is not the leader and does not monitor node health\n", status.member_id);
-        return message + &hints::line(Some("cluster check"), &settings.for_cluster(&monitored.name));
-    }
+/// Formats node problems with their hints.
+fn nodes(status: &StatusView, settings: &Settings) -> String {
     let mut text = String::new();
     for brief in &status.nodes {
         text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
@@ -373,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn list_reports_node_problems_only_on_the_leader() {
+    fn list_reports_node_problems_on_any_member() {
         let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         settings.cluster = "east".to_owned();
         let clusters = [cluster("east", DriverKind::Redis), cluster("west", DriverKind::Flip)];
@@ -384,14 +379,6 @@ mod tests {
         assert_eq!(below(&clusters, &status("leader", &[])), "");
         let expected = "east: 2 of 4 nodes are unreachable\n      hint: slotkeeper --cluster east cluster check\n";
         assert_eq!(below(&clusters, &status("leader", &["east"])), expected);
-        let on_follower = below(&clusters, &status("follower", &[]));
-        assert!(
-            on_follower.starts_with("member 3 is not the leader and does not monitor node health\n"),
-            "{on_follower}"
-        );
-        assert!(on_follower.contains(" --cluster east cluster check"), "{on_follower}");
-        let elsewhere = below(&[cluster("west", DriverKind::Redis)], &status("follower", &[]));
-        assert!(elsewhere.contains(" --cluster west cluster check"), "{elsewhere}");
-        assert_eq!(below(&clusters[1..], &status("follower", &[])), "", "flip clusters are not monitored");
+        assert_eq!(below(&clusters, &status("follower", &["east"])), expected);
     }
 }

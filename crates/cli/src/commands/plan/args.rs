@@ -85,7 +85,7 @@ pub struct CreateArgs {
     /// Rebalance only if a shard deviates by more than this percentage (like redis-cli's threshold)
     #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "drain_only", "metric"])]
     pub trigger_above: Option<String>,
-    /// Balance this metric instead of slot counts; needs --stats, except for keys and bytes with the redis driver
+    /// Balance this metric instead of slot counts; needs --stats, except with the redis driver
     #[arg(long, value_enum, conflicts_with_all = ["max_moves", "drain_only"])]
     pub metric: Option<Metric>,
     /// What to minimize when choosing slots (ranges by default); bytes needs --stats, except with the redis driver

@@ -164,9 +164,9 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
                 .to_owned(),
             plan.slots.to_string(),
             format!("{}/{}", plan.approvals, plan.approvals_required),
-            plan.base_epoch.to_string(),
             plan.author.to_string(),
             plan.created_at.to_string(),
+            fit(&plan.title, max_width),
             fit(&plan.reason, max_width),
         ]
     };
@@ -175,9 +175,9 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
         left("STATE"),
         right("SLOTS"),
         right("APPROVALS"),
-        right("EPOCH"),
         left("AUTHOR"),
         left("PROPOSED"),
+        left("TITLE"),
         left("REASON"),
     ];
     settings.output.text(&render(&columns, &plans.iter().map(row).collect::<Vec<_>>()))

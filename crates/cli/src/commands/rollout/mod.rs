@@ -10,8 +10,10 @@ use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::CauseCode;
 use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
-use slotkeeper_core::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest};
-use slotkeeper_render::format::duration;
+use slotkeeper_core::wire::{
+    ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
+};
+use slotkeeper_render::format::{duration, iec, si};
 
 pub use self::watch::watch;
 use crate::api::{self, Api};
@@ -46,14 +48,14 @@ pub enum RolloutCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct RolloutArgs {
-    /// Plan id [default: the active rollout]
+    /// Plan id [default: the active or else the last rollout]
     #[arg(value_name = "PLAN")]
     pub plan: Option<PlanId>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// Plan id [default: the active rollout]
+    /// Plan id [default: the active or else the last rollout]
     #[arg(value_name = "PLAN")]
     pub plan: Option<PlanId>,
     /// List every action
@@ -98,11 +100,11 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
     let api = Api::open(settings)?;
     match command {
         RolloutCommand::Show(args) => {
-            let handle = handle(&api, args.plan)?;
+            let handle = latest_handle(&api, args.plan)?;
             let rollout = if args.full { api.call(handle.rollout_in_full())? } else { api.call(handle.rollout())? };
             show(&rollout, args.full, settings)
         }
-        RolloutCommand::Watch(args) => watch(&api, &handle(&api, args.plan)?, settings),
+        RolloutCommand::Watch(args) => watch(&api, &latest_handle(&api, args.plan)?, settings),
         RolloutCommand::Pause(args) if args.all => pause::all(&api, &args.one.body()?, settings),
         RolloutCommand::Pause(args) => steer(&api, args.one, Steer::Pause, settings),
         RolloutCommand::Resume(args) => steer(&api, args, Steer::Resume, settings),
@@ -134,6 +136,17 @@ fn handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
         .active_plan
         .map(|plan| api.cluster.plan(&plan))
         .ok_or_else(|| CliError::Exit(Exit::NotFound, format!("no active rollout in cluster {}", cluster.name)))
+}
+
+/// Returns a handle to `plan`, or to the plan that was started last.
+fn latest_handle(api: &Api, plan: Option<PlanId>) -> Result<PlanHandle, CliError> {
+    if let Some(plan) = plan {
+        return Ok(api.cluster.plan(&plan));
+    }
+    // Plans start in the order of their proposals, and the list has the newest first.
+    let started = api.call(api.cluster.plans())?.into_iter().find(|plan| plan.rollout_state.is_some());
+    let missing = || CliError::Exit(Exit::NotFound, format!("no rollout in cluster {}", api.cluster.name()));
+    started.map(|plan| api.cluster.plan(&plan.id)).ok_or_else(missing)
 }
 
 fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result<(), CliError> {
@@ -227,6 +240,7 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Cl
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
     let mut text = Report::entry(&heading, rollout.hint(), settings);
+    text.append(format_unhealthy_nodes(rollout, settings));
     let _ = writeln!(text, "started by {} {}", rollout.started_by.name, rollout.started_at);
     if let Some(ended) = rollout.ended_at {
         let _ = writeln!(text, "ended {ended}");
@@ -271,6 +285,16 @@ fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
     action.hint().filter(|_| !is_over)
 }
 
+/// Formats the nodes that are not healthy now. The rollout's cause may be older.
+fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> Report {
+    let mut report = Report::default();
+    for UnhealthyNode { address, status } in &rollout.unhealthy_nodes {
+        let hint = status.hint.as_deref().filter(|hint| rollout.hint().is_none_or(|shown| !shown.contains(hint)));
+        report.append(Report::entry(&format!("node {address}: {}", status.condition.as_str()), hint, settings));
+    }
+    report
+}
+
 /// Formats each data loss report and each warning, with its hint.
 fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
     let losses = rollout.data_loss.iter().map(|report| {
@@ -303,12 +327,28 @@ fn line(rollout: &RolloutView) -> String {
     let progress = &rollout.progress;
     let (unit, [done, in_flight, total]) = progress_counts(rollout);
     let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{state}, {done}/{total} {unit}, {in_flight} in flight");
+    let mut text = format!("{state}, {done}/{total} {unit}");
+    if rollout.ended_at.is_none() {
+        let _ = write!(text, ", {in_flight} in flight");
+    }
+    if progress.keys_moved > 0 {
+        let is_moving = matches!(rollout.state, RolloutState::Running | RolloutState::Paused | RolloutState::Blocked);
+        let total =
+            progress.keys_est.filter(|_| is_moving).map(|keys| format!(" of ~{}", si(keys))).unwrap_or_default();
+        let _ = write!(text, ", {}{total} keys, {}", si(progress.keys_moved), iec(progress.bytes_moved));
+    }
+    if let Some(ended_at) = rollout.ended_at {
+        let _ = write!(text, ", took {}", duration(ended_at.0.since_ms(rollout.started_at.0).div_ceil(1000)));
+    }
     if progress.actions_failed > 0 {
         let actions = if progress.actions_failed == 1 { "action" } else { "actions" };
         let _ = write!(text, ", {} {actions} failed", progress.actions_failed);
     }
-    if let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max).filter(|_| progress.slots_total > 0) {
+    if let Some(rate) = rollout
+        .slots_per_second
+        .or(rollout.slots_per_second_max)
+        .filter(|_| progress.slots_total > 0 && rollout.ended_at.is_none())
+    {
         let _ = write!(text, ", {rate} slots/s");
     }
     if let Some(until) = rollout.next_window_at {

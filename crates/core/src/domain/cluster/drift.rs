@@ -43,8 +43,10 @@ pub enum DriftKind {
     OpenSlot,
     /// A node cannot be queried.
     Unreachable,
-    /// The server at a node's address has another ID or has left the cluster.
+    /// The server at a node's address has another ID or has left the cluster, or a second server has its ID.
     OtherNode,
+    /// A node replies to queries, but its condition is not healthy. The leader's polls do not count this as drift.
+    UnhealthyNode,
     /// A replica has become the primary of its shard.
     Failover,
     /// A node has the wrong role or replicates the wrong shard.
@@ -61,7 +63,7 @@ pub enum DriftKind {
 
 impl DriftKind {
     /// Every kind, most urgent first.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::StaleAddress,
         Self::ClusterDown,
         Self::MarkedFailed,
@@ -71,6 +73,7 @@ impl DriftKind {
         Self::OpenSlot,
         Self::Unreachable,
         Self::OtherNode,
+        Self::UnhealthyNode,
         Self::Failover,
         Self::ReplicaElsewhere,
         Self::UnknownNode,
@@ -92,6 +95,7 @@ impl DriftKind {
             Self::OpenSlot => "open-slot",
             Self::Unreachable => "unreachable",
             Self::OtherNode => "other-node",
+            Self::UnhealthyNode => "unhealthy-node",
             Self::Failover => "failover",
             Self::ReplicaElsewhere => "replica-elsewhere",
             Self::UnknownNode => "unknown-node",

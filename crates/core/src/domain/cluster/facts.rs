@@ -5,19 +5,27 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Address, Host, ShardId, Slot};
+use crate::domain::{Address, Diagnosis, Host, NodeId, ShardId, Slot};
 
 /// The observed state of one node.
 ///
-/// A driver reads the server's status and configuration. The controller then sets `address`, `unreachable`, `lost`,
-/// `alive` and `missed_s`, which also depend on the topology and on other nodes.
+/// A driver reads the server's status and configuration. The controller then sets `address`, `lost`, `alive` and
+/// `missed_s`, which also depend on the topology and on other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct NodeFacts {
     /// The address at which clients connect to the node.
     pub address: String,
-    /// The reason why the node is unavailable. If set, only `address`, `lost` and `alive` are meaningful.
-    pub unreachable: Option<String>,
+    /// What is wrong with the node. If it is [unavailable](Self::outage), only `address`, `lost` and `alive` are
+    /// meaningful.
+    pub diagnosis: Option<Diagnosis>,
+    /// The node ID that the server reports, if known.
+    pub id: Option<NodeId>,
+    /// The address of a second server that has this node's ID.
+    pub duplicate: Option<Address>,
+    /// A hash of the server's process, role, epochs and counts of slots and peers. It changes with most changes of the
+    /// server's `CLUSTER NODES` output, but not when a slot is opened or closed.
+    pub cluster_hash: u64,
     /// Whether the node is marked as lost.
     pub lost: bool,
     /// Whether the node is running despite being marked as lost.
@@ -40,6 +48,8 @@ pub struct NodeFacts {
     pub loading: bool,
     /// The number of keys in all databases.
     pub keys: u64,
+    /// The commands per second, averaged by the server over about two seconds.
+    pub ops_per_second: u64,
     /// Bytes in use.
     pub used_bytes: u64,
     /// `maxmemory` in bytes, or 0 if unlimited.
@@ -54,6 +64,10 @@ pub struct NodeFacts {
     pub modules: BTreeSet<String>,
     /// The replication offset in bytes.
     pub offset: u64,
+    /// How many bytes of its primary's stream a replica has not applied. `None` without a link to the primary.
+    pub lag_bytes: Option<u64>,
+    /// The number of replicas that wait for or receive a full copy from this server.
+    pub syncing_replicas: usize,
     /// Whether the replication link is up. `None` for a primary.
     pub link_up: Option<bool>,
     /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
@@ -78,6 +92,12 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
+    /// Returns why the node does not run the controller's commands, or `None` if it does.
+    #[must_use]
+    pub fn outage(&self) -> Option<&Diagnosis> {
+        self.diagnosis.as_ref().filter(|diagnosis| !diagnosis.condition.is_available())
+    }
+
     /// Describes each way in which this new server would serve clients worse than `member`, or differently. Every
     /// entry is a phrase whose subject is the new server. Settings that could not be read are in [`Self::unknown`].
     #[must_use]

@@ -1,29 +1,35 @@
 //! Nodes, shards, topologies and the settings of a cluster.
 
 mod address;
+mod condition;
 mod drift;
 mod driver_kind;
 mod epoch;
+mod exposure;
 mod facts;
 mod health;
 mod node;
 mod policy;
 mod server_version;
 mod shard;
+mod status;
 mod topology;
 mod zone_pattern;
 mod zones;
 
 pub use address::{Address, normalize_address};
+pub use condition::{Condition, Diagnosis};
 pub use drift::{Drift, DriftKind};
 pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
+pub use exposure::Exposure;
 pub use facts::{Durability, Endpoints, LargeKey, NodeFacts, Sample};
 pub use health::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 pub use node::{Host, Node, NodeState};
 pub use policy::Policy;
 pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
+pub use status::{LoadFigures, NodeStatus, ServerFigures};
 pub use topology::{Moving, Serving, Topology, TopologyShard};
 pub use zone_pattern::ZonePattern;
 pub use zones::Zones;

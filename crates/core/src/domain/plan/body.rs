@@ -257,6 +257,20 @@ pub struct ShardChange {
     pub after: u32,
     /// Additional constraints on the shard's slots.
     pub bounds: ShardBounds,
+    /// The memory of the shard's primary, if it was read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<ShardMemory>,
+}
+
+/// The memory that a shard's primary uses before a rollout, and an estimate for afterwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardMemory {
+    /// Bytes in use when the plan was proposed.
+    pub before_bytes: u64,
+    /// Estimated bytes in use after the rollout.
+    pub after_bytes: u64,
+    /// `maxmemory`, if it is set.
+    pub max_bytes: Option<u64>,
 }
 
 /// The shard constraints at planning time, recorded so that the plan can be verified on its own.

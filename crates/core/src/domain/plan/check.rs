@@ -43,7 +43,6 @@ check_names! {
     Driver = "driver",
     Durability = "durability",
     Emptied = "emptied",
-    LargeMove = "large-move",
     LessDurable = "less-durable",
     LostNodeRunning = "lost-node-running",
     Memory = "memory",
@@ -82,6 +81,7 @@ check_names! {
     UnobservedSync = "unobserved-sync",
     Unsampled = "unsampled",
     Versions = "versions",
+    Writable = "writable",
     ZoneSingle = "zone-single",
 }
 

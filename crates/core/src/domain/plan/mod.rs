@@ -12,7 +12,7 @@ mod state;
 
 pub use body::{
     Action, ActionKind, Band, Base, Certificate, NodeRepair, PairMove, Plan, PlanBody, Quota, ShardBounds, ShardChange,
-    Summary,
+    ShardMemory, Summary,
 };
 pub use check::{Ack, Check, CheckLevel, CheckName};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};

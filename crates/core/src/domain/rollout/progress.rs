@@ -165,6 +165,23 @@ pub struct ActionProgress {
     pub merged_into: Option<ActionId>,
 }
 
+/// The data that a rollout has sent between nodes, in either direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Migrated {
+    /// The number of keys.
+    pub keys: u64,
+    /// The estimated memory usage of those keys.
+    pub bytes: u64,
+}
+
+impl Migrated {
+    /// Returns whether nothing has been sent.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The execution state of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
@@ -202,6 +219,9 @@ pub struct Rollout {
     /// ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Cause>,
+    /// The data sent so far. A leader change can leave out the last few seconds before it.
+    #[serde(default, skip_serializing_if = "Migrated::is_empty")]
+    pub migrated: Migrated,
     /// Progress of every action that was begun.
     pub actions: RolloutActions,
 }
@@ -294,6 +314,7 @@ impl Rollout {
             slots_per_second: None,
             restored: false,
             warnings: Vec::new(),
+            migrated: Migrated::default(),
             actions: RolloutActions::default(),
         }
     }

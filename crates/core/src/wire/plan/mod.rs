@@ -19,8 +19,8 @@ pub use metrics::{
 pub use parse::PlanTextError;
 pub use parts::{
     ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, CheckView,
-    DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView, ShardWeight,
-    SummaryView,
+    DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView,
+    ShardMemoryView, ShardWeight, SummaryView,
 };
 pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, PlacementView, SpreadView};
 use serde::{Deserialize, Serialize};

@@ -2,12 +2,14 @@
 //! by `plan::verify`.
 
 use super::metrics::parse_metrics;
-use super::parts::{ActionKindView, ActionName, ActionView, GoalView, IntentView, LimitsView, ShardWeight};
+use super::parts::{
+    ActionKindView, ActionName, ActionView, GoalView, IntentView, LimitsView, ShardMemoryView, ShardWeight,
+};
 use super::{FORMAT_VERSION, PlanView};
 use crate::domain::{
     Action, ActionId, ActionKind, Band, Base, Certificate, Check, Epoch, Generation, Goal, Intent, Invalid, Limits,
-    Plan, PlanBody, Principal, Quota, ShardBounds, ShardChange, ShardId, SlotRange, SlotSet, Summary, Tolerance,
-    Version, Weight,
+    Plan, PlanBody, Principal, Quota, ShardBounds, ShardChange, ShardId, ShardMemory, SlotRange, SlotSet, Summary,
+    Tolerance, Version, Weight,
 };
 
 /// An error from parsing a plan document.
@@ -234,6 +236,11 @@ fn parse_shard(view: &super::ShardChangeView) -> Result<ShardChange, Invalid> {
         before: view.before,
         after: view.after,
         bounds: ShardBounds { min_slots: view.min_slots, max_slots: view.max_slots, pinned: view.pinned.clone() },
+        memory: view.memory.map(|ShardMemoryView { before_bytes, after_bytes, max_bytes }| ShardMemory {
+            before_bytes,
+            after_bytes,
+            max_bytes,
+        }),
     })
 }
 

@@ -226,6 +226,22 @@ pub struct ShardChangeView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<Address>,
+    /// Memory of the shard's primary. Omitted if unknown. Not covered by the digest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<ShardMemoryView>,
+}
+
+/// The memory of a shard's primary before and after the plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShardMemoryView {
+    /// Bytes in use when the plan was proposed.
+    pub before_bytes: u64,
+    /// Estimated bytes in use after the rollout.
+    pub after_bytes: u64,
+    /// `maxmemory`. Omitted if it is not set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
 }
 
 /// All moves between one pair of shards.

@@ -2,10 +2,10 @@
 
 use super::parts::{
     ActionKindView, ActionName, ActionView, BandView, CertificateView, CheckView, DeviationView, GoalView, IntentView,
-    LimitsView, MoveView, ShardChangeView, ShardWeight, SummaryView,
+    LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight, SummaryView,
 };
 use crate::domain::{
-    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, PlanBody, ShardChange,
+    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, PlanBody, ShardChange, ShardMemory,
 };
 
 impl From<Goal> for GoalView {
@@ -83,6 +83,11 @@ impl From<&ShardChange> for ShardChangeView {
             pinned: shard.bounds.pinned.clone(),
             nodes: Vec::new(),
             addresses: Vec::new(),
+            memory: shard.memory.map(|ShardMemory { before_bytes, after_bytes, max_bytes }| ShardMemoryView {
+                before_bytes,
+                after_bytes,
+                max_bytes,
+            }),
         }
     }
 }

@@ -27,6 +27,7 @@ fn example() -> Plan {
         before,
         after,
         bounds: crate::domain::ShardBounds::default(),
+        memory: None,
     };
     let step = |id, ranges: &[&str]| Action {
         id: ActionId(id),

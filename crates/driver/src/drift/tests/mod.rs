@@ -247,7 +247,7 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
     let hint = |texts: &NodeOutputs| detect_drift(texts, &[P1])[0].hint.clone().into_owned();
     let access_hint = hint(&texts);
     assert!(
-        access_hint.starts_with("the node is running and connected to 127.0.0.1:21002, 127.0.0.1:21001"),
+        access_hint.starts_with("the node is still connected to 127.0.0.1:21002, 127.0.0.1:21001"),
         "{access_hint}"
     );
     let mut dead = NodeOutputs::of(HEALTHY);
@@ -273,7 +273,7 @@ fn nodes_that_deny_access_count_as_running() {
     assert_eq!(found.len(), ALL.len(), "{found:?}");
     for drift in found {
         assert_eq!(drift.kind, DriftKind::Unreachable);
-        assert!(drift.hint.starts_with("the node is running; check the controller's password"), "{}", drift.hint);
+        assert!(drift.hint.starts_with("check the controller's password"), "{}", drift.hint);
     }
     assert!(runs(&topology, &survey)(&NodeId::new(P1).unwrap()));
 }
@@ -294,7 +294,7 @@ fn loading_node_counts_as_running() {
     assert!(runs(&topology, &survey)(&node));
     let found = drift(&topology, &survey, &ExpectedChanges::default());
     let hint = found.iter().find(|drift| drift.kind == DriftKind::Unreachable).map(|drift| &*drift.hint);
-    assert_eq!(hint, Some("the node is running; wait until it has loaded its data"));
+    assert_eq!(hint, Some("wait until the node has loaded its data"));
 }
 
 #[test]

@@ -83,10 +83,9 @@ fn hung_node_is_not_reported_as_an_access_problem() {
     };
     for texts in [NodeOutputs::of(HEALTHY), dead()] {
         let actual = hint(&texts, NodesError::Unresponsive("timeout".to_owned()));
-        assert!(actual.contains("hung or overloaded") && actual.contains("wait 15 s"), "{actual}");
+        assert!(actual.contains("does not run commands") && actual.contains("wait"), "{actual}");
         assert!(!actual.contains("password"), "{actual}");
     }
-    assert!(
-        hint(&NodeOutputs::of(HEALTHY), NodesError::Unavailable("connection refused".to_owned())).contains("password")
-    );
+    let refused = hint(&NodeOutputs::of(HEALTHY), NodesError::Unavailable("connection refused".to_owned()));
+    assert!(refused.contains("network access") && !refused.contains("password"), "{refused}");
 }

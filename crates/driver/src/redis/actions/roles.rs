@@ -382,9 +382,7 @@ async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
     let conn = pool.shared(&job.cluster, node).await?;
     if has_keys(&conn).await? {
         let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
-        let host = &node.host;
-        let port = node.port;
-        let hint = format!("back up the keys that you need and run `redis-cli -h {host} -p {port} FLUSHALL`");
+        let hint = format!("save the keys that you need from {node}, and replace it with an empty server");
         return Err(NodeError::Permanent(Reason::new(reason, Hint::fix(hint))));
     }
     for open in server.view.myself().map_or(&[][..], |me| &me.open) {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{ConnectionError, ErrorReply, Reply};
 use super::reply::{command, text};
-use super::stream::{Budget, Stream, detect_tls_mismatch};
+use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
 use super::tcp;
 use crate::nodes::NodesError;
 use crate::redis::config::{Credentials, Settings};
@@ -120,6 +120,12 @@ impl Connection {
         };
         let on_timeout = |_| Err(unreachable(describe_timeout(time_limit.as_millis())));
         let handshake = timeout_at(deadline, handshake).await.unwrap_or_else(on_timeout);
+        if handshake.is_err()
+            && Instant::now() < deadline
+            && let Some(reply) = read_refusal(socket_addr).await
+        {
+            return Err(ConnectionError::Server { address, reply });
+        }
         let (connection, reader) = match handshake {
             Ok(handshake) => handshake,
             Err(ConnectionError::Unreachable { reason, .. }) => {
@@ -181,6 +187,11 @@ impl Connection {
     #[must_use]
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire) || *self.term_ended.borrow()
+    }
+
+    /// Returns whether the server has ever replied on this connection.
+    pub(crate) fn has_replied(&self) -> bool {
+        self.has_replied.load(Ordering::Relaxed)
     }
 
     /// Returns whether a reply is outstanding, including for a cancelled call.
@@ -296,10 +307,7 @@ impl Connection {
                     self.min_rtt_ns.fetch_min(nanoseconds(started.elapsed()), Ordering::Relaxed);
                     return Ok(value);
                 }
-                Ok(Err(error)) => ConnectionError::Lost {
-                    address: self.address.clone(),
-                    reason: self.describe_disconnect(&error).await,
-                },
+                Ok(Err(error)) => self.explain_disconnect(&error).await,
                 Err(_) => {
                     let timeout_ms = *self.timed_out_ms.get_or_init(|| time_limit.as_millis());
                     ConnectionError::Timeout { address: self.address.clone(), timeout_ms }
@@ -310,6 +318,17 @@ impl Connection {
         // Stop the reader task, so that a late reply to the failed call is never read.
         self.reader.abort();
         Err(error)
+    }
+
+    async fn explain_disconnect(&self, error: &RedisError) -> ConnectionError {
+        let address = self.address.clone();
+        if !self.has_replied.load(Ordering::Relaxed)
+            && !self.has_timed_out()
+            && let Some(reply) = read_refusal(self.socket_addr).await
+        {
+            return ConnectionError::Server { address, reply };
+        }
+        ConnectionError::Lost { address, reason: self.describe_disconnect(error).await }
     }
 
     async fn describe_disconnect(&self, error: &RedisError) -> String {

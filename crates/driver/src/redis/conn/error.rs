@@ -3,7 +3,7 @@
 use std::fmt;
 
 use redis::Value;
-use slotkeeper_core::domain::NodeId;
+use slotkeeper_core::domain::{Condition, NodeId};
 
 /// An error reply from a server, such as `ERR I'm already the owner of hash slot 7`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +29,28 @@ impl ErrorReply {
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self.code.as_str(), "LOADING" | "CLUSTERDOWN" | "MASTERDOWN" | "TRYAGAIN" | "BUSY" | "NOREPLICAS")
+            || self.condition() == Condition::RefusingConnections
+    }
+
+    /// Returns the condition of a server that sends this reply.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        match self.code.as_str() {
+            "LOADING" => Condition::Loading,
+            "BUSY" => Condition::Busy,
+            "OOM" => Condition::OutOfMemory,
+            "MISCONF" | "NOREPLICAS" => Condition::RefusingWrites,
+            "DENIED" => Condition::RefusingConnections,
+            _ if self.text.starts_with("ERR max number of clients") => Condition::RefusingConnections,
+            _ if self.is_denied() => Condition::AuthenticationFailed,
+            _ => Condition::Unknown,
+        }
+    }
+
+    /// Parses a line of the protocol, such as `-ERR unknown command`. Returns `None` if it is not an error.
+    pub(super) fn parse(line: &str) -> Option<Self> {
+        let text = line.strip_prefix('-')?.trim_end();
+        Some(Self { code: text.split(' ').next()?.to_owned(), text: text.to_owned() })
     }
 
     /// Returns whether the server is loading its data set.

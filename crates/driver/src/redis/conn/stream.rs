@@ -8,19 +8,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use slotkeeper_core::domain::Condition;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
+use super::error::ErrorReply;
 use crate::redis::config::Tls;
 
 /// The timeout for detecting whether a server uses TLS.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long a server may take to refuse a connection, in addition to the round trip.
+const REFUSAL_WAIT: Duration = Duration::from_millis(100);
+const REFUSAL_MAX_BYTES: usize = 200;
 /// The bytes that each RESP line counts against the reply size limit, in addition to its length. They account for the
 /// parser's memory: even `*1\r\n` allocates space for four values.
 const LINE_BYTES: u64 = 80;
@@ -122,6 +127,18 @@ pub(crate) fn config(tls: &Tls) -> Result<ClientConfig, String> {
     let chain = chain.map_err(|error| format!("tls.cert: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|error| format!("tls.key: {error}"))?;
     builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {error}"))
+}
+
+/// Returns the error with which the server closes new connections, such as `ERR max number of clients reached`. A client
+/// that has already sent a command sees only a closed connection, or takes the error for a rejected password.
+pub(super) async fn read_refusal(address: SocketAddr) -> Option<ErrorReply> {
+    let started = Instant::now();
+    let mut tcp = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
+    let mut bytes = [0; REFUSAL_MAX_BYTES];
+    // A server that accepts the connection sends nothing.
+    let length = timeout(started.elapsed() + REFUSAL_WAIT, tcp.read(&mut bytes)).await.ok()?.ok()?;
+    let reply = ErrorReply::parse(String::from_utf8_lossy(&bytes[..length]).lines().next()?)?;
+    (reply.condition() == Condition::RefusingConnections).then_some(reply)
 }
 
 /// Returns a message if the server's use of TLS differs from `tls`. `table` names the configuration table to change.

@@ -1,15 +1,16 @@
 //! Administrative queries and commands for one node.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
-use slotkeeper_core::domain::{Address, NodeFacts};
-use tokio::time::{Instant, sleep};
+use slotkeeper_core::domain::{Address, Condition, Diagnosis, NodeFacts, NodeId, plural};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{endpoints, facts};
+use super::{condition, endpoints, facts};
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
@@ -153,7 +154,7 @@ impl<'a> NodeClient<'a> {
             .request(&command(&["CLUSTER", "NODES"]), self.timeout)
             .await
             .map_err(|error| to_nodes_error(&error))?;
-        self.nodes_reply(reply)
+        self.cluster_reply(reply, &["CLUSTER", "NODES"])
     }
 
     pub async fn view(&self) -> Result<View, NodesError> {
@@ -167,21 +168,102 @@ impl<'a> NodeClient<'a> {
         Ok(replies.into_iter().next().and_then(serves))
     }
 
+    /// Reads the server's state. Retries once if a pooled connection has been closed, for example by a restart.
     pub async fn report(&self, depth: Depth) -> Result<NodeReport, NodesError> {
-        let (text, mut facts) = if depth == Depth::Views {
-            let commands = [&["CLUSTER", "NODES"], &["CLUSTER", "INFO"]].map(|args| command(args));
-            let mut replies = self.pipeline(commands.into()).await?.into_iter();
-            let mut next = || replies.next().expect("one reply per command");
-            (self.nodes_reply(next())?, NodeFacts { serves: serves(next()), ..NodeFacts::default() })
-        } else {
-            self.status().await?
+        let link = self.link().await?;
+        let was_open = link.has_replied();
+        match self.read_report(depth).await {
+            Err(NodesError::Unavailable(_)) if was_open && link.is_broken() => self.read_report(depth).await,
+            result => result,
+        }
+    }
+
+    async fn read_report(&self, depth: Depth) -> Result<NodeReport, NodesError> {
+        let (text, mut facts) = match depth {
+            Depth::Status => {
+                let (id, facts) = self.query_status(&["CLUSTER", "MYID"]).await?;
+                let id =
+                    NodeId::new(&String::from_utf8_lossy(&id)).map_err(|_| self.unexpected_reply("CLUSTER MYID"))?;
+                return Ok(NodeReport { view: View::default(), facts: NodeFacts { id: Some(id), ..facts } });
+            }
+            Depth::Views => self.query_status(&["CLUSTER", "NODES"]).await?,
+            Depth::Full => self.status().await?,
         };
         let view = self.parse_view(&text)?;
         let config = self.pipeline(vec![command(&["CONFIG", "GET", "cluster-*"])]).await?.pop().and_then(Result::ok);
         let server = (self.address, self.link().await?.ip().to_canonical());
+        facts.id = view.myself().map(|me| me.id.clone());
         facts.endpoints =
             view.myself().map(|me| endpoints::parse(server, (me.port, endpoints::bus_port(&text)), config.as_ref()));
         Ok(NodeReport { view, facts })
+    }
+
+    /// Returns the reply to the cluster command `args`, and the facts that need no settings.
+    async fn query_status(&self, args: &[&str]) -> Result<(Vec<u8>, NodeFacts), NodesError> {
+        let commands = [args, &["INFO"], &["CLUSTER", "INFO"]].map(command);
+        let mut replies = self.pipeline(commands.into()).await?.into_iter();
+        let mut next = || replies.next().expect("one reply per command");
+        let output = self.cluster_reply(next(), args)?;
+        let facts = match self.info_reply(next()) {
+            Ok(info) => self.read_facts(&info, &BTreeMap::new(), next()).await?,
+            // Drift detection works without `INFO`.
+            Err(error) => {
+                NodeFacts { diagnosis: Some(error.diagnosis()), serves: serves(next()), ..NodeFacts::default() }
+            }
+        };
+        Ok((output, facts))
+    }
+
+    async fn read_facts(
+        &self,
+        info: &str,
+        settings: &BTreeMap<&'static str, String>,
+        cluster_info: Reply,
+    ) -> Result<NodeFacts, NodesError> {
+        let mut facts = facts::of(info, settings);
+        if facts.link_up.is_none()
+            && let Some(refusal) = self.find_write_refusal(info).await?
+        {
+            condition::add_diagnosis(&mut facts, Condition::RefusingWrites.because(refusal));
+        }
+        let cluster_text = cluster_info.as_ref().ok().and_then(text).unwrap_or_default();
+        let mut hasher = DefaultHasher::new();
+        // The other lines count messages.
+        cluster_text.lines().filter(|line| !line.contains("stats")).for_each(|line| line.hash(&mut hasher));
+        (&facts.run_id, facts.link_up, field(info, "master_host"), field(info, "master_port")).hash(&mut hasher);
+        Ok(NodeFacts { cluster_hash: hasher.finish(), serves: serves(cluster_info), ..facts })
+    }
+
+    /// Returns why a primary rejects all writes. Queries the server only if its `INFO` gives a reason to.
+    async fn find_write_refusal(&self, info: &str) -> Result<Option<String>, NodesError> {
+        if info.contains("_status:err") {
+            // `PING` is the only command that changes nothing and is rejected whenever a disk error stops writes.
+            let refusal = self.pipeline(vec![command(&["PING"])]).await?.pop().and_then(Result::err);
+            if let Some(refusal) = refusal.filter(|refusal| refusal.condition() == Condition::RefusingWrites) {
+                return Ok(Some(refusal.to_string()));
+            }
+        }
+        let Some(good) = field(info, "min_slaves_good_slaves").and_then(|count| count.parse::<u64>().ok()) else {
+            return Ok(None);
+        };
+        let reply = self.pipeline(vec![command(&["CONFIG", "GET", "min-slaves-to-write"])]).await?.pop();
+        // `INFO` has that field only if at least one replica is required.
+        let required = reply.and_then(|reply| setting(&reply.ok()?)?.parse().ok()).unwrap_or(1);
+        Ok((good < required)
+            .then(|| format!("min-replicas-to-write is {required}, but it has {}", plural(good, "good replica"))))
+    }
+
+    /// Returns why the server would not accept a new connection. A pooled connection outlasts a changed password.
+    pub async fn find_connection_refusal(&self) -> Option<Diagnosis> {
+        const ARGS: [&str; 2] = ["CLUSTER", "MYID"];
+        let attempt = async {
+            let link = self.links.dial_unfenced(&self.address.host, self.address.port).await;
+            let reply = link.map_err(|error| to_nodes_error(&error))?.request(&command(&ARGS), self.timeout).await;
+            self.cluster_reply(reply.map_err(|error| to_nodes_error(&error))?, &ARGS)
+        };
+        // A slow handshake proves nothing about a server that has just replied.
+        let error = timeout(self.timeout, attempt).await.ok()?.err()?;
+        matches!(error, NodesError::Denied(_) | NodesError::Closed(_)).then(|| error.diagnosis())
     }
 
     /// Like [`Self::status`], but first waits for handshakes, during which peers have temporary IDs.
@@ -206,10 +288,8 @@ impl<'a> NodeClient<'a> {
         commands.push(command(&["ACL", "WHOAMI"]));
         let mut replies = self.pipeline(commands).await?.into_iter();
         let mut next = || replies.next().expect("one reply per command");
-        let nodes = self.nodes_reply(next())?;
-        let info =
-            next().map_err(|refusal| NodesError::Refused(format!("{} rejected INFO: {refusal}", self.address)))?;
-        let info = text(&info).ok_or_else(|| self.unexpected_reply("INFO"))?;
+        let nodes = self.cluster_reply(next(), &["CLUSTER", "NODES"])?;
+        let info = self.info_reply(next())?;
         let mut settings = BTreeMap::new();
         for name in facts::SETTINGS {
             // A denied or unsupported setting stays unknown.
@@ -219,8 +299,7 @@ impl<'a> NodeClient<'a> {
                 settings.insert(name, value);
             }
         }
-        let mut facts = facts::of(info, &settings);
-        facts.serves = serves(next());
+        let mut facts = self.read_facts(&info, &settings, next()).await?;
         match next() {
             Ok(users) => {
                 facts.users = list(&users).map(|users| users.iter().filter_map(text).map(str::to_owned).collect());
@@ -264,9 +343,16 @@ impl<'a> NodeClient<'a> {
         view.map_err(|error| NodesError::Refused(format!("invalid CLUSTER NODES reply from {}: {error}", self.address)))
     }
 
-    fn nodes_reply(&self, reply: Reply) -> Result<Vec<u8>, NodesError> {
+    fn info_reply(&self, reply: Reply) -> Result<String, NodesError> {
+        let info =
+            reply.map_err(|refusal| NodesError::Refused(format!("{} rejected INFO: {refusal}", self.address)))?;
+        text(&info).map(str::to_owned).ok_or_else(|| self.unexpected_reply("INFO"))
+    }
+
+    /// Returns the text of the reply to the cluster command `args`.
+    fn cluster_reply(&self, reply: Reply, args: &[&str]) -> Result<Vec<u8>, NodesError> {
         match reply {
-            Ok(value) => bytes(&value).map(<[u8]>::to_vec).ok_or_else(|| self.unexpected_reply("CLUSTER NODES")),
+            Ok(value) => bytes(&value).map(<[u8]>::to_vec).ok_or_else(|| self.unexpected_reply(&command_name(args))),
             Err(refusal) if refusal.text().contains("cluster support disabled") => {
                 Err(NodesError::Refused(format!("{} is not in cluster mode (cluster-enabled no)", self.address)))
             }
@@ -277,12 +363,8 @@ impl<'a> NodeClient<'a> {
             Err(refusal) if refusal.is_loading() => {
                 Err(NodesError::Loading(format!("{} is still loading its data ({refusal})", self.address)))
             }
-            Err(refusal) if refusal.is_transient() => {
-                Err(NodesError::Unavailable(format!("{} rejected CLUSTER NODES: {refusal}", self.address)))
-            }
             Err(refusal) => {
-                let reason = format!("{} rejected CLUSTER NODES: {refusal}", self.address);
-                Err(if refusal.is_denied() { NodesError::Denied(reason) } else { NodesError::Refused(reason) })
+                Err(classify(&refusal)(format!("{} rejected {}: {refusal}", self.address, command_name(args))))
             }
         }
     }
@@ -310,9 +392,22 @@ fn command_name(args: &[&str]) -> String {
     args.iter().take(2).copied().collect::<Vec<_>>().join(" ")
 }
 
+/// Returns the variant of [`NodesError`] for an error reply.
+fn classify(reply: &ErrorReply) -> fn(String) -> NodesError {
+    match reply.condition() {
+        Condition::Loading => NodesError::Loading,
+        Condition::Busy => NodesError::Unresponsive,
+        Condition::RefusingConnections => NodesError::Closed,
+        Condition::AuthenticationFailed => NodesError::Denied,
+        _ if reply.is_transient() => NodesError::Unavailable,
+        _ => NodesError::Refused,
+    }
+}
+
 pub(super) fn to_nodes_error(error: &ConnectionError) -> NodesError {
     match error {
         ConnectionError::Timeout { .. } => NodesError::Unresponsive(error.to_string()),
+        ConnectionError::Server { reply, .. } => classify(reply)(error.to_string()),
         other if other.is_transient() || *other == ConnectionError::SteppedDown => {
             NodesError::Unavailable(error.to_string())
         }

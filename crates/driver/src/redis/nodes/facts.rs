@@ -1,9 +1,10 @@
 //! Parses [`NodeFacts`] from `INFO` and `CONFIG GET` replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use slotkeeper_core::domain::{Durability, NodeFacts};
 
+use super::condition;
 use crate::redis::conn::reply::field;
 
 /// The server settings that are read with `CONFIG GET`.
@@ -46,39 +47,66 @@ pub(super) fn command_of(words: &str) -> String {
     words.split(' ').take(length).collect::<Vec<_>>().join(" ")
 }
 
+/// The fields of an `INFO` reply, indexed for many lookups.
+pub(super) struct Info<'a>(HashMap<&'a str, &'a str>);
+
+impl<'a> Info<'a> {
+    pub fn parse(info: &'a str) -> Self {
+        Self(info.lines().filter_map(|line| line.split_once(':')).collect())
+    }
+
+    pub fn get(&self, name: &str) -> Option<&'a str> {
+        self.0.get(name).copied()
+    }
+
+    pub fn number(&self, name: &str) -> Option<u64> {
+        self.get(name)?.parse().ok()
+    }
+
+    /// Returns the values of the fields whose name is `prefix` and a number, such as `db0`, in any order.
+    pub fn numbered(&self, prefix: &str) -> impl Iterator<Item = &'a str> {
+        let is_numbered = move |name: &str| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());
+        self.0.iter().filter(move |(name, _)| is_numbered(name)).map(|(_, value)| *value)
+    }
+}
+
 /// Builds `NodeFacts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
 /// [`NodeFacts::unknown`].
 pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeFacts {
-    let number = |name: &str| field(info, name).and_then(|text| text.parse().ok());
-    let flag = |name: &str| field(info, name) == Some("1");
+    let fields = Info::parse(info);
+    let number = |name: &str| fields.number(name);
+    let flag = |name: &str| fields.get(name) == Some("1");
     let setting = |name: &str| settings.get(name).map(String::as_str);
-    let is_replica = field(info, "role") == Some("slave");
-    let (server, version) = match field(info, "valkey_version") {
+    let is_replica = fields.get("role") == Some("slave");
+    let (server, version) = match fields.get("valkey_version") {
         Some(version) => ("valkey", Some(version)),
-        None => ("redis", field(info, "redis_version")),
+        None => ("redis", fields.get("redis_version")),
     };
     // On a replica, read `slave_repl_offset`, which shows how much of the replication stream it has applied.
     let offset = if is_replica { number("slave_repl_offset") } else { number("master_repl_offset") };
     NodeFacts {
-        run_id: field(info, "run_id").unwrap_or_default().to_owned(),
+        diagnosis: condition::diagnose(&fields),
+        run_id: fields.get("run_id").unwrap_or_default().to_owned(),
         server: server.to_owned(),
         version: version.unwrap_or_default().to_owned(),
         cluster: flag("cluster_enabled"),
         loading: flag("loading"),
         keys: databases(info).values().sum(),
+        ops_per_second: number("instantaneous_ops_per_sec").unwrap_or(0),
         used_bytes: number("used_memory").unwrap_or(0),
         max_bytes: number("maxmemory").unwrap_or(0),
         host_bytes: number("total_system_memory").unwrap_or(0),
-        eviction_policy: field(info, "maxmemory_policy").unwrap_or_default().to_owned(),
+        eviction_policy: fields.get("maxmemory_policy").unwrap_or_default().to_owned(),
         bulk_max_bytes: setting("proto-max-bulk-len").and_then(|value| value.parse().ok()),
         modules: modules(info).into_keys().collect(),
         offset: offset.unwrap_or(0),
-        link_up: is_replica.then(|| field(info, "master_link_status") == Some("up")),
-        link_lost_ms: link_lost_ms(info),
+        syncing_replicas: fields.numbered("slave").filter(|replica| !replica.contains("state=online")).count(),
+        link_up: is_replica.then(|| fields.get("master_link_status") == Some("up")),
+        link_lost_ms: fields.get("master_link_down_since_seconds").and_then(|_| link_lost_ms(info)),
         durability: durability(flag("aof_enabled"), setting("appendfsync"), setting("save")),
         replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),
         node_timeout_ms: settings.get("cluster-node-timeout").and_then(|value| value.parse().ok()),
-        unknown: unknown(info, settings),
+        unknown: unknown(info, &fields, settings),
         ..NodeFacts::default()
     }
 }
@@ -86,10 +114,10 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeF
 /// The entry in [`NodeFacts::unknown`] that means that `INFO` did not report the key count.
 pub(super) const KEYSPACE: &str = "keyspace";
 
-fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
+fn unknown(info: &str, fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
     let numbers = ["used_memory", "maxmemory", "master_repl_offset"].into_iter();
     numbers
-        .filter(|name| field(info, name).is_none_or(|value| value.parse::<u64>().is_err()))
+        .filter(|name| fields.number(name).is_none())
         .chain((!info.contains("# Keyspace")).then_some(KEYSPACE))
         .chain(SETTINGS.into_iter().filter(|name| !settings.contains_key(name)))
         .collect()

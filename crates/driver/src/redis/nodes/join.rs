@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Role, View};
-use slotkeeper_core::domain::{Address, Durability, NodeFacts, NodeId, Topology, plural};
+use slotkeeper_core::domain::{Address, NodeFacts, NodeId, Topology, plural};
 use tokio::time::{Instant, sleep};
 
 use super::super::method;
@@ -26,6 +26,9 @@ const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const BUS_OFFSET: u32 = 10_000;
 /// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
+/// The hints for a server that is in use, without and with data.
+const RESET: &str = "run CLUSTER RESET HARD on it first";
+const CHECK_ADDRESS: &str = "only an empty, unused server can join, so check the address";
 
 /// Checks that a server can join. `together` lists the servers that join in the same request.
 pub(super) async fn inspect(
@@ -37,6 +40,7 @@ pub(super) async fn inspect(
     let server = servers.client(address);
     let (text, facts) = server.status_after_handshakes().await?;
     let view = server.parse_view(&text)?;
+    check_duplicate(servers, topology, address, &view, &facts).await?;
     let members: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
     let mut newcomers = BTreeSet::new();
     if view.nodes.iter().any(|node| !node.myself && !members.contains(&node.id)) {
@@ -48,12 +52,34 @@ pub(super) async fn inspect(
     }
     let (id, known) = check_candidate(address, &view, &facts, &members, &newcomers)?;
     let bus_port = bus_port(&text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET);
-    let mut notes = operator_notes(address, &facts);
-    notes.extend(compare_with_cluster(servers, topology, address, &facts).await);
+    let mut notes = compare_with_cluster(servers, topology, address, &facts).await;
+    if !facts.denied.is_empty() {
+        notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
+    }
     if known {
         notes.push(format!("{address} already knows the cluster from an interrupted attempt"));
     }
     Ok(Candidate { id, address: address.clone(), bus_port, notes })
+}
+
+/// Refuses a server that has the ID of a member and is not that member's process.
+async fn check_duplicate(
+    servers: &Servers,
+    topology: &Topology,
+    address: &Address,
+    view: &View,
+    facts: &NodeFacts,
+) -> Result<(), NodesError> {
+    let member = nodes_of(topology).find(|(id, _)| view.myself().is_some_and(|me| me.id == **id));
+    let Some((id, recorded)) = member else { return Ok(()) };
+    let Ok(original) = servers.client(&recorded).report(Depth::Status).await else { return Ok(()) };
+    if original.facts.id.as_ref() != Some(id) || original.facts.run_id == facts.run_id {
+        return Ok(());
+    }
+    Err(NodesError::Refused(format!(
+        "{address} cannot join: it is a duplicate of {recorded}, which is running with the same node ID {id}; clients \
+         can write to both, so stop {address} and keep its files"
+    )))
 }
 
 /// Validates a candidate's state. Returns its ID and whether it already knows other nodes.
@@ -93,10 +119,13 @@ fn check_candidate(
             forget.join(" and ")
         ));
     }
-    if let Some(unknown) = unknown_nodes.first() {
-        return refuse(format!("it knows node {unknown} of another cluster; run CLUSTER RESET HARD on it first"));
-    }
     let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
+    let is_empty = facts.keys == 0 && !facts.unknown.contains(&KEYSPACE);
+    if let Some(unknown) = unknown_nodes.first() {
+        // Another cluster needs a node that owns slots, even without keys.
+        let hint = if is_empty && owned == 0 { RESET } else { CHECK_ADDRESS };
+        return refuse(format!("it knows node {unknown} of another cluster; {hint}"));
+    }
     if owned > 0 || !me.open.is_empty() {
         let mut contents = Vec::new();
         for (number, label) in [(owned as u64, "slots"), (me.open.len() as u64, "open slots"), (facts.keys, "keys")] {
@@ -104,32 +133,16 @@ fn check_candidate(
                 contents.push(format!("{number} {label}"));
             }
         }
-        return refuse(format!("it has {}: empty it, then run CLUSTER RESET HARD on it", contents.join(", ")));
+        return refuse(format!("it has {}; {}", contents.join(", "), if is_empty { RESET } else { CHECK_ADDRESS }));
     }
     if facts.unknown.contains(&KEYSPACE) {
         return refuse("INFO does not report whether it holds keys".to_owned());
     }
     // Only a primary must be empty. A replica may have synced its primary's keys during an earlier, interrupted join.
     if me.role == Role::Master && facts.keys > 0 {
-        return refuse(format!("it holds {}; run FLUSHALL on it first", plural(facts.keys, "key")));
+        return refuse(format!("it holds {}; {CHECK_ADDRESS}", plural(facts.keys, "key")));
     }
     Ok((me.id.clone(), !others.is_empty()))
-}
-
-fn operator_notes(address: &Address, facts: &NodeFacts) -> Vec<String> {
-    let mut notes = Vec::new();
-    if facts.durability != Durability::Always {
-        notes.push(format!("a crash can lose writes on {address}: {}", facts.durability.as_str()));
-    }
-    if facts.replica_migration == Some(true) {
-        notes.push(format!(
-            "cluster-allow-replica-migration is on, so {address} becomes a replica of another shard when drained"
-        ));
-    }
-    if !facts.denied.is_empty() {
-        notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
-    }
-    notes
 }
 
 /// Describes how the server at `address` differs from the first primary that owns slots.
@@ -447,12 +460,14 @@ mod tests {
             (&alone, facts(), vec![ME], "already in the cluster"),
             (&other, facts(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
             (&removed, facts(), vec![OTHER], "is not a member; run `redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
-            (&owns, facts(), vec![], "it has 10 slots: empty it"),
-            (&owns, NodeFacts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys: empty it"),
+            (&owns, facts(), vec![], "it has 10 slots; run CLUSTER RESET HARD"),
+            (&owns, NodeFacts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys; only an empty, unused server"),
             (&alone, NodeFacts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),
+            (&other, NodeFacts { keys: 3, ..facts() }, vec![], "of another cluster; only an empty, unused server"),
         ] {
             let reason = check(text, &facts, &members).unwrap_err();
             assert!(reason.contains(expected) && reason.contains("10.0.0.9:7"), "{reason}");
+            assert!(facts.keys == 0 || !reason.contains("RESET") && !reason.contains("FLUSH"), "{reason}");
         }
         let replica = format!(
             "{ME} 10.0.0.9:7@10007 myself,slave {OTHER} 0 0 0 connected\n{OTHER} 10.0.0.1:7@10007 master - 0 0 0 \

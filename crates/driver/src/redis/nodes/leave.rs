@@ -52,13 +52,10 @@ pub(super) async fn forget(
         };
         removal.notes.push(match reason {
             Some(reason) => format!(
-                "{address} was not reset ({reason}); if it comes back, run CLUSTER RESET HARD on it before it \
-                 contacts other nodes"
+                "{address} was not reset ({reason}); keep it from contacting the other nodes, and start it with an \
+                 empty directory if you use it again"
             ),
-            None => format!(
-                "{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET \
-                HARD on it before adding it again"
-            ),
+            None => format!("{address} was left unchanged because it no longer knows this cluster"),
         });
     }
     forget_everywhere(servers, guard, topology, &survey, id).await?;

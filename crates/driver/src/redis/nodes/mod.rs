@@ -1,7 +1,9 @@
 //! Node administration for Redis and Valkey.
 
 mod client;
+mod condition;
 mod discover;
+mod duplicates;
 mod endpoints;
 mod facts;
 mod join;
@@ -19,7 +21,7 @@ use futures::StreamExt as _;
 use futures::future::{BoxFuture, join};
 use futures::stream;
 use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::client::NodeClient;
 pub(super) use self::facts::{databases, durability, link_lost_ms, modules};
@@ -34,6 +36,8 @@ use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurve
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// The minimum time between two attempts of the leader's polls to open a new connection to every node.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of nodes queried concurrently.
 const CONCURRENCY: usize = 64;
 /// The maximum number of concurrent queries to nodes that failed the previous survey. It bounds memory use if they all
@@ -44,15 +48,25 @@ const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 #[derive(Debug)]
 pub struct Servers {
     links: Arc<ConnectionPool>,
-    /// For each cluster, the nodes that were unreachable the last time that all its nodes were queried.
-    unreachable: Mutex<BTreeMap<ClusterId, BTreeSet<NodeId>>>,
+    previous: Mutex<BTreeMap<ClusterId, PreviousSurvey>>,
+}
+
+/// What the next survey of a cluster needs to know about the last one.
+#[derive(Clone, Debug, Default)]
+struct PreviousSurvey {
+    unreachable: BTreeSet<NodeId>,
+    /// The nodes that replied on an open connection, but refused a new one.
+    refusing: BTreeSet<NodeId>,
+    duplicates: BTreeMap<NodeId, Address>,
+    /// When a new connection to every node was last tried.
+    connected_at: Option<Instant>,
 }
 
 impl Servers {
     /// Creates an instance that uses the given connection pool.
     #[must_use]
     pub const fn new(links: Arc<ConnectionPool>) -> Self {
-        Self { links, unreachable: Mutex::new(BTreeMap::new()) }
+        Self { links, previous: Mutex::new(BTreeMap::new()) }
     }
 
     fn client<'a>(&'a self, address: &'a Address) -> NodeClient<'a> {
@@ -60,32 +74,47 @@ impl Servers {
     }
 
     async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
-        let previously_unreachable =
-            self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
-        let previously_unreachable = previously_unreachable.unwrap_or_default();
+        let previous = self.previous.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
+        let previous = previous.unwrap_or_default();
+        let connects = match depth {
+            Depth::Status => false,
+            Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
+            Depth::Full => true,
+        };
         // Query previously unreachable nodes in a separate queue, so that their timeouts do not delay the healthy
         // nodes.
         let mut suspects = Vec::new();
         let mut others = Vec::new();
         for (id, address) in nodes_of(topology) {
-            let queue = if previously_unreachable.contains(id) { &mut suspects } else { &mut others };
-            queue.push(self.query_node(id.clone(), address, depth));
+            let queue = if previous.unreachable.contains(id) { &mut suspects } else { &mut others };
+            queue.push(self.query_node(id.clone(), address, depth, connects || previous.refusing.contains(id)));
         }
         let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
         let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
         let (others, suspects) = join(others, suspects).await;
-        let survey = Survey { nodes: others.into_iter().chain(suspects).collect() };
-        let unreachable = survey.unreachable().into_iter().cloned().collect();
-        self.unreachable
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(topology.cluster_id.clone(), unreachable);
+        let mut survey = Survey { nodes: others.into_iter().chain(suspects).collect() };
+        let duplicates = duplicates::find(self, topology, &survey, previous.duplicates).await;
+        for (id, address) in &duplicates {
+            if let Some(Ok(report)) = survey.nodes.get_mut(id).map(|node| &mut node.report) {
+                report.facts.duplicate = Some(address.clone());
+            }
+        }
+        condition::complete(topology, &mut survey);
+        let refusing = survey.reports().filter(|(_, report)| report.facts.outage().is_some());
+        let next = PreviousSurvey {
+            unreachable: survey.unreachable().into_iter().cloned().collect(),
+            refusing: refusing.map(|(id, _)| id.clone()).collect(),
+            duplicates,
+            connected_at: previous.connected_at.filter(|_| !connects).or_else(|| Some(Instant::now())),
+        };
+        self.previous.lock().unwrap_or_else(PoisonError::into_inner).insert(topology.cluster_id.clone(), next);
         survey
     }
 
-    async fn query_node(&self, id: NodeId, address: Address, depth: Depth) -> (NodeId, NodeSurvey) {
+    /// Queries a node on its pooled connection. If `connects` is set, also tries a new one.
+    async fn query_node(&self, id: NodeId, address: Address, depth: Depth, connects: bool) -> (NodeId, NodeSurvey) {
         let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
-        let report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
+        let mut report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
             report
         } else {
             let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
@@ -93,6 +122,12 @@ impl Servers {
                 NodesError::Unavailable(format!("no connection within {} ms", SURVEY_TIMEOUT.as_millis()))
             }))
         };
+        if let Ok(report) = &mut report
+            && connects
+            && let Some(refusal) = server.find_connection_refusal().await
+        {
+            condition::add_diagnosis(&mut report.facts, refusal);
+        }
         (id, NodeSurvey { address, report })
     }
 }
@@ -112,6 +147,10 @@ impl NodeAdmin for Servers {
 
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
         Box::pin(sample::sample(self, topology, slots))
+    }
+
+    fn read_busy_us<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, BTreeMap<u16, u64>> {
+        Box::pin(slot_stats::read_busy_us(self, topology))
     }
 
     fn select_methods<'a>(

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use futures::{StreamExt as _, stream};
 use redis::Value;
-use slotkeeper_core::domain::Slot;
+use slotkeeper_core::domain::{Address, Slot, Topology};
 
 use super::client::NodeClient;
+use super::{CONCURRENCY, Servers};
 use crate::nodes::NodesError;
 use crate::redis::conn::reply::{command, fields, list, number};
 
@@ -38,6 +40,18 @@ pub(super) async fn slot_stats(
         stats.extend(counted.map(|(slot, keys)| (slot, SlotStats { keys, ..SlotStats::default() })));
     }
     Ok(stats)
+}
+
+/// Returns the cumulative CPU time of each slot whose primary reports it, in microseconds.
+pub(super) async fn read_busy_us(servers: &Servers, topology: &Topology) -> BTreeMap<u16, u64> {
+    let mut queries = Vec::new();
+    for shard in &topology.shards {
+        let slots: Vec<Slot> = topology.table.ranges_of(&shard.id).iter().flat_map(|range| range.slots()).collect();
+        let address = Address::from(&shard.primary);
+        queries.push(async move { query_slot_stats(&servers.client(&address), &slots).await.unwrap_or_default() });
+    }
+    let replies: Vec<_> = stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await;
+    replies.into_iter().flatten().filter_map(|(slot, stats)| Some((slot, stats.busy_us?))).collect()
 }
 
 /// Runs `CLUSTER SLOT-STATS`. Returns an empty map if the server does not support it.

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, Drift, DriftKind, DriverKind, Durability, LargeKey, NodeFacts, NodeId, PlanBody,
-    Slot,
+    Action, ActionKind, CheckLevel, Condition, Drift, DriftKind, DriverKind, Durability, LargeKey, NodeFacts, NodeId,
+    PlanBody, Slot,
 };
 
 use super::{BALANCE, Cluster, id, limits, range};
@@ -104,7 +104,7 @@ fn healthy_nodes_pass_preflight() {
     assert_eq!(obstacles(&body, &cluster.shards, &facts), Vec::<String>::new());
     let levels: BTreeMap<String, CheckLevel> =
         found(&cluster, &body, &facts).into_iter().map(|(level, name, ..)| (name, level)).collect();
-    for name in ["reachable", "nodes-agree", "durability", "acl-permissions", "versions", "big-key"] {
+    for name in ["reachable", "nodes-agree", "acl-permissions", "versions", "big-key"] {
         assert_eq!(levels.get(name), Some(&CheckLevel::Ok), "{name}: {levels:?}");
     }
     for name in ["replica-lag", "memory", "replica-migration", "node-timeout", "unsampled", "less-durable"] {
@@ -119,7 +119,8 @@ fn running_node_cannot_be_drained_as_lost() {
     cluster.lost.insert(id(1));
     let body = cluster.plan(BALANCE);
     let results = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
-    (node(&mut facts, 1).lost, node(&mut facts, 1).unreachable) = (true, Some("NOAUTH".to_owned()));
+    (node(&mut facts, 1).lost, node(&mut facts, 1).diagnosis) =
+        (true, Some(Condition::AuthenticationFailed.because("NOAUTH")));
     assert_eq!(results(&facts), [""; 0]);
     node(&mut facts, 1).alive = true;
     let reason = results(&facts);
@@ -188,9 +189,9 @@ fn disconnected_replica_cannot_replace_a_running_primary() {
     assert_eq!(results(&facts), [""; 0]);
     let replica = facts.nodes[&to].clone();
     let disconnected = NodeFacts { link_up: Some(false), ..replica.clone() };
-    let unreachable = NodeFacts { unreachable: Some("connection refused".to_owned()), ..replica };
+    let unreachable = NodeFacts { diagnosis: Some(Condition::Unreachable.because("connection refused")), ..replica };
     for (state, phrase) in
-        [(&disconnected, "has no replication link"), (&unreachable, "is unreachable (connection refused)")]
+        [(&disconnected, "has no replication link"), (&unreachable, "is unavailable (unreachable: connection refused)")]
     {
         facts.nodes.insert(to.clone(), state.clone());
         let reason = results(&facts);
@@ -232,7 +233,9 @@ fn departed_node_cannot_receive_slots_or_be_promoted() {
 #[test]
 fn each_condition_is_reported_at_its_level() {
     use CheckLevel::{Fail, Ok, Warn};
-    let unreachable = |facts: &mut Facts, shard| node(facts, shard).unreachable = Some("connection refused".to_owned());
+    let unreachable = |facts: &mut Facts, shard| {
+        node(facts, shard).diagnosis = Some(Condition::Unreachable.because("connection refused"));
+    };
     let drift = |facts: &mut Facts, kind: DriftKind, slot: usize| {
         facts.drift.push(drift_in(kind, &format!("slot {slot} is {}", kind.as_str()), [slot]));
     };
@@ -240,15 +243,15 @@ fn each_condition_is_reported_at_its_level() {
     let set = |facts: &mut Facts, to: NodeFacts| drop(facts.nodes.insert(NodeId::new("r-0").unwrap(), to));
     type Change<'a> = Box<dyn FnOnce(&mut Facts) + 'a>;
     let cases: Vec<(&str, CheckLevel, &str, bool, Change<'_>)> = vec![
-        ("reachable", Fail, "s-0002 (connection refused)", false, Box::new(|f| unreachable(f, 2))),
-        ("reachable", Fail, "once they are reachable, run `plan refresh`", false, Box::new(|f| unreachable(f, 2))),
+        ("reachable", Fail, "s-0002 (unreachable: connection refused)", false, Box::new(|f| unreachable(f, 2))),
+        ("reachable", Fail, "from the controller; then run `plan refresh`", false, Box::new(|f| unreachable(f, 2))),
         (
             "reachable",
             Warn,
-            "r-0 (loading)",
+            "r-0 (loading: 40%)",
             false,
             Box::new(|f| {
-                let to = NodeFacts { unreachable: Some("loading".to_owned()), ..replica(f) };
+                let to = NodeFacts { diagnosis: Some(Condition::Loading.because("40%")), ..replica(f) };
                 set(f, to);
             }),
         ),
@@ -258,7 +261,8 @@ fn each_condition_is_reported_at_its_level() {
             "every node",
             false,
             Box::new(|f| {
-                let to = NodeFacts { unreachable: Some("gone".to_owned()), lost: true, ..replica(f) };
+                let to =
+                    NodeFacts { diagnosis: Some(Condition::Unreachable.because("gone")), lost: true, ..replica(f) };
                 set(f, to);
             }),
         ),
@@ -275,11 +279,11 @@ fn each_condition_is_reported_at_its_level() {
         ),
         ("nodes-agree", Ok, "agree", false, Box::new(|f| drift(f, DriftKind::UnknownNode, 7))),
         (
-            "durability",
-            Warn,
-            "a crash can lose writes: s-0003 (appendfsync everysec)",
+            "writable",
+            Fail,
+            "s-0003 rejects writes: MISCONF",
             false,
-            Box::new(|f| node(f, 3).durability = Durability::EverySecond),
+            Box::new(|f| node(f, 3).diagnosis = Some(Condition::RefusingWrites.because("MISCONF"))),
         ),
         (
             "acl-permissions",
@@ -395,7 +399,10 @@ fn less_durable_target_needs_an_acknowledgement() {
     let results = [
         ("s-0003 has no persistence", after("less-durable", |f| node(f, 3).durability = Durability::None)),
         ("s-0003 has no replica, unlike its source s-0000", after("less-durable", |f| replica(f).lost = true)),
-        ("has no reachable replica", after("less-durable", |f| replica(f).unreachable = Some("refused".to_owned()))),
+        (
+            "has no reachable replica",
+            after("less-durable", |f| replica(f).diagnosis = Some(Condition::Unreachable.because("refused"))),
+        ),
     ];
     for (phrase, (_, text, needs_ack)) in results {
         assert!(needs_ack && text.contains(phrase), "{text}");

@@ -61,10 +61,25 @@ fn single_node_warning_accounts_for_replica_moves() {
     cluster.shards[3].replicas.clear();
     let body = cluster.plan(BALANCE);
     let alone = |body: &PlanBody| text_of(&cluster, body, &facts, "single-node-shard");
-    assert_eq!(alone(&body), "no replica could take over the slots of s-0001, s-0002, s-0003");
+    assert_eq!(alone(&body), "", "the plan takes no replica away");
     let replica_move = ActionKind::SetReplicaOf { node: NodeId::new("r-0").unwrap(), shard: id(1) };
     let body = with_leading_waves(body, vec![vec![replica_move]]);
-    assert_eq!(alone(&body), "no replica could take over the slots of s-0000, s-0002, s-0003");
+    assert_eq!(alone(&body), "no replica could take over the slots of s-0000");
+}
+
+#[test]
+fn a_plan_does_not_repeat_standing_conditions() {
+    let (mut cluster, mut facts) = healthy_cluster();
+    cluster.shards.iter_mut().for_each(|shard| shard.replicas.clear());
+    for node in facts.nodes.values_mut() {
+        (node.durability, node.replica_migration) = (Durability::None, Some(true));
+    }
+    node(&mut facts, 0).diagnosis = Some(Condition::OutOfMemory.because("full"));
+    for drained in 0..3 {
+        let checks = found(&cluster, &cluster.plan(BALANCE), &facts);
+        assert!(checks.iter().all(|(level, ..)| *level == CheckLevel::Ok), "{checks:#?}");
+        cluster.drain(drained);
+    }
 }
 
 #[test]

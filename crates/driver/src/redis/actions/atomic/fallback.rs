@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use slotkeeper_core::domain::{Route, Slot, SlotSet};
+use tokio::time::Instant;
 
 use super::cancel::{cancel_failed_exports, is_active};
-use super::protocol::Dialect;
+use super::protocol::{Dialect, WAITING_TO_SNAPSHOT};
 use super::{AtomicMigration, Interrupt, NextPoll, Observation, Outcome, PollState, abandon};
 use crate::redis::MethodSetting;
+use crate::redis::conn::reply::{command, field, text};
 use crate::redis::migration_state::locked;
 use crate::redis::probe::NodeError;
 
@@ -39,6 +41,31 @@ impl AtomicMigration<'_> {
             ));
         }
         Ok(true)
+    }
+
+    /// Returns whether a task that has had `status` since `since` waits for a snapshot that its source does not begin.
+    /// Only another child process justifies that wait. Valkey 9.1 with I/O threads can also wait forever without one.
+    pub(super) async fn never_forks(
+        &self,
+        observed: &Observation,
+        status: &str,
+        since: Instant,
+        state: &mut PollState,
+    ) -> bool {
+        let limit = self.pool.settings().action_timeouts.fork;
+        if status != WAITING_TO_SNAPSHOT || since.elapsed() < limit / 10 {
+            return false;
+        }
+        let has_no_child = async {
+            let conn = self.pool.shared(&self.job.cluster, &observed.source.node).await.ok()?;
+            let info = conn.call(&command(&["INFO", "persistence"])).await.ok()?;
+            // Every kind of child process sets this field; see `serverFork` in Valkey 9.
+            Some(field(text(&info)?, "current_save_keys_total")? == "0")
+        };
+        if has_no_child.await != Some(true) {
+            state.fork_blocked_at = Some(Instant::now());
+        }
+        state.fork_blocked_at.map_or(since, |at| at.max(since)).elapsed() >= limit
     }
 
     /// Ends an attempt whose tasks have failed for `reason`. None of them may be running on the node that holds them.

@@ -127,6 +127,8 @@ struct PollState {
     obstructed_since: Option<Instant>,
     /// Whether the attempt has cancelled a task because it stalled.
     has_cancelled_stall: bool,
+    /// When the source last had a reason to keep the task waiting for its snapshot.
+    fork_blocked_at: Option<Instant>,
     ending_since: Option<Instant>,
     /// The previous step, and when it was first selected.
     last: Option<(Next, Instant)>,
@@ -179,6 +181,7 @@ impl AtomicMigration<'_> {
             failure: None,
             obstructed_since: None,
             has_cancelled_stall: false,
+            fork_blocked_at: None,
             ending_since: None,
             last: None,
             last_primaries: (self.from.primary.id.clone(), self.to.primary.id.clone()),
@@ -325,7 +328,7 @@ impl AtomicMigration<'_> {
                 } else if may_cancel && state.lag_checked_at.elapsed() >= LAG_CHECK_INTERVAL {
                     self.check_replicas(observed, state).await;
                     return Ok(NextPoll::Now);
-                } else if since.elapsed() >= self.time_limit(&status) {
+                } else if self.has_stalled(observed, &status, since, state).await {
                     let reason = format!("the task is not progressing: {status}");
                     if !may_cancel || state.has_cancelled_stall || !self.switch_to_classic(observed, &reason).await? {
                         return Err(Interrupt::Driver(DriverError::Incomplete(
@@ -452,6 +455,10 @@ impl AtomicMigration<'_> {
     ) -> Result<Result<MethodChoice, String>, NodeError> {
         let Observation { source, target, .. } = observed;
         Ok(method::select_for_action(self.pool, &self.job.cluster, &source.node, &target.node, setting).await?)
+    }
+
+    async fn has_stalled(&self, observed: &Observation, status: &str, since: Instant, state: &mut PollState) -> bool {
+        since.elapsed() >= self.time_limit(status) || self.never_forks(observed, status, since, state).await
     }
 
     /// Returns how long a task may keep `status`.

@@ -49,6 +49,8 @@ struct FakeCluster {
     exports: Vec<Task>,
     /// Keys per slot on the target. Redis counts them only while it is importing the slot.
     leftover_keys: u64,
+    /// Whether the source has a child process.
+    has_child: bool,
     /// Whether `CANCEL` reports that the task had already finished.
     cancel_too_late: bool,
     /// Every mutating `CLUSTER` command received, prefixed with `source: ` or `target: `.
@@ -142,6 +144,7 @@ fn handle_command(fake: &mut FakeCluster, me: usize, args: &[String]) -> String 
         ["INFO"] => bulk("run_id:0123456789\r\nredis_version:8.8.0\r\nconnected_slaves:0\r\n"),
         ["COMMAND", "LIST", ..] | ["CONFIG", "GET", "MASTERAUTH"] => array(&[]),
         ["COMMAND", "INFO", names @ ..] => array(&names.iter().map(|name| array(&[bulk(name)])).collect::<Vec<_>>()),
+        ["INFO", "PERSISTENCE"] => bulk(&format!("current_save_keys_total:{}\r\n", u8::from(fake.has_child))),
         ["INFO", ..] => bulk("run_id:0123456789\r\nmaster_replid:abc\r\nmaster_repl_offset:0\r\n"),
         ["CLUSTER", "COUNTKEYSINSLOT", slot] => {
             let opened = format!("target: CLUSTER SETSLOT {slot} IMPORTING {SOURCE}");
@@ -231,6 +234,7 @@ fn start(
         tasks: Vec::new(),
         exports: Vec::new(),
         leftover_keys: 0,
+        has_child: false,
         cancel_too_late: false,
         commands: Vec::new(),
         script: Box::new(script),

@@ -96,6 +96,27 @@ async fn endless_transfer_ends_the_attempt() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_child_process_justifies_waiting_for_a_snapshot() {
+    let fake = start(Some(Dialect::Valkey), |tasks, _, _| {
+        for task in tasks {
+            task.state = "waiting-to-snapshot";
+        }
+    });
+    fake.lock().unwrap().has_child = true;
+    let action_timeouts = ActionTimeouts { fork: Duration::from_millis(300), ..ActionTimeouts::default() };
+    let settings = Settings { action_timeouts, migration_method: MethodSetting::Atomic, ..Settings::default() };
+    let (job, driver) = (job(&fake), Redis::new(Arc::new(ConnectionPool::new(settings))));
+    let mut attempt = driver.execute(&job);
+    assert!(timeout(Duration::from_secs(2), &mut attempt).await.is_err(), "the source is saving");
+    fake.lock().unwrap().has_child = false;
+    let result = timeout(TIMEOUT, attempt).await.unwrap();
+    assert!(
+        matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains("not progressing")),
+        "{result:?}"
+    );
+}
+
 fn job_with_ranges(fake: &Shared, ranges: &[&str]) -> Job {
     let mut job = job(fake);
     let (from, to) = (ShardId::new(SOURCE).unwrap(), ShardId::new(TARGET).unwrap());

@@ -62,6 +62,8 @@ pub struct PendingSlots {
 
 /// The number of failures after which an attempt gives up.
 pub const FAILURES_MAX: u64 = 5;
+/// The status of a Valkey task whose source has not forked yet.
+pub const WAITING_TO_SNAPSHOT: &str = "waiting-to-snapshot";
 
 /// The error for a task that its server no longer lists. Servers keep tasks only in memory.
 const FORGOTTEN: &str = "the task has disappeared: its server restarted or failed over";
@@ -237,7 +239,7 @@ impl Dialect {
     /// for another snapshot to finish.
     #[must_use]
     pub fn may_last(self, status: &str) -> bool {
-        let waiting_state = if self == Self::Valkey { "waiting-to-snapshot" } else { "init-rdbchannel" };
+        let waiting_state = if self == Self::Valkey { WAITING_TO_SNAPSHOT } else { "init-rdbchannel" };
         status == waiting_state || self.sends(status)
     }
 }

@@ -1,0 +1,142 @@
+//! What a data node is doing, and what an operator can do about it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The state of a server, derived from its replies. `docs/reference/node-status.md` lists the evidence for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Condition {
+    /// The controller cannot connect.
+    Unreachable,
+    /// The server accepts connections but does not run commands.
+    Busy,
+    /// The server is loading its data.
+    Loading,
+    /// The server closes new connections with an error.
+    RefusingConnections,
+    /// The server rejects the controller's credentials or permissions.
+    AuthenticationFailed,
+    /// The server has another node ID, or a second server has its ID.
+    WrongIdentity,
+    /// The server has reached `maxmemory` and can evict nothing.
+    OutOfMemory,
+    /// The server rejects writes because it cannot persist them or has too few replicas.
+    RefusingWrites,
+    /// The replica has no link to its primary.
+    ReplicationDown,
+    /// The replica is receiving a full copy of its primary's data.
+    Synchronizing,
+    /// The node has not been polled, or its reply does not identify a condition.
+    Unknown,
+    /// The server serves its clients.
+    Healthy,
+}
+
+impl Condition {
+    /// Every condition, most urgent first.
+    pub const ALL: [Self; 12] = [
+        Self::Unreachable,
+        Self::Busy,
+        Self::Loading,
+        Self::RefusingConnections,
+        Self::AuthenticationFailed,
+        Self::WrongIdentity,
+        Self::OutOfMemory,
+        Self::RefusingWrites,
+        Self::ReplicationDown,
+        Self::Synchronizing,
+        Self::Unknown,
+        Self::Healthy,
+    ];
+
+    /// Returns the stable name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unreachable => "unreachable",
+            Self::Busy => "busy",
+            Self::Loading => "loading",
+            Self::RefusingConnections => "refusing-connections",
+            Self::AuthenticationFailed => "authentication-failed",
+            Self::WrongIdentity => "wrong-identity",
+            Self::OutOfMemory => "out-of-memory",
+            Self::RefusingWrites => "refusing-writes",
+            Self::ReplicationDown => "replication-down",
+            Self::Synchronizing => "synchronizing",
+            Self::Unknown => "unknown",
+            Self::Healthy => "healthy",
+        }
+    }
+
+    /// Returns whether the server runs the controller's commands on a new connection.
+    #[must_use]
+    pub const fn is_available(self) -> bool {
+        matches!(
+            self,
+            Self::WrongIdentity
+                | Self::OutOfMemory
+                | Self::RefusingWrites
+                | Self::ReplicationDown
+                | Self::Synchronizing
+                | Self::Healthy
+        )
+    }
+
+    /// Returns what an operator can do, or `None` if nothing is wrong or the cause is unknown.
+    #[must_use]
+    pub const fn hint(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Unreachable => "start the node and make it reachable from the controller",
+            Self::Busy => {
+                "the node accepts connections but does not run commands; wait for its current command or script to \
+                 end, and check its process if this lasts"
+            }
+            Self::Loading => "wait until the node has loaded its data",
+            Self::RefusingConnections => "close client connections, or change the setting that the error names",
+            Self::AuthenticationFailed => "check the controller's password and ACL user",
+            Self::WrongIdentity => "find out which server has the node's data, and stop the other one",
+            Self::OutOfMemory => "raise maxmemory, or add a shard to spread the keys",
+            Self::RefusingWrites => "fix what the error names; the node then accepts writes again",
+            Self::ReplicationDown => "the replica's log says why it cannot connect to its primary",
+            Self::Synchronizing => "wait until the replica has copied its primary's data",
+            Self::Unknown | Self::Healthy => return None,
+        })
+    }
+
+    /// Pairs the condition with its evidence.
+    #[must_use]
+    pub fn because(self, detail: impl Into<String>) -> Diagnosis {
+        Diagnosis { condition: self, detail: detail.into() }
+    }
+}
+
+/// A condition other than [`Condition::Healthy`], with its evidence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Diagnosis {
+    /// The condition.
+    pub condition: Condition,
+    /// The server's own error, or else the figures that show the condition.
+    pub detail: String,
+}
+
+/// Formats the condition and the evidence, such as `busy: no reply within 1200 ms`.
+impl fmt::Display for Diagnosis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.condition.as_str(), self.detail)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_names_match_the_displayed_names() {
+        for condition in Condition::ALL {
+            assert_eq!(serde_json::to_value(condition).unwrap(), condition.as_str());
+        }
+        assert!(Condition::ALL.is_sorted());
+    }
+}

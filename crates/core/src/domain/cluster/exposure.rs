@@ -1,0 +1,36 @@
+//! Whether one failure can take down a whole shard.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::Zone;
+
+/// The reason why one failure can take down all nodes of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Exposure {
+    /// The shard has only its primary.
+    NoReplica,
+    /// All nodes of the shard are in the same zone.
+    OneZone,
+}
+
+impl Exposure {
+    /// Classifies a shard by the zone of each of its nodes. A node without a zone could be anywhere.
+    #[must_use]
+    pub fn of<'a>(zones: impl IntoIterator<Item = Option<&'a Zone>>) -> Option<Self> {
+        match zones.into_iter().collect::<Vec<_>>().as_slice() {
+            [] | [_] => Some(Self::NoReplica),
+            [first @ Some(_), others @ ..] if others.iter().all(|zone| zone == first) => Some(Self::OneZone),
+            _ => None,
+        }
+    }
+
+    /// Returns the stable name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::NoReplica => "no-replica",
+            Self::OneZone => "one-zone",
+        }
+    }
+}

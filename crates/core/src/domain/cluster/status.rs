@@ -1,0 +1,99 @@
+//! The status of a node and the load of nodes, shards and clusters. The leader keeps them outside the Raft log.
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Condition, Diagnosis, NodeFacts};
+
+/// What a node is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// What is wrong with the node, or `None` if it is healthy.
+    pub diagnosis: Option<Diagnosis>,
+    /// What the server last reported. It outlasts an outage.
+    pub server: Option<ServerFigures>,
+}
+
+/// The figures that a server reported.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerFigures {
+    /// Milliseconds since the figures were read.
+    pub age_ms: u64,
+    /// `redis` or `valkey`.
+    pub product: String,
+    /// The server version.
+    pub version: String,
+    /// Whether the server calls itself a replica.
+    pub is_replica: bool,
+    /// Memory, keys, operations and lag.
+    pub load: LoadFigures,
+}
+
+/// The load of a node, a shard or a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadFigures {
+    /// Memory in use.
+    pub used_bytes: u64,
+    /// `maxmemory`, if it is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
+    /// Keys in all databases.
+    pub keys: u64,
+    /// Commands per second.
+    pub ops_per_second: u64,
+    /// See [`NodeFacts::lag_bytes`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_bytes: Option<u64>,
+}
+
+impl NodeStatus {
+    /// Returns the node's condition.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        self.diagnosis.as_ref().map_or(Condition::Healthy, |diagnosis| diagnosis.condition)
+    }
+
+    /// Returns the load if the last poll has read it.
+    #[must_use]
+    pub fn current_load(&self) -> Option<LoadFigures> {
+        self.server.as_ref().filter(|_| self.condition().is_available()).map(|server| server.load)
+    }
+
+    /// Returns the current load of this primary, with the largest lag of its `replicas`.
+    #[must_use]
+    pub fn shard_load<'a>(&self, replicas: impl IntoIterator<Item = &'a Self>) -> Option<LoadFigures> {
+        let lag_bytes = replicas.into_iter().filter_map(|replica| replica.current_load()?.lag_bytes).max();
+        Some(LoadFigures { lag_bytes, ..self.current_load()? })
+    }
+}
+
+impl From<&NodeFacts> for ServerFigures {
+    fn from(facts: &NodeFacts) -> Self {
+        Self {
+            age_ms: 0,
+            product: facts.server.clone(),
+            version: facts.version.clone(),
+            is_replica: facts.link_up.is_some(),
+            load: LoadFigures {
+                used_bytes: facts.used_bytes,
+                max_bytes: Some(facts.max_bytes).filter(|bytes| *bytes > 0),
+                keys: facts.keys,
+                ops_per_second: facts.ops_per_second,
+                lag_bytes: facts.lag_bytes,
+            },
+        }
+    }
+}
+
+impl LoadFigures {
+    /// Adds up the loads of shards. The total has a memory limit only if every shard has one.
+    #[must_use]
+    pub fn total(shards: impl IntoIterator<Item = Self>) -> Option<Self> {
+        shards.into_iter().reduce(|sum, load| Self {
+            used_bytes: sum.used_bytes.saturating_add(load.used_bytes),
+            max_bytes: sum.max_bytes.zip(load.max_bytes).map(|(sum, max)| sum.saturating_add(max)),
+            keys: sum.keys.saturating_add(load.keys),
+            ops_per_second: sum.ops_per_second.saturating_add(load.ops_per_second),
+            lag_bytes: sum.lag_bytes.max(load.lag_bytes),
+        })
+    }
+}

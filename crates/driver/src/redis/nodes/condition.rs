@@ -1,0 +1,133 @@
+//! Derives the condition of a server that replies. [`NodesError::condition`] covers the others.
+//!
+//! [`NodesError::condition`]: crate::nodes::NodesError::condition
+
+use slotkeeper_core::domain::{Condition, Diagnosis, NodeFacts, NodeId, Topology};
+
+use super::facts::Info;
+use crate::nodes::Survey;
+
+/// A full server is not always above its limit: it has room again for one write whenever it frees a client's buffer.
+const FULL_MARGIN_BYTES: u64 = 64 << 10;
+
+/// Returns the most urgent condition that a server's `INFO` shows.
+pub(super) fn diagnose(info: &Info<'_>) -> Option<Diagnosis> {
+    loading(info).or_else(|| too_many_clients(info)).or_else(|| replication(info)).or_else(|| out_of_memory(info))
+}
+
+/// Replaces the diagnosis in `facts` unless that is more urgent.
+pub(super) fn add_diagnosis(facts: &mut NodeFacts, diagnosis: Diagnosis) {
+    if facts.diagnosis.as_ref().is_none_or(|known| diagnosis.condition <= known.condition) {
+        facts.diagnosis = Some(diagnosis);
+    }
+}
+
+fn loading(info: &Info<'_>) -> Option<Diagnosis> {
+    let progress = info.get("loading_loaded_perc").and_then(|percent| percent.split('.').next()?.parse::<u8>().ok());
+    let progress = progress.map(|percent| format!(" ({percent}%)")).unwrap_or_default();
+    (info.get("loading")? == "1").then(|| Condition::Loading.because(format!("it is still loading its data{progress}")))
+}
+
+/// See `acceptCommonHandler` in Redis 7.0.
+fn too_many_clients(info: &Info<'_>) -> Option<Diagnosis> {
+    let limit = info.number("maxclients")?;
+    let counts = ["connected_clients", "connected_slaves", "cluster_connections"].map(|name| info.number(name));
+    let open = counts.into_iter().flatten().fold(0, u64::saturating_add);
+    let detail = || format!("it has {open} connections, and maxclients is {limit}");
+    (open >= limit).then(|| Condition::RefusingConnections.because(detail()))
+}
+
+fn replication(info: &Info<'_>) -> Option<Diagnosis> {
+    if info.get("master_link_status")? == "up" {
+        return None;
+    }
+    if info.get("master_sync_in_progress") == Some("1") {
+        return Some(synchronizing());
+    }
+    Some(Condition::ReplicationDown.because(match info.number("master_link_down_since_seconds") {
+        Some(seconds) => format!("it lost the link to its primary {seconds} s ago"),
+        None => "it has not yet connected to its primary".to_owned(),
+    }))
+}
+
+fn synchronizing() -> Diagnosis {
+    Condition::Synchronizing.because("it is copying its primary's data")
+}
+
+/// See `getMaxmemoryState` in Redis 7.0. A replica ignores its limit.
+fn out_of_memory(info: &Info<'_>) -> Option<Diagnosis> {
+    let limit = info.number("maxmemory").filter(|limit| *limit > 0 && info.get("role") == Some("master"))?;
+    let used = info.number("used_memory")?.saturating_sub(info.number("mem_not_counted_for_evict").unwrap_or(0));
+    let policy = info.get("maxmemory_policy")?;
+    let has_expiring_keys = || info.numbered("db").any(|database| !database.contains(",expires=0"));
+    let can_evict = policy.starts_with("allkeys") || policy.starts_with("volatile") && has_expiring_keys();
+    let detail = || format!("it uses {} KiB of maxmemory {} KiB and can evict no key", used >> 10, limit >> 10);
+    (used.saturating_add(FULL_MARGIN_BYTES) > limit && !can_evict).then(|| Condition::OutOfMemory.because(detail()))
+}
+
+/// Adds what follows from the topology and from other nodes: identity, replication lag and waiting replicas.
+pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
+    for (id, node) in &mut survey.nodes {
+        if let Ok(report) = &mut node.report
+            && let Some(diagnosis) = identity(id, &report.facts)
+        {
+            add_diagnosis(&mut report.facts, diagnosis);
+        }
+    }
+    for shard in &topology.shards {
+        let primary = survey.report(&shard.primary.id).map(|report| &report.facts);
+        let Some(primary) = primary.filter(|facts| facts.link_up.is_none() && facts.outage().is_none()) else {
+            continue;
+        };
+        let offset = primary.offset;
+        let is_unlinked = |id: &NodeId| survey.report(id).is_some_and(|report| report.facts.link_up == Some(false));
+        let unlinked = shard.replicas.iter().filter(|replica| is_unlinked(&replica.id)).count();
+        // Until the primary has begun its snapshot, only the primary knows that a replica is waiting for one.
+        let are_waiting = primary.syncing_replicas >= unlinked;
+        for replica in &shard.replicas {
+            let Some(Ok(report)) = survey.nodes.get_mut(&replica.id).map(|node| &mut node.report) else { continue };
+            let facts = &mut report.facts;
+            facts.lag_bytes = (facts.link_up == Some(true)).then(|| offset.saturating_sub(facts.offset));
+            if let Some(diagnosis) = &mut facts.diagnosis
+                && diagnosis.condition == Condition::ReplicationDown
+                && are_waiting
+            {
+                *diagnosis = synchronizing();
+            }
+        }
+    }
+}
+
+fn identity(id: &NodeId, facts: &NodeFacts) -> Option<Diagnosis> {
+    let detail = match (&facts.id, &facts.duplicate) {
+        (Some(found), _) if found != id => format!("it reports node ID {found}, expected {id}"),
+        (_, Some(duplicate)) => format!("a second server, {duplicate}, has its node ID"),
+        _ => return None,
+    };
+    Some(Condition::WrongIdentity.because(detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_server_is_out_of_memory_only_if_it_rejects_writes() {
+        for (fields, is_out_of_memory) in [
+            ("maxmemory_policy:noeviction", true),
+            ("maxmemory_policy:noeviction used_memory:9990000", true),
+            ("maxmemory_policy:noeviction used_memory:9000000", false),
+            ("maxmemory_policy:noeviction mem_not_counted_for_evict:2000000", false),
+            ("maxmemory_policy:noeviction maxmemory:0", false),
+            ("maxmemory_policy:noeviction role:slave", false),
+            ("maxmemory_policy:allkeys-lru", false),
+            ("maxmemory_policy:volatile-lru db0:keys=9,expires=0,avg_ttl=0", true),
+            ("maxmemory_policy:volatile-lru db0:keys=9,expires=0 db1:keys=9,expires=10", false),
+        ] {
+            // A later field replaces an earlier one.
+            let text = format!("role:master maxmemory:10000000 used_memory:10100000 {fields}").replace(' ', "\r\n");
+            let condition = diagnose(&Info::parse(&text)).map(|diagnosis| diagnosis.condition);
+            assert_eq!(condition, is_out_of_memory.then_some(Condition::OutOfMemory), "{fields}");
+        }
+    }
+}

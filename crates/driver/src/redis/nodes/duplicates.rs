@@ -1,0 +1,57 @@
+//! Finds servers that have the node ID of another running server, for example because they were made from its disk
+//! image. The peers of such a node keep switching between the two addresses.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use slotkeeper_core::domain::{Address, NodeId, Topology};
+use tokio::time::timeout;
+
+use super::Servers;
+use crate::drift::has_expected_id;
+use crate::nodes::{Depth, Survey};
+
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum number of addresses that one survey tries. Behind a NAT, every node has a second address.
+const SUSPECTS_MAX: usize = 8;
+
+/// Returns the nodes that have a duplicate, with its address. `known` is the result of the previous survey, which is
+/// checked again because at any moment all peers may list the original.
+pub(super) async fn find(
+    servers: &Servers,
+    topology: &Topology,
+    survey: &Survey,
+    known: BTreeMap<NodeId, Address>,
+) -> BTreeMap<NodeId, Address> {
+    let suspects = other_addresses(topology, survey).into_iter().filter(|(id, _)| !known.contains_key(id));
+    let suspects: Vec<(NodeId, Address)> = suspects.take(SUSPECTS_MAX).collect();
+    let checks = known.into_iter().chain(suspects).map(|(id, address)| async move {
+        let original = &survey.report(&id).filter(|report| report.facts.id.as_ref() == Some(&id))?.facts;
+        let server = servers.client(&address).with_timeout(QUERY_TIMEOUT);
+        let other = timeout(QUERY_TIMEOUT, server.report(Depth::Status)).await.ok()?.ok()?.facts;
+        // A second interface of the same server has the same run ID.
+        let is_other_process =
+            other.run_id != original.run_id && !other.run_id.is_empty() && !original.run_id.is_empty();
+        (other.id == original.id && is_other_process).then(|| (id.clone(), address.clone()))
+    });
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// Returns the nodes to which a primary with slots has a link at an address that the node does not call its own. Other
+/// nodes are not trusted, because the controller sends its credentials to these addresses.
+fn other_addresses(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, Address> {
+    let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
+    let owners = owners.map(|shard| &shard.primary.id);
+    let views = owners.filter_map(|id| Some(&survey.report(id).filter(|report| has_expected_id(id, report))?.view));
+    let entries = views.flat_map(|view| &view.nodes).filter(|entry| entry.connected && !entry.myself && entry.port > 0);
+    let others = entries.filter_map(|entry| {
+        let report = survey.report(&entry.id)?;
+        let me = report.view.myself()?;
+        let host = entry.host.as_ref()?;
+        let is_own_host = me.host.as_ref() == Some(host) || report.facts.endpoints.as_ref()?.hosts.contains(host);
+        (!is_own_host || entry.port != me.port)
+            .then(|| (entry.id.clone(), Address { host: host.clone(), port: entry.port }))
+    });
+    others.collect()
+}

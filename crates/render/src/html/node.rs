@@ -1,0 +1,56 @@
+//! The page of a node.
+
+use askama::Template;
+use slotkeeper_core::domain::{Condition, Instant, NodeState, Permission};
+use slotkeeper_core::wire::{ClusterView, LoadHistoryView, NodeRole, NodeStatusView, NodeView, ShardView, WhoAmI};
+
+use super::form::{Button, Buttons};
+use super::hint::hint;
+use super::load::LoadCharts;
+use super::text::{Number, ToHtml, Words};
+use crate::format::duration;
+
+#[derive(Template)]
+#[template(path = "node.html")]
+pub struct NodePage<'a> {
+    pub cluster: ClusterView,
+    pub node: NodeView,
+    pub shard: ShardView,
+    pub history: LoadHistoryView,
+    pub now: Instant,
+    pub user: &'a WhoAmI,
+}
+
+/// Returns the labels of a node: its condition or the result of its health checks, and its state unless that is active.
+pub(super) fn badges(node: &NodeView) -> Vec<&'static str> {
+    let condition = node.status.as_ref().map(|status| status.condition.as_str());
+    let probed = node.health.as_ref().map(|health| health.status.as_str());
+    let state = match node.state {
+        NodeState::Active => None,
+        NodeState::Draining => Some("draining"),
+        NodeState::Lost => Some("lost"),
+    };
+    condition.or(probed).into_iter().chain(state).collect()
+}
+
+impl NodePage<'_> {
+    fn problem(&self) -> Option<&NodeStatusView> {
+        self.node.status.as_ref().filter(|status| status.condition != Condition::Healthy)
+    }
+
+    fn charts(&self) -> Option<LoadCharts> {
+        Some(LoadCharts::new(self.node.status.as_ref()?.current_load(), &self.history, self.now))
+    }
+
+    fn buttons(&self) -> Buttons {
+        let cluster = format!("/ui/clusters/{}", self.cluster.name);
+        let id = &self.node.id;
+        let drain = Button::new("drain", "Drain node", "").link_to(format!("{cluster}/new-plan?drain={id}"));
+        let serves_slots = self.node.role == NodeRole::Primary && self.shard.slots > 0;
+        let remove = Button::new("remove", "Remove node", "danger")
+            .page_of(&format!("{cluster}/nodes/{id}"))
+            .disable_if(serves_slots, "A node that serves slots must be drained before it is removed.");
+        let buttons = (self.node.state == NodeState::Active).then_some(drain).into_iter().chain([remove]);
+        Buttons { buttons: buttons.map(|button| button.require(self.user, Permission::Operate)).collect() }
+    }
+}

@@ -1,0 +1,218 @@
+//! The status and recent load of each node. The leader keeps them in memory, and the other members ask it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{
+    self, ClusterName, Condition, Diagnosis, DriftKind, LoadFigures, NodeId, NodeStatus, ServerFigures, Topology,
+};
+use slotkeeper_driver::nodes::Survey;
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
+
+use crate::controller::Controller;
+
+/// How long a read waits for the leader before it reports the statuses as unknown.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL_MS: u64 = 10_000;
+const HISTORY_MS: u64 = 3_600_000;
+
+/// The load at one time.
+pub type LoadSample = (domain::Instant, LoadFigures);
+
+/// What the leader's polls have found in one cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The status of each node that has been polled.
+    pub nodes: BTreeMap<NodeId, NodeStatus>,
+    /// The number of lasting drift items of each kind.
+    pub drift: BTreeMap<DriftKind, u64>,
+    /// Whether the leader has replied.
+    has_leader: bool,
+}
+
+impl ClusterStatus {
+    /// Returns the status of a node, which is unknown if it has not been polled.
+    #[must_use]
+    pub fn node(&self, id: &NodeId) -> NodeStatus {
+        let reason = if self.has_leader { "the leader has not polled the node yet" } else { "no leader has replied" };
+        self.nodes
+            .get(id)
+            .cloned()
+            .unwrap_or_else(|| NodeStatus { diagnosis: Some(Condition::Unknown.because(reason)), server: None })
+    }
+}
+
+/// A request for what the leader keeps in memory.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum StatusQuery {
+    Statuses(Vec<ClusterName>),
+    History(ClusterName, Option<NodeId>),
+}
+
+/// The statuses of one cluster's nodes.
+#[derive(Debug, Default)]
+pub(super) struct StatusTracker {
+    nodes: BTreeMap<NodeId, TrackedNode>,
+    history: History,
+}
+
+#[derive(Debug, Default)]
+struct TrackedNode {
+    status: NodeStatus,
+    /// When the figures in `status` were read.
+    read_at: Option<Instant>,
+    cluster_hash: u64,
+    history: History,
+}
+
+#[derive(Debug, Default)]
+struct History(VecDeque<LoadSample>);
+
+impl History {
+    /// Adds a sample if one is due, and drops those that are too old.
+    fn record(&mut self, now: domain::Instant, load: Option<LoadFigures>) {
+        while self.0.front().is_some_and(|oldest| now.since_ms(oldest.0) > HISTORY_MS) {
+            self.0.pop_front();
+        }
+        let is_due = self.0.back().is_none_or(|newest| now.since_ms(newest.0) >= SAMPLE_INTERVAL_MS);
+        self.0.extend(load.filter(|_| is_due).map(|load| (now, load)));
+    }
+}
+
+impl TrackedNode {
+    fn current_status(&self) -> NodeStatus {
+        let age_ms = self.read_at.and_then(|at| u64::try_from(at.elapsed().as_millis()).ok()).unwrap_or(u64::MAX);
+        let server = self.status.server.clone().map(|server| ServerFigures { age_ms, ..server });
+        NodeStatus { diagnosis: self.status.diagnosis.clone(), server }
+    }
+}
+
+impl StatusTracker {
+    /// Stores the result of a poll and logs each new condition. Returns whether a node's condition or its view of the
+    /// cluster has changed.
+    pub fn record(
+        &mut self,
+        cluster: &ClusterName,
+        topology: &Topology,
+        survey: &Survey,
+        now: domain::Instant,
+    ) -> bool {
+        self.nodes.retain(|id, _| survey.nodes.contains_key(id));
+        let mut has_changed = false;
+        for (id, polled) in &survey.nodes {
+            let node = self.nodes.entry(id.clone()).or_default();
+            let before = (node.status.condition(), node.cluster_hash);
+            let facts = polled.report.as_ref().ok().map(|report| &report.facts);
+            node.status.diagnosis = polled.diagnosis();
+            node.cluster_hash = facts.map_or(0, |facts| facts.cluster_hash);
+            if let Some(facts) = facts.filter(|facts| !facts.version.is_empty()) {
+                node.status.server = Some(facts.into());
+                node.read_at = Some(Instant::now());
+            }
+            node.history.record(now, node.status.current_load());
+            has_changed |= before != (node.status.condition(), node.cluster_hash);
+            match &node.status.diagnosis {
+                _ if before.0 == node.status.condition() => {}
+                None => info!(%cluster, node = %polled.address, was = before.0.as_str(), "node is healthy again"),
+                Some(Diagnosis { condition, detail }) => {
+                    warn!(%cluster, node = %polled.address, condition = condition.as_str(), detail, "node is not healthy");
+                }
+            }
+        }
+        self.history.record(now, self.total_load(topology));
+        has_changed
+    }
+
+    /// Returns the load of all shards, or `None` if that of a shard with slots is unknown.
+    fn total_load(&self, topology: &Topology) -> Option<LoadFigures> {
+        let mut loads = Vec::new();
+        for shard in &topology.shards {
+            let status = |id: &NodeId| Some(&self.nodes.get(id)?.status);
+            let replicas = shard.replicas.iter().filter_map(|node| status(&node.id));
+            match status(&shard.primary.id).and_then(|primary| primary.shard_load(replicas)) {
+                Some(load) => loads.push(load),
+                None if topology.table.count_of(&shard.id) == 0 => {}
+                None => return None,
+            }
+        }
+        LoadFigures::total(loads)
+    }
+
+    pub fn status(&self, drift: BTreeMap<DriftKind, u64>) -> ClusterStatus {
+        let nodes = self.nodes.iter().map(|(id, node)| (id.clone(), node.current_status())).collect();
+        ClusterStatus { nodes, drift, has_leader: true }
+    }
+
+    /// Returns the samples of a node, or of the whole cluster.
+    pub fn history(&self, node: Option<&NodeId>) -> Vec<LoadSample> {
+        let history = node.map_or(Some(&self.history), |id| Some(&self.nodes.get(id)?.history));
+        history.into_iter().flat_map(|history| history.0.iter().copied()).collect()
+    }
+}
+
+impl Controller {
+    /// Returns what the leader's polls have found in each of `clusters` whose driver queries nodes. Without a leader,
+    /// every status is unknown.
+    pub async fn statuses(&self, clusters: &[ClusterName]) -> BTreeMap<ClusterName, ClusterStatus> {
+        let is_polled = |name: &&ClusterName| self.cluster(name).is_ok_and(|c| c.driver.capabilities().observes_nodes);
+        let names: Vec<ClusterName> = clusters.iter().filter(is_polled).cloned().collect();
+        if names.is_empty() {
+            return BTreeMap::new();
+        }
+        let statuses: Vec<ClusterStatus> = self.ask_leader(&StatusQuery::Statuses(names.clone())).await;
+        names.into_iter().zip(statuses.into_iter().chain(std::iter::repeat_with(ClusterStatus::default))).collect()
+    }
+
+    /// Like [`Self::statuses`], for one cluster. Returns `None` if its driver does not query nodes.
+    pub async fn cluster_status(&self, cluster: &ClusterName) -> Option<ClusterStatus> {
+        self.statuses(std::slice::from_ref(cluster)).await.into_values().next()
+    }
+
+    /// Returns the load of a node, or of the whole cluster, during the last hour of the leader's term.
+    pub async fn load_history(&self, cluster: &ClusterName, node: Option<NodeId>) -> Vec<LoadSample> {
+        self.ask_leader(&StatusQuery::History(cluster.clone(), node)).await
+    }
+
+    /// Returns the leader's response, or an empty list if there is none.
+    async fn ask_leader<T: DeserializeOwned>(&self, query: &StatusQuery) -> Vec<T> {
+        if self.standing().leader.is_none() {
+            return Vec::new();
+        }
+        let request = serde_json::to_string(query).expect("a status query is serializable");
+        let response = timeout(LEADER_TIMEOUT, self.group().call_leader(request, LEADER_TIMEOUT)).await;
+        response.ok().and_then(|response| serde_json::from_str(&response.ok()?).ok()).unwrap_or_default()
+    }
+}
+
+/// Returns the leader's JSON response to `query`.
+pub(super) fn respond(controller: &Controller, query: &StatusQuery) -> Option<String> {
+    let observed = controller.observed();
+    match query {
+        StatusQuery::Statuses(names) => {
+            serde_json::to_string(&names.iter().map(|name| observed.status(name)).collect::<Vec<_>>()).ok()
+        }
+        StatusQuery::History(cluster, node) => serde_json::to_string(&observed.history(cluster, node.as_ref())).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_keeps_one_hour_at_ten_second_intervals() {
+        let mut history = History::default();
+        for second in 0..=7_200 {
+            history
+                .record(domain::Instant(second * 1000), Some(LoadFigures { keys: second, ..LoadFigures::default() }));
+        }
+        let kept: Vec<u64> = history.0.iter().map(|(_, load)| load.keys).collect();
+        assert_eq!(kept, (3_600..=7_200).step_by(10).collect::<Vec<_>>());
+        history.record(domain::Instant(20_000_000), None);
+        assert!(history.0.is_empty(), "samples expire during an outage too");
+    }
+}

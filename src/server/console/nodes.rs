@@ -1,0 +1,49 @@
+//! The page of a node, and its removal.
+
+use axum::http::Method;
+use slotkeeper_core::wire::{ClusterView, NodeView};
+use slotkeeper_render::html::{Confirm, NodePage, Page};
+
+use super::{PageRequest, Reply, Result, encode};
+
+pub async fn show(request: &PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
+    let PageRequest { rest, user, .. } = request;
+    let path = format!("/v1/clusters/{name}");
+    let cluster = rest.read(&path).await?;
+    let node: NodeView = rest.read(&format!("{path}/nodes/{node}")).await?;
+    let shard = rest.read(&format!("{path}/shards/{}", node.shard)).await?;
+    let history = rest.read(&format!("{path}/nodes/{}/load", node.id)).await?;
+    let title = node.address().to_string();
+    let page = NodePage { cluster, node, shard, history, now: request.console.app.controller.now(), user };
+    Ok(Reply::Page(Page::new(&title, &page).under(&[name]).live()))
+}
+
+pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Result<Reply> {
+    let cluster: ClusterView = request.rest.read(&format!("/v1/clusters/{name}")).await?;
+    let path = format!("/clusters/{name}/nodes/{node}");
+    if request.is_post {
+        let query = request.form.text("reason").map(|reason| encode("reason", reason)).unwrap_or_default();
+        let result = request.rest.send(Method::DELETE, &format!("/v1{path}?{query}"), None).await;
+        if request.keep_error(result).is_some() {
+            request.console.health.forget(&cluster.id);
+            return Ok(Reply::Redirect(format!("/ui/clusters/{name}")));
+        }
+    }
+    let node: NodeView = request.rest.read(&format!("/v1{path}")).await?;
+    let action = "Remove node";
+    let page = Confirm {
+        form: &request.form,
+        action,
+        subject: format!("{} (cluster {name})", node.address()),
+        effect: if cluster.driver.capabilities().observes_nodes {
+            "The server is reset, and the other nodes forget it. A replica loses its copy of the data."
+        } else {
+            "The node leaves the topology."
+        },
+        destructive: true,
+        acks: Vec::new(),
+        cause: None,
+        back: &format!("/ui{path}"),
+    };
+    Ok(Reply::Page(Page::new(action, &page).under(&[name])))
+}
