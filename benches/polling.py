@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from contextlib import closing, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
@@ -60,9 +61,10 @@ def bulk(text):
 
 async def serve(port, replies):
     async def respond(reader, writer):
-        while header := await reader.readline():
-            words = [(await reader.readline() and await reader.readline()).strip() for _ in range(int(header[1:]))]
-            writer.write(replies.get(b" ".join(words), b"-ERR unknown command\r\n"))
+        with closing(writer), suppress(ConnectionError):
+            while header := await reader.readline():
+                words = [(await reader.readline() and await reader.readline()).strip() for _ in range(int(header[1:]))]
+                writer.write(replies.get(b" ".join(words), b"-ERR unknown command\r\n"))
 
     return await asyncio.start_server(respond, "127.0.0.1", port)
 
@@ -96,6 +98,8 @@ async def measure(processes, binary, nodes, seconds):
     used = cpu_seconds(controller.child.pid) - before
     problems = (await asyncio.to_thread(call_api, address, "/status"))["nodes"]
     assert not problems, problems
+    controller.kill()
+    await asyncio.sleep(1)  # Lets the handlers see that their connections are closed.
     return 100 * used / seconds
 
 

@@ -349,7 +349,7 @@ class OneMember(Case):
         self.assertEqual(browser.accessibility_findings(), [])
         browser.submit("#drain")
         browser.submit("#propose")
-        browser.expect("#shards", "Memory now")
+        browser.expect("#shards", "Memory after")
         roll_out()
         self.assertEqual(browser.text("#keys-moved"), str(keys))
 

@@ -12,6 +12,8 @@ use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
 pub trait ObserveOnlyDriver: Send + Sync {
     /// Returns the result that [`NodeAdmin::survey`] should report.
     fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey>;
+    /// Called with the depth of each survey.
+    fn record_depth(&self, _: Depth) {}
     /// Returns the result that [`NodeAdmin::sample`] should report.
     fn sample<'a>(&'a self, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
 }
@@ -43,7 +45,8 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         unreachable!("unexpected discover")
     }
 
-    fn survey<'a>(&'a self, topology: &'a Topology, _: Depth) -> BoxFuture<'a, Survey> {
+    fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
+        self.record_depth(depth);
         ObserveOnlyDriver::survey(self, topology)
     }
 

@@ -90,8 +90,8 @@ pub(super) fn require_busy_times(sample: &Sample) -> Result<(), ControlError> {
     let missing = ranges_of(missing.map(|slot| Slot::at(usize::from(*slot))));
     let Some(first) = missing.first() else { return Ok(()) };
     Err(Rejection::conflict(format!(
-        "cannot balance ops: the servers report no CPU time for slots {first}; set cluster-slot-stats-enabled yes on \
-         each server (Valkey 8 or Redis 8.2), or pass --stats"
+        "cannot balance ops: the servers report no CPU time for slots {first}; set cluster-slot-stats-enabled to yes \
+         (Valkey 8) or cpu (Redis 8.2) on each server, or pass --stats"
     ))
     .into())
 }

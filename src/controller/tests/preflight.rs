@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{
     Address, CheckLevel, DriftKind, LargeKey, NodeFacts, Sample, SlotRange, SlotSet, Topology, TopologyShard,
 };
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::nodes::{NodeReport, NodeSurvey, NodesError, Survey};
+use slotkeeper_driver::nodes::{Depth, NodeReport, NodeSurvey, NodesError, Survey};
 use slotkeeper_driver::observe_only::ObserveOnlyDriver;
 use tokio::time::{self, sleep};
 
@@ -124,6 +124,53 @@ async fn drift_is_cleared_when_the_driver_changes() {
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observe(1, &main()).await.unwrap();
     assert_eq!(fixture.controller.observed().status(&main()).drift, BTreeMap::new());
+}
+
+/// A large cluster whose nodes are all down for the same reason.
+struct LargeCluster {
+    error: Mutex<NodesError>,
+    depths: Mutex<Vec<Depth>>,
+}
+
+impl ObserveOnlyDriver for LargeCluster {
+    fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey> {
+        let error = self.error.lock().unwrap().clone();
+        let query = |node: &Node| (node.id.clone(), NodeSurvey { address: node.into(), report: Err(error.clone()) });
+        Box::pin(std::future::ready(Survey { nodes: topology.nodes().map(query).collect() }))
+    }
+
+    fn record_depth(&self, depth: Depth) {
+        self.depths.lock().unwrap().push(depth);
+    }
+
+    fn sample<'a>(&'a self, _: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        unreachable!("unexpected sample")
+    }
+}
+
+#[tokio::test]
+async fn views_of_a_large_cluster_are_read_after_a_change_or_when_they_are_old() {
+    use Depth::{Status, Views};
+    let fixture = Fixture::empty();
+    fixture.submit(crate::state::fixture::create("main", DriverKind::Redis)).await.unwrap();
+    let line = |n: usize| format!("{n:040x} h{n}:1@2 master - 0 0 {n} connected {}-{}\n", 64 * n, 64 * n + 63);
+    let text = (0..256).map(line).collect::<String>().replacen("master", "myself,master", 1);
+    fixture
+        .controller
+        .import_nodes_text(&admin(), &main(), text.as_bytes(), None, &ImportOptions::default())
+        .await
+        .unwrap();
+    let nodes = Arc::new(LargeCluster { error: NodesError::Loading(String::new()).into(), depths: Mutex::default() });
+    fixture.controller.set_drivers([(DriverKind::Redis, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
+    let poll = async |count: usize| {
+        for _ in 0..count {
+            fixture.controller.observe(1, &main()).await.unwrap();
+        }
+        std::mem::take(&mut *nodes.depths.lock().unwrap())
+    };
+    assert_eq!(poll(7).await, [Views, Views, Status, Status, Status, Views, Status]);
+    *nodes.error.lock().unwrap() = NodesError::Denied(String::new());
+    assert_eq!(poll(2).await, [Status, Views, Status], "the poll that finds a change reads the views at once");
 }
 
 #[tokio::test(start_paused = true)]

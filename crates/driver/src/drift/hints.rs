@@ -11,9 +11,16 @@ pub const NODE: &str = "ADDRESS";
 pub const LAST_COPY: &str = "keep this node, which may have the last copy of its primary's slots; start the primary, \
     or run CLUSTER FAILOVER FORCE at ADDRESS";
 
-/// The hint for a node that has no slots and was reset or joined another cluster.
-pub const DEPARTED: &str = "run `node remove ADDRESS`; to add it again, run `node add ADDRESS` (with --replica-of for \
-    a replica)";
+/// The hint for an empty node that has no slots and was reset or joined another cluster. The reset gives it a new ID,
+/// which matters because its peers ignore the old one for a minute after its removal.
+pub const DEPARTED: &str = "run `node remove ADDRESS`; to add it again, run CLUSTER RESET HARD on it, then run `node \
+    add ADDRESS` (with --replica-of for a replica)";
+
+/// The hint for such a node if it holds keys, which may belong to another cluster.
+pub const DEPARTED_WITH_KEYS: &str = "run `node remove ADDRESS`, which leaves the server and its keys unchanged";
+
+/// The hint for two running servers with one node ID.
+pub const DUPLICATE: &str = "clients can write to both; stop the one that was made from a copy, and keep its files";
 
 /// The hint for a node that should own slots but was reset or joined another cluster.
 pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, then run `plan create --repair`; if \
@@ -81,7 +88,8 @@ pub const fn for_kind(kind: DriftKind) -> &'static str {
              in place and are added to the table"
         }
         DriftKind::Unreachable => {
-            "start the node; if it is permanently lost, run `node drain --lost ADDRESS`, which abandons its data"
+            "start the node; if it is permanently lost, run `node drain --lost ADDRESS`, which promotes a \
+             replica or else abandons its data"
         }
         DriftKind::OtherNode => {
             "if the node moved, run `node set ADDRESS --host HOST --port PORT`; if it is permanently lost, run \

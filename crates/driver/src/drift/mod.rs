@@ -188,7 +188,9 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             continue;
         }
         if index.has_departed(id) && !index.owns(id) {
-            found.push(Drift { hint: hints::DEPARTED.into(), ..node_drift(id, DriftKind::MissingNode, message) });
+            let is_empty = index.survey.report(id).is_some_and(|report| report.facts.is_empty());
+            let hint = if is_empty { hints::DEPARTED } else { hints::DEPARTED_WITH_KEYS };
+            found.push(Drift { hint: hint.into(), ..node_drift(id, DriftKind::MissingNode, message) });
             continue;
         }
         let mut drift = node_drift(id, kind, message);
@@ -245,7 +247,7 @@ fn duplicates(index: &SurveyIndex<'_>) -> Vec<Drift> {
         Some(Drift {
             node: Some(id.clone()),
             shard: index.shard_of(id).cloned(),
-            hint: Condition::WrongIdentity.hint()?.into(),
+            hint: hints::DUPLICATE.into(),
             ..new_drift(DriftKind::OtherNode, message)
         })
     });
@@ -255,19 +257,31 @@ fn duplicates(index: &SurveyIndex<'_>) -> Vec<Drift> {
 /// Returns an item for each node that replies but is not healthy, unless `found` explains that. A replica that is only
 /// synchronizing needs nothing, and is left out.
 #[must_use]
-pub fn unhealthy_nodes(topology: &Topology, survey: &Survey, found: &[Drift]) -> Vec<Drift> {
+pub fn unhealthy_nodes(
+    topology: &Topology,
+    survey: &Survey,
+    expected_changes: &ExpectedChanges,
+    found: &[Drift],
+) -> Vec<Drift> {
     let absent: BTreeSet<&NodeId> =
         found.iter().filter(|drift| is_node_absent(drift.kind)).filter_map(|drift| drift.node.as_ref()).collect();
+    let changes_role = |drift: &&Drift| {
+        matches!(drift.kind, DriftKind::ReplicaElsewhere | DriftKind::MissingNode | DriftKind::Failover)
+    };
+    let misplaced = found.iter().filter(changes_role).filter_map(|drift| drift.node.as_ref());
+    let misplaced: BTreeSet<&NodeId> = misplaced.chain(&expected_changes.roles).collect();
     let mut unhealthy = Vec::new();
     for shard in &topology.shards {
-        let is_expected = |condition| match condition {
-            Condition::ReplicationDown => absent.contains(&shard.primary.id),
+        let is_expected = |node: &NodeId, condition| match condition {
+            Condition::ReplicationDown => absent.contains(&shard.primary.id) || misplaced.contains(node),
             other => other == Condition::Synchronizing,
         };
         let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
         for node in nodes.filter(|node| node.state != NodeState::Lost && !absent.contains(&node.id)) {
             let diagnosis = survey.report(&node.id).and_then(|report| report.facts.diagnosis.as_ref());
-            let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(diagnosis.condition)) else { continue };
+            let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(&node.id, diagnosis.condition)) else {
+                continue;
+            };
             unhealthy.push(Drift {
                 node: Some(node.id.clone()),
                 shard: Some(shard.id.clone()),

@@ -33,6 +33,10 @@ pub(crate) fn unreachable_node() -> Hint {
     )
 }
 
+pub(crate) fn full_target() -> Hint {
+    Hint::fix("free memory on the target or raise its maxmemory")
+}
+
 pub(crate) fn abort_and_reimport() -> Hint {
     Hint::alternative(format!("run `rollout abort`, then {REIMPORT}"))
 }
@@ -68,7 +72,7 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
              check"
         ))
     } else if mentions("OOM") {
-        Hint::fix("free memory on the target or raise its maxmemory")
+        full_target()
     } else if mentions("CLUSTERDOWN") {
         Hint::fix("restart the nodes whose slots are unavailable, or set cluster-require-full-coverage no")
     } else if mentions("DUMP payload version") {

@@ -1,6 +1,6 @@
 //! Probes the state of a node and finds the current primary of a shard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -452,19 +452,18 @@ pub async fn probe_primary(
         probe
     };
     let mut messages = Vec::new();
-    let mut node_hints = BTreeSet::new();
+    let mut first_hint = None;
     let mut is_permanent = true;
     let preferred = members(shard).find(|node| node.id == *last_primary).unwrap_or(&shard.primary);
     let mut record = |node: &Node, result: &Result<NodeProbe, NodeError>| match result {
         Ok(_) => {
             is_permanent = false;
-            node_hints.insert(hints::unreachable_node());
             messages.push(format!("{node} is a replica"));
         }
         Err(error) => {
             is_permanent &= matches!(error, NodeError::Permanent(_));
-            let reason = error.reason().clone().or_hint(hints::unreachable_node());
-            node_hints.insert(reason.hint);
+            let reason = error.reason().clone();
+            first_hint.get_or_insert(reason.hint);
             messages.push(reason.message);
         }
     };
@@ -488,10 +487,8 @@ pub async fn probe_primary(
         return Ok(newest);
     }
     let reason = format!("shard {} has no reachable primary: {}", shard.id, messages.join("; "));
-    // If all nodes of the shard failed with the same hint, use it. Otherwise use the generic hint for an unreachable
-    // node.
-    let hint = node_hints.pop_first().filter(|_| node_hints.is_empty());
-    let reason = Reason::new(reason, hint.unwrap_or_else(hints::unreachable_node));
+    // The first error is that of the last known primary, if it failed.
+    let reason = Reason::new(reason, first_hint.unwrap_or_else(hints::unreachable_node));
     Err(if is_permanent { NodeError::Permanent(reason) } else { NodeError::Transient(reason) })
 }
 

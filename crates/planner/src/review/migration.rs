@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, PlanBody, Route, ServerVersion, SlotSet,
+    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Route, ServerVersion, SlotSet,
 };
 
 use super::facts::Facts;
@@ -14,7 +14,7 @@ const REASONS_MAX: usize = 3;
 
 pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Check> {
     let routes = body.routes();
-    [method(&routes, facts), rollback(&routes, facts), slot_loss_bug(body, facts), unknown_facts(facts)]
+    [method(&routes, facts), rollback(&routes, facts), slot_loss_bug(body, facts), unknown_facts(&facts.nodes)]
         .into_iter()
         .flatten()
 }
@@ -80,8 +80,8 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Check> {
     ))
 }
 
-fn unknown_facts(facts: &Facts) -> Option<Check> {
-    let nodes = facts.nodes.values().filter(|node| !node.unknown.is_empty());
+pub(super) fn unknown_facts(nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Check> {
+    let nodes = nodes.values().filter(|node| !node.unknown.is_empty());
     let reasons = nodes.map(|node| format!("cannot read {} on {}", node.unknown.join(", "), node.address));
     let text = summarize(&reasons.collect())?;
     Some(Check::warn(

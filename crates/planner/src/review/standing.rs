@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::preflight::{LAG_MAX_BYTES, summarize};
-use super::{format_list, redundancy};
+use super::{format_list, migration, redundancy};
 
 /// Returns a warning for each risk of the shards that own slots.
 #[must_use]
@@ -22,7 +22,13 @@ pub fn standing_warnings(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts
     };
     let primaries = shards.iter().filter_map(|shard| facts(&shard.primary.id));
     let replicas = topology.shards.iter().flat_map(|shard| &shard.replicas).filter_map(|node| facts(&node.id));
-    let warnings = [exposed(Exposure::NoReplica), exposed(Exposure::OneZone), lag(replicas), persistence(primaries)];
+    let warnings = [
+        exposed(Exposure::NoReplica),
+        exposed(Exposure::OneZone),
+        lag(replicas),
+        persistence(primaries),
+        migration::unknown_facts(nodes),
+    ];
     warnings.into_iter().flatten().collect()
 }
 

@@ -274,27 +274,25 @@ impl<'a> ClusterPage<'a> {
         let target = |shard: &TopologyShard| (16_384 * weight(shard) + total / 2) / total;
         let counts: BTreeMap<_, _> = table.shards().iter().zip(table.counts()).collect();
         let max = shards.iter().map(target).chain(counts.values().copied()).max().unwrap_or(0);
-        let is_cut = shards.len() > self.form.row_limit();
-        let mut sorted: Vec<_> = shards.iter().collect();
-        sorted.sort_by_cached_key(|&shard| {
-            let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
-            let is_settled = shard.state == ShardState::Active && counts.get(&shard.id).is_some_and(|slots| *slots > 0);
-            // If not all shards fit, show those that use the most memory.
-            let used_bytes = self.load_of(&shard.id).filter(|_| is_cut).map(|load| load.used_bytes);
-            (
-                !self.shards.is_selected(&shard.id),
-                is_healthy,
-                is_settled,
-                Reverse(used_bytes),
-                self.shards.order(&shard.id),
-            )
-        });
         let loads: Vec<LoadFigures> = shards.iter().filter_map(|shard| self.load_of(&shard.id)).collect();
         let largest = |figure: fn(&LoadFigures) -> u64| loads.iter().map(figure).max().unwrap_or(0);
         let largest_bytes = largest(|load| load.used_bytes);
         let largest_keys = largest(|load| load.keys);
         let largest_ops = largest(|load| load.ops_per_second);
         let largest_lag = largest(|load| load.lag_bytes.unwrap_or(0));
+        let share_ppm = |value: u64, largest: u64| u128::from(value) * 1_000_000 / u128::from(largest.max(1));
+        let pressure = |load: LoadFigures| {
+            share_ppm(load.used_bytes, largest_bytes).max(share_ppm(load.ops_per_second, largest_ops))
+        };
+        let is_cut = shards.len() > self.form.row_limit();
+        let mut sorted: Vec<_> = shards.iter().collect();
+        sorted.sort_by_cached_key(|&shard| {
+            let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
+            let is_settled = shard.state == ShardState::Active && counts.get(&shard.id).is_some_and(|slots| *slots > 0);
+            // If not all shards fit, show the largest and the busiest.
+            let rank = self.load_of(&shard.id).filter(|_| is_cut).map(pressure);
+            (!self.shards.is_selected(&shard.id), is_healthy, is_settled, Reverse(rank), self.shards.order(&shard.id))
+        });
         let cells = |load: LoadFigures| {
             let lag = load.lag_bytes.map(|bytes| meter(&bytes.iec(), bytes, None, largest_lag));
             [

@@ -10,7 +10,7 @@ use super::hint::hint;
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
 use super::{Review, Reviewer, review_path};
-use crate::format::{duration, span};
+use crate::format::{duration, si, span};
 
 #[derive(Template)]
 #[template(path = "rollout.html")]
@@ -37,9 +37,9 @@ impl RolloutPage<'_> {
         let progress = &self.rollout.progress;
         let by_actions = 100 * progress.actions_done / progress.actions_total.max(1);
         let by_slots = (100 * progress.slots_done).checked_div(progress.slots_total).unwrap_or(by_actions);
-        // Keys also show the progress within a large slot. Their total is an estimate, so they stop short of 100%.
+        // Both slots and keys take time, and only keys show the progress within a large slot. Their total is an estimate.
         let by_keys = self.keys_est().and_then(|keys| progress.keys_moved.saturating_mul(100).checked_div(keys));
-        by_keys.map_or(by_slots, |percent| percent.min(99) as u32)
+        by_keys.map_or(by_slots, |percent| by_slots.midpoint(percent.min(99) as u32))
     }
 
     /// Returns the plan's estimate of the keys to move, while they are moving to their targets.

@@ -104,7 +104,7 @@ impl Controller {
         let version = after.version();
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
-            drift.extend(drift::unhealthy_nodes(&topology, &survey, &drift));
+            drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
             let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&after, id, node, |_| false));
             let warnings = planner::standing_warnings(&topology, &survey.nodes.iter().map(facts).collect());
             DriftReport { version, nodes, drift, conditions, warnings }

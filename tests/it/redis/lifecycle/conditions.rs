@@ -56,7 +56,7 @@ const fn case(
 const CASES: [Case; 16] = [
     case(
         ("out-of-memory", PRIMARY),
-        ("of maxmemory 1024 KiB", "raise maxmemory"),
+        ("maxmemory of 1 MiB", "raise maxmemory"),
         &[Call(PRIMARY, "CONFIG SET maxmemory 1mb")],
         &[Call(PRIMARY, "CONFIG SET maxmemory 0")],
     ),
@@ -141,10 +141,10 @@ const CASES: [Case; 16] = [
         &[Call(PRIMARY, "ACL SETUSER default +info")],
     ),
     case(("unreachable", PRIMARY), ("cannot be reached", "start the node"), &[Kill], &[Restart]),
-    case(("wrong-identity", PRIMARY), ("has its node ID", "stop the other one"), &[StartClone], &[KillClone]),
+    case(("wrong-identity", PRIMARY), ("has its node ID", "compares the server"), &[StartClone], &[KillClone]),
     case(
         ("wrong-identity", REPLICA),
-        ("reports node ID", "stop the other one"),
+        ("reports node ID", "compares the server"),
         &[Call(REPLICA, "CLUSTER RESET HARD")],
         &[],
     ),

@@ -57,6 +57,18 @@ async fn shards_show_the_load_of_their_servers() {
     eventually("lag", || async { (load().await["lag_bytes"].as_u64()? >= 1 << 20).then_some(()) }).await;
     servers[2].query(&["CLIENT", "UNPAUSE"]);
 
+    servers[3].query(&["CLUSTER", "REPLICATE", &servers[0].id()]);
+    let path = format!("{CLUSTER}/nodes/{}", servers[3].id());
+    let status = eventually("the replica follows another shard", || async {
+        let status = member.get(&path).await.expect(200)["status"].clone();
+        (status["detail"] == "it replicates another primary").then_some(status)
+    })
+    .await;
+    assert_eq!(
+        (&status["condition"], &status["server"]["load"]["lag_bytes"]),
+        (&json!("replication-down"), &Value::Null)
+    );
+
     for server in [&servers[0], &servers[2]] {
         member.cli_ok(&["node", "set", &server.id(), "--zone", "east"]);
     }
@@ -94,6 +106,14 @@ async fn routine_plan_has_no_warnings_and_predicts_memory(flavor: Flavor) {
     let title = format!("Add {} and drain {}", servers[2].address(), servers[0].address());
     assert!(member.cli_ok(&["plan", "list", "-o", "wide"]).contains(&title));
     fixture.execute(&plan).await;
+    // The drained primary now replicates another shard. Its keys must not count twice.
+    eventually("the total of the shards", || async {
+        let shards = member.get(&format!("{CLUSTER}/shards")).await.expect(200);
+        let loads = shards["items"].as_array().unwrap().iter().map(|shard| &shard["status"]["load"]);
+        let keys: Vec<u64> = loads.filter_map(|load| load["keys"].as_u64()).collect();
+        (keys.len() == 2 && keys.iter().sum::<u64>() == KEYS).then_some(())
+    })
+    .await;
     let summary = member.cli_ok(&["rollout", "show"]);
     assert!(summary.contains("succeeded, 8192/8192 slots, 4k keys, ") && summary.contains(" MiB, took "), "{summary}");
 }

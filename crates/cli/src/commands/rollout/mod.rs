@@ -336,6 +336,9 @@ fn line(rollout: &RolloutView) -> String {
         let total =
             progress.keys_est.filter(|_| is_moving).map(|keys| format!(" of ~{}", si(keys))).unwrap_or_default();
         let _ = write!(text, ", {}{total} keys, {}", si(progress.keys_moved), iec(progress.bytes_moved));
+        if matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack) {
+            text += " in both directions";
+        }
     }
     if let Some(ended_at) = rollout.ended_at {
         let _ = write!(text, ", took {}", duration(ended_at.0.since_ms(rollout.started_at.0).div_ceil(1000)));
@@ -354,7 +357,8 @@ fn line(rollout: &RolloutView) -> String {
     if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waiting for the maintenance window at {until}");
     }
-    if let Some((seconds, _)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final()) {
+    let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
+    if let Some((seconds, _)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final() && !is_stalled) {
         let _ = write!(text, ", ETA {}", duration(seconds));
     }
     if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {

@@ -24,7 +24,7 @@ pub enum Condition {
     OutOfMemory,
     /// The server rejects writes because it cannot persist them or has too few replicas.
     RefusingWrites,
-    /// The replica has no link to its primary.
+    /// The replica has no link to the primary of its shard.
     ReplicationDown,
     /// The replica is receiving a full copy of its primary's data.
     Synchronizing,
@@ -96,10 +96,10 @@ impl Condition {
             Self::Loading => "wait until the node has loaded its data",
             Self::RefusingConnections => "close client connections, or change the setting that the error names",
             Self::AuthenticationFailed => "check the controller's password and ACL user",
-            Self::WrongIdentity => "find out which server has the node's data, and stop the other one",
+            Self::WrongIdentity => "run `cluster check`, which compares the server with what its peers know",
             Self::OutOfMemory => "raise maxmemory, or add a shard to spread the keys",
             Self::RefusingWrites => "fix what the error names; the node then accepts writes again",
-            Self::ReplicationDown => "the replica's log says why it cannot connect to its primary",
+            Self::ReplicationDown => "the replica's log says why it does not replicate its shard",
             Self::Synchronizing => "wait until the replica has copied its primary's data",
             Self::Unknown | Self::Healthy => return None,
         })

@@ -62,6 +62,8 @@ pub struct NodeFacts {
     pub bulk_max_bytes: Option<u64>,
     /// The names of the loaded modules.
     pub modules: BTreeSet<String>,
+    /// The replication stream to which `offset` refers.
+    pub replication_id: String,
     /// The replication offset in bytes.
     pub offset: u64,
     /// How many bytes of its primary's stream a replica has not applied. `None` without a link to the primary.
@@ -92,6 +94,15 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
+    /// The entry in [`Self::unknown`] that means that `INFO` did not report the key count.
+    pub const KEYSPACE: &'static str = "keyspace";
+
+    /// Returns whether the server is known to hold no keys.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.keys == 0 && self.outage().is_none() && !self.unknown.contains(&Self::KEYSPACE)
+    }
+
     /// Returns why the node does not run the controller's commands, or `None` if it does.
     #[must_use]
     pub fn outage(&self) -> Option<&Diagnosis> {

@@ -58,9 +58,11 @@ impl NodeStatus {
         self.server.as_ref().filter(|_| self.condition().is_available()).map(|server| server.load)
     }
 
-    /// Returns the current load of this primary, with the largest lag of its `replicas`.
+    /// Returns the current load of this primary, with the largest lag of its `replicas`. Returns `None` if the server
+    /// is a replica, as a drained primary can be, because its keys then belong to another shard.
     #[must_use]
     pub fn shard_load<'a>(&self, replicas: impl IntoIterator<Item = &'a Self>) -> Option<LoadFigures> {
+        self.server.as_ref().filter(|server| !server.is_replica)?;
         let lag_bytes = replicas.into_iter().filter_map(|replica| replica.current_load()?.lag_bytes).max();
         Some(LoadFigures { lag_bytes, ..self.current_load()? })
     }

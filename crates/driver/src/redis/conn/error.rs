@@ -90,7 +90,7 @@ impl From<&redis::ServerError> for ErrorReply {
 /// Escapes control characters, because the text comes from a server and is untrusted.
 impl fmt::Display for ErrorReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.text.escape_debug().fmt(f)
+        self.text.split('\'').map(|part| part.escape_debug().to_string()).collect::<Vec<_>>().join("'").fmt(f)
     }
 }
 

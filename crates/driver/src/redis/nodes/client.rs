@@ -10,6 +10,7 @@ use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
 use slotkeeper_core::domain::{Address, Condition, Diagnosis, NodeFacts, NodeId, plural};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::facts::Info;
 use super::{condition, endpoints, facts};
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError};
 use crate::redis::conn::connection::Connection;
@@ -220,6 +221,7 @@ impl<'a> NodeClient<'a> {
         settings: &BTreeMap<&'static str, String>,
         cluster_info: Reply,
     ) -> Result<NodeFacts, NodesError> {
+        let info = &Info::parse(info);
         let mut facts = facts::of(info, settings);
         if facts.link_up.is_none()
             && let Some(refusal) = self.find_write_refusal(info).await?
@@ -230,20 +232,20 @@ impl<'a> NodeClient<'a> {
         let mut hasher = DefaultHasher::new();
         // The other lines count messages.
         cluster_text.lines().filter(|line| !line.contains("stats")).for_each(|line| line.hash(&mut hasher));
-        (&facts.run_id, facts.link_up, field(info, "master_host"), field(info, "master_port")).hash(&mut hasher);
+        (&facts.run_id, facts.link_up, info.get("master_host"), info.get("master_port")).hash(&mut hasher);
         Ok(NodeFacts { cluster_hash: hasher.finish(), serves: serves(cluster_info), ..facts })
     }
 
     /// Returns why a primary rejects all writes. Queries the server only if its `INFO` gives a reason to.
-    async fn find_write_refusal(&self, info: &str) -> Result<Option<String>, NodesError> {
-        if info.contains("_status:err") {
+    async fn find_write_refusal(&self, info: &Info<'_>) -> Result<Option<String>, NodesError> {
+        if ["rdb_last_bgsave_status", "aof_last_write_status"].iter().any(|name| info.get(name) == Some("err")) {
             // `PING` is the only command that changes nothing and is rejected whenever a disk error stops writes.
             let refusal = self.pipeline(vec![command(&["PING"])]).await?.pop().and_then(Result::err);
             if let Some(refusal) = refusal.filter(|refusal| refusal.condition() == Condition::RefusingWrites) {
                 return Ok(Some(refusal.to_string()));
             }
         }
-        let Some(good) = field(info, "min_slaves_good_slaves").and_then(|count| count.parse::<u64>().ok()) else {
+        let Some(good) = info.number("min_slaves_good_slaves") else {
             return Ok(None);
         };
         let reply = self.pipeline(vec![command(&["CONFIG", "GET", "min-slaves-to-write"])]).await?.pop();

@@ -15,6 +15,11 @@ pub(super) fn diagnose(info: &Info<'_>) -> Option<Diagnosis> {
     loading(info).or_else(|| too_many_clients(info)).or_else(|| replication(info)).or_else(|| out_of_memory(info))
 }
 
+/// Returns the evidence if the reply to `INFO` shows that the server is out of memory.
+pub(in crate::redis) fn diagnose_memory(info: &str) -> Option<Diagnosis> {
+    out_of_memory(&Info::parse(info))
+}
+
 /// Replaces the diagnosis in `facts` unless that is more urgent.
 pub(super) fn add_diagnosis(facts: &mut NodeFacts, diagnosis: Diagnosis) {
     if facts.diagnosis.as_ref().is_none_or(|known| diagnosis.condition <= known.condition) {
@@ -61,7 +66,9 @@ fn out_of_memory(info: &Info<'_>) -> Option<Diagnosis> {
     let policy = info.get("maxmemory_policy")?;
     let has_expiring_keys = || info.numbered("db").any(|database| !database.contains(",expires=0"));
     let can_evict = policy.starts_with("allkeys") || policy.starts_with("volatile") && has_expiring_keys();
-    let detail = || format!("it uses {} KiB of maxmemory {} KiB and can evict no key", used >> 10, limit >> 10);
+    let detail = || {
+        format!("it has reached its maxmemory of {} MiB, and {policy} lets it evict no key", limit.div_ceil(1 << 20))
+    };
     (used.saturating_add(FULL_MARGIN_BYTES) > limit && !can_evict).then(|| Condition::OutOfMemory.because(detail()))
 }
 
@@ -80,6 +87,7 @@ pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
             continue;
         };
         let offset = primary.offset;
+        let stream = primary.replication_id.clone();
         let is_unlinked = |id: &NodeId| survey.report(id).is_some_and(|report| report.facts.link_up == Some(false));
         let unlinked = shard.replicas.iter().filter(|replica| is_unlinked(&replica.id)).count();
         // Until the primary has begun its snapshot, only the primary knows that a replica is waiting for one.
@@ -87,12 +95,17 @@ pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
         for replica in &shard.replicas {
             let Some(Ok(report)) = survey.nodes.get_mut(&replica.id).map(|node| &mut node.report) else { continue };
             let facts = &mut report.facts;
-            facts.lag_bytes = (facts.link_up == Some(true)).then(|| offset.saturating_sub(facts.offset));
-            if let Some(diagnosis) = &mut facts.diagnosis
-                && diagnosis.condition == Condition::ReplicationDown
-                && are_waiting
-            {
-                *diagnosis = synchronizing();
+            let is_down = facts.diagnosis.as_ref().is_some_and(|known| known.condition == Condition::ReplicationDown);
+            match facts.link_up {
+                Some(true) if facts.replication_id == stream => {
+                    facts.lag_bytes = Some(offset.saturating_sub(facts.offset));
+                }
+                Some(true) => add_diagnosis(facts, Condition::ReplicationDown.because("it replicates another primary")),
+                Some(false) if is_down && are_waiting => facts.diagnosis = Some(synchronizing()),
+                None if facts.outage().is_none() => {
+                    add_diagnosis(facts, Condition::ReplicationDown.because("it runs as a primary"));
+                }
+                _ => {}
             }
         }
     }

@@ -47,16 +47,24 @@ pub(super) fn command_of(words: &str) -> String {
     words.split(' ').take(length).collect::<Vec<_>>().join(" ")
 }
 
+/// About the number of fields in the `INFO` of a current server.
+const INFO_FIELDS: usize = 256;
+
 /// The fields of an `INFO` reply, indexed for many lookups.
-pub(super) struct Info<'a>(HashMap<&'a str, &'a str>);
+pub(super) struct Info<'a> {
+    text: &'a str,
+    fields: HashMap<&'a str, &'a str>,
+}
 
 impl<'a> Info<'a> {
-    pub fn parse(info: &'a str) -> Self {
-        Self(info.lines().filter_map(|line| line.split_once(':')).collect())
+    pub fn parse(text: &'a str) -> Self {
+        let mut fields = HashMap::with_capacity(INFO_FIELDS);
+        fields.extend(text.lines().filter_map(|line| line.split_once(':')));
+        Self { text, fields }
     }
 
     pub fn get(&self, name: &str) -> Option<&'a str> {
-        self.0.get(name).copied()
+        self.fields.get(name).copied()
     }
 
     pub fn number(&self, name: &str) -> Option<u64> {
@@ -66,14 +74,14 @@ impl<'a> Info<'a> {
     /// Returns the values of the fields whose name is `prefix` and a number, such as `db0`, in any order.
     pub fn numbered(&self, prefix: &str) -> impl Iterator<Item = &'a str> {
         let is_numbered = move |name: &str| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());
-        self.0.iter().filter(move |(name, _)| is_numbered(name)).map(|(_, value)| *value)
+        self.fields.iter().filter(move |(name, _)| is_numbered(name)).map(|(_, value)| *value)
     }
 }
 
 /// Builds `NodeFacts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
 /// [`NodeFacts::unknown`].
-pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeFacts {
-    let fields = Info::parse(info);
+pub(super) fn of(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -> NodeFacts {
+    let info = fields.text;
     let number = |name: &str| fields.number(name);
     let flag = |name: &str| fields.get(name) == Some("1");
     let setting = |name: &str| settings.get(name).map(String::as_str);
@@ -85,20 +93,21 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeF
     // On a replica, read `slave_repl_offset`, which shows how much of the replication stream it has applied.
     let offset = if is_replica { number("slave_repl_offset") } else { number("master_repl_offset") };
     NodeFacts {
-        diagnosis: condition::diagnose(&fields),
+        diagnosis: condition::diagnose(fields),
         run_id: fields.get("run_id").unwrap_or_default().to_owned(),
         server: server.to_owned(),
         version: version.unwrap_or_default().to_owned(),
         cluster: flag("cluster_enabled"),
         loading: flag("loading"),
-        keys: databases(info).values().sum(),
+        keys: fields.numbered("db").filter_map(count_keys).fold(0, u64::saturating_add),
         ops_per_second: number("instantaneous_ops_per_sec").unwrap_or(0),
         used_bytes: number("used_memory").unwrap_or(0),
         max_bytes: number("maxmemory").unwrap_or(0),
         host_bytes: number("total_system_memory").unwrap_or(0),
         eviction_policy: fields.get("maxmemory_policy").unwrap_or_default().to_owned(),
         bulk_max_bytes: setting("proto-max-bulk-len").and_then(|value| value.parse().ok()),
-        modules: modules(info).into_keys().collect(),
+        modules: fields.get("module").map(|_| modules(info).into_keys().collect()).unwrap_or_default(),
+        replication_id: fields.get("master_replid").unwrap_or_default().to_owned(),
         offset: offset.unwrap_or(0),
         syncing_replicas: fields.numbered("slave").filter(|replica| !replica.contains("state=online")).count(),
         link_up: is_replica.then(|| fields.get("master_link_status") == Some("up")),
@@ -106,19 +115,16 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeF
         durability: durability(flag("aof_enabled"), setting("appendfsync"), setting("save")),
         replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),
         node_timeout_ms: settings.get("cluster-node-timeout").and_then(|value| value.parse().ok()),
-        unknown: unknown(info, &fields, settings),
+        unknown: unknown(fields, settings),
         ..NodeFacts::default()
     }
 }
 
-/// The entry in [`NodeFacts::unknown`] that means that `INFO` did not report the key count.
-pub(super) const KEYSPACE: &str = "keyspace";
-
-fn unknown(info: &str, fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
+fn unknown(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
     let numbers = ["used_memory", "maxmemory", "master_repl_offset"].into_iter();
     numbers
         .filter(|name| fields.number(name).is_none())
-        .chain((!info.contains("# Keyspace")).then_some(KEYSPACE))
+        .chain((!fields.text.contains("# Keyspace")).then_some(NodeFacts::KEYSPACE))
         .chain(SETTINGS.into_iter().filter(|name| !settings.contains_key(name)))
         .collect()
 }
@@ -145,10 +151,13 @@ pub(in super::super) fn modules(info: &str) -> BTreeMap<String, u64> {
 pub(in super::super) fn databases(info: &str) -> BTreeMap<u32, u64> {
     let databases = info.lines().filter_map(|line| {
         let (name, counters) = line.split_once(':')?;
-        let keys = counters.split(',').find_map(|counter| counter.strip_prefix("keys="))?;
-        Some((name.strip_prefix("db")?.parse().ok()?, keys.parse().ok()?))
+        Some((name.strip_prefix("db")?.parse().ok()?, count_keys(counters)?))
     });
     databases.collect()
+}
+
+fn count_keys(counters: &str) -> Option<u64> {
+    counters.split(',').find_map(|counter| counter.strip_prefix("keys="))?.parse().ok()
 }
 
 /// Derives the persistence level from the settings `appendfsync` and `save`, which are `None` if they are unknown.
@@ -166,6 +175,10 @@ pub(in super::super) fn durability(aof_enabled: bool, appendfsync: Option<&str>,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeFacts {
+        super::of(&Info::parse(info), settings)
+    }
 
     const PRIMARY: &str = "# Server\r\nredis_version:7.0.15\r\nrun_id:abc\r\n# Memory\r\nused_memory:1048576\r\n\
         maxmemory:0\r\n# Persistence\r\nloading:0\r\naof_enabled:1\r\n# Replication\r\nrole:master\r\n\

@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep};
 use super::super::method;
 use super::client::to_nodes_error;
 use super::endpoints::{bus_port, can_reach};
-use super::facts::KEYSPACE;
 use super::members::{check_last_copy, has_expected_id, live_shards, members};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey};
@@ -120,7 +119,7 @@ fn check_candidate(
         ));
     }
     let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
-    let is_empty = facts.keys == 0 && !facts.unknown.contains(&KEYSPACE);
+    let is_empty = facts.is_empty();
     if let Some(unknown) = unknown_nodes.first() {
         // Another cluster needs a node that owns slots, even without keys.
         let hint = if is_empty && owned == 0 { RESET } else { CHECK_ADDRESS };
@@ -135,7 +134,7 @@ fn check_candidate(
         }
         return refuse(format!("it has {}; {}", contents.join(", "), if is_empty { RESET } else { CHECK_ADDRESS }));
     }
-    if facts.unknown.contains(&KEYSPACE) {
+    if facts.unknown.contains(&NodeFacts::KEYSPACE) {
         return refuse("INFO does not report whether it holds keys".to_owned());
     }
     // Only a primary must be empty. A replica may have synced its primary's keys during an earlier, interrupted join.

@@ -55,6 +55,10 @@ pub(super) async fn forget(
                 "{address} was not reset ({reason}); keep it from contacting the other nodes, and start it with an \
                  empty directory if you use it again"
             ),
+            None if survey.report(id).is_some_and(|report| report.facts.is_empty()) => format!(
+                "{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET HARD on it \
+                 before adding it again"
+            ),
             None => format!("{address} was left unchanged because it no longer knows this cluster"),
         });
     }

@@ -24,6 +24,7 @@ use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, S
 use tokio::time::{Instant, timeout};
 
 use self::client::NodeClient;
+pub(super) use self::condition::diagnose_memory;
 pub(super) use self::facts::{databases, durability, link_lost_ms, modules};
 pub(super) use self::vitals::read_vitals;
 use super::conn::connection::diagnose_timeout;

@@ -32,7 +32,7 @@ async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionE
         latency = latency.max(sent.elapsed());
         info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
     }
-    let facts = facts::of(&info, &BTreeMap::new());
+    let facts = facts::of(&facts::Info::parse(&info), &BTreeMap::new());
     let is_known = |name: &'static str| !facts.unknown.contains(&name);
     let capacity = if facts.max_bytes > 0 { facts.max_bytes } else { facts.host_bytes };
     Ok(Vitals {

@@ -221,3 +221,36 @@ async fn survey_reconnects_after_silent_connection_loss() {
     assert!(!is_reachable().await);
     assert!(is_reachable().await);
 }
+
+/// The leader of a large cluster reads the views only when this hash changes.
+async fn cluster_hash_ignores_gossip_but_not_ownership(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    let (topology, server, driver) = (cluster.topology(), &cluster.servers[0], driver(Settings::default()));
+    let hash = async |depth| {
+        let survey = driver.nodes().unwrap().survey(&topology, depth).await;
+        survey.report(&server.id()).unwrap().facts.cluster_hash
+    };
+    let first = hash(Depth::Views).await;
+    let counters = server.text(&["CLUSTER", "INFO"]);
+    cluster.wait("more gossip", || server.text(&["CLUSTER", "INFO"]) != counters);
+    assert_eq!(hash(Depth::Status).await, first);
+    server.call(&["CLUSTER", "DELSLOTS", "5"]);
+    assert_ne!(hash(Depth::Status).await, first);
+    server.call(&["CLUSTER", "ADDSLOTS", "5"]);
+    cluster.settle();
+}
+test_on!(cluster_hash_ignores_gossip_but_not_ownership: redis7, redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_for_a_busy_primary_does_not_say_to_start_it() {
+    let cluster = Cluster::start(2, 0, 1, &["--lua-time-limit", "10", "--cluster-replica-no-failover", "yes"]);
+    let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
+    let (mut script, mut control) = (cluster.servers[1].connect().unwrap(), cluster.servers[1].connect().unwrap());
+    let running = thread::spawn(move || cmd("EVAL").arg("while true do end").arg(0).exec(&mut script));
+    cluster.wait("the script runs", || cluster.servers[1].try_call(&["PING"]).is_err());
+    let reason = cluster.wait_reason(&job).await;
+    cmd("SCRIPT").arg("KILL").exec(&mut control).unwrap();
+    running.join().unwrap().unwrap_err();
+    assert!(reason.contains("current command or script") && !reason.contains("start the node"), "{reason}");
+    cluster.settle();
+}

@@ -31,7 +31,7 @@ use super::loss_check::LossCheck;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, number};
+use crate::redis::conn::reply::{command, number, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
 use crate::redis::keys::listing::{list_first_keys, list_keys};
@@ -39,7 +39,7 @@ use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::throttle::ByteRateLimiter;
-use crate::redis::{MethodSetting, method};
+use crate::redis::{MethodSetting, method, nodes};
 use crate::{Direction, DriverError, Job, Loss, Reason, Transfer};
 
 /// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
@@ -136,7 +136,7 @@ struct PollState {
     last_primaries: (NodeId, NodeId),
     /// The node that runs and lists the tasks.
     task_holder: Node,
-    /// Why the target's replicas could not confirm its writes at the last check.
+    /// Why the target could not take a transfer at the last check: its replicas lag, or it is out of memory.
     lag: Option<Reason>,
     lags_since: Option<Instant>,
     lag_checked_at: Instant,
@@ -405,7 +405,7 @@ impl AtomicMigration<'_> {
         let attempts = state.failures.count.max(state.rejections);
         sleep(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
         // This also confirms the previous transfer to the target, whose reservation has ended.
-        self.check_replicas(observed, state).await;
+        self.check_target(observed, state).await?;
         if let Some(lag) = &state.lag {
             state.permit = None;
             if state.lags_since.is_none_or(|since| since.elapsed() < self.pool.settings().action_timeouts.stall) {
@@ -488,6 +488,23 @@ impl AtomicMigration<'_> {
         state.lag = result.err().map(|error| error.reason().clone());
         state.lag_checked_at = Instant::now();
         state.lags_since = state.lag.as_ref().map(|_| state.lags_since.unwrap_or(state.lag_checked_at));
+    }
+
+    /// Like [`Self::check_replicas`], but also waits for a target that is out of memory. An import ignores `maxmemory`,
+    /// so it would put more slots on a server that rejects writes.
+    async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
+        let target = &observed.target.node;
+        if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
+            let conn = self.pool.shared(&self.job.cluster, target).await?;
+            let info = conn.call(&command(&["INFO"])).await?;
+            if let Some(diagnosis) = text(&info).and_then(nodes::diagnose_memory) {
+                state.lag = Some(Reason::new(format!("{target}: {}", diagnosis.detail), hints::full_target()));
+                state.lags_since.get_or_insert_with(Instant::now);
+                return Ok(());
+            }
+        }
+        self.check_replicas(observed, state).await;
+        Ok(())
     }
 
     /// Reports slots that the target took although the source had given up its task. The source stops pausing writes

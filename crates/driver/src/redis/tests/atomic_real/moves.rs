@@ -303,3 +303,17 @@ test_on!(migration_succeeds_when_emptied_source_becomes_replica: redis8, valkey)
 fn task_slot_ranges_are_parsed() {
     assert_eq!(protocol::slots("100-163 200-200").unwrap().len(), 65);
 }
+
+async fn transfer_waits_for_a_target_that_is_out_of_memory(flavor: Flavor) {
+    let (cluster, topology) = cluster(&flavor.binary(), 0);
+    fill(&cluster.servers[0], 0..3);
+    cluster.servers[1].call(&["CONFIG", "SET", "maxmemory", "1"]);
+    let job = cluster.job(&topology, 0, 1, &[(0, 2)]);
+    let reason = cluster.wait_reason(&job).await;
+    assert!(reason.contains("reached its maxmemory") && reason.contains("raise its maxmemory"), "{reason}");
+    cluster.assert_owned(0, 0);
+    cluster.servers[1].call(&["CONFIG", "SET", "maxmemory", "0"]);
+    cluster.execute(&job).await.unwrap();
+    assert_keys_on(&cluster, 0..3, 1);
+}
+test_on!(transfer_waits_for_a_target_that_is_out_of_memory: redis8, valkey);
