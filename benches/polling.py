@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Measures the CPU time that a controller spends polling a healthy cluster, as a share of one core.
 
-Two cores cannot run 1,000 servers, so one process stands in for them. It replays the `INFO`, `CLUSTER INFO` and settings
-of a real server, and generates each node's `CLUSTER NODES`. Exits with status 1 if the share exceeds the target.
+Two cores cannot run 1,000 servers, so one process stands in for them. It replays the `INFO`, `CLUSTER INFO` and
+settings of a real server, and generates each node's `CLUSTER NODES`. Exits with status 1 if the share exceeds the
+target.
 """
 
 import argparse
