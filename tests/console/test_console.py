@@ -141,7 +141,7 @@ class ThreeMembers(Case):
 
         browser.get(self.url())
         servers.kill(new)
-        browser.expect("#attention", "Topology drift in shop")
+        browser.expect("#attention", "Unhealthy nodes in shop")
         browser.get(self.url("/clusters/shop"))
         browser.expect("#shards", "Unreachable")
         servers.kill(other)

@@ -29,7 +29,8 @@ enum Step {
     Restart,
     /// Creates or removes a directory where the primary saves its snapshot.
     SpoilSnapshot(bool),
-    /// Starts a second server from the primary's `nodes.conf`.
+    /// Starts a second server from the primary's `nodes.conf`. The replica is down meanwhile. It would switch between
+    /// the two servers, and Redis can crash if that happens while it loads a snapshot.
     StartClone,
     KillClone,
 }
@@ -196,9 +197,13 @@ impl Servers {
                 let clone = self.clone.insert(Server::start(&primary.dir, &self.cluster.options));
                 clone.kill_9();
                 std::fs::copy(primary.dir.join("nodes.conf"), clone.dir.join("nodes.conf")).unwrap();
+                self.cluster.servers[REPLICA].kill_9();
                 clone.restart();
             }
-            KillClone => self.clone = None,
+            KillClone => {
+                self.clone = None;
+                self.cluster.servers[REPLICA].restart();
+            }
         }
     }
 }

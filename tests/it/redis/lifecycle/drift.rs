@@ -114,7 +114,8 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     assert!(response["document"]["costs"]["other"]["bytes"].is_u64(), "{response}");
     assert!(plan["costs"].is_null(), "{plan}");
     let by_ops = json!({"goal": {"kind": "balance_load", "metric": "ops"}});
-    fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_ops).await.expect(422);
+    let refused = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_ops).await.expect(409);
+    assert!(refused["detail"].as_str().unwrap().contains("the servers report no CPU time"), "{refused}");
     fixture.approve(&plan).await;
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     fixture.cluster.servers[2].kill_9();

@@ -38,13 +38,14 @@ pub(super) async fn find(
     join_all(checks).await.into_iter().flatten().collect()
 }
 
-/// Returns the nodes to which a primary with slots has a link at an address that the node does not call its own. Other
-/// nodes are not trusted, because the controller sends its credentials to these addresses.
+/// Returns the nodes that a primary with slots lists at an address that the node does not call its own. Other nodes are
+/// not trusted, because the controller sends its credentials to these addresses.
 fn other_addresses(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, Address> {
     let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
     let owners = owners.map(|shard| &shard.primary.id);
     let views = owners.filter_map(|id| Some(&survey.report(id).filter(|report| has_expected_id(id, report))?.view));
-    let entries = views.flat_map(|view| &view.nodes).filter(|entry| entry.connected && !entry.myself && entry.port > 0);
+    // Each switch of the address closes the link, so the entry of a duplicate is disconnected most of the time.
+    let entries = views.flat_map(|view| &view.nodes).filter(|entry| !entry.myself && entry.port > 0);
     let others = entries.filter_map(|entry| {
         let report = survey.report(&entry.id)?;
         let me = report.view.myself()?;
