@@ -119,7 +119,8 @@ impl StatusTracker {
                 _ if before.0 == node.status.condition() => {}
                 None => info!(%cluster, node = %polled.address, was = before.0.as_str(), "node is healthy again"),
                 Some(Diagnosis { condition, detail }) => {
-                    warn!(%cluster, node = %polled.address, condition = condition.as_str(), detail, "node is not healthy");
+                    let condition = condition.as_str();
+                    warn!(%cluster, node = %polled.address, condition, detail, "node is not healthy");
                 }
             }
         }

@@ -12,7 +12,8 @@ use crate::server::extract::query::{PathParams, Read};
 
 /// Check for topology drift.
 ///
-/// Queries every node, compares its view with the slot table, and reports unhealthy nodes and standing risks. Makes no changes.
+/// Queries every node, compares its view with the slot table, and reports unhealthy nodes and standing risks.
+/// Makes no changes.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/drift", tag = "clusters", params(ClusterPath, ReadQuery),
     responses(
         (status = 200, description = "The differences found, if any.", body = DriftView),

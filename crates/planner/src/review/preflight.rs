@@ -537,7 +537,8 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
     })
 }
 
-/// Tells the reviewer if Redis will automatically turn a drained primary into a replica of the node that takes its last slot.
+/// Tells the reviewer if Redis will automatically turn a drained primary into a replica of the node that takes its last
+/// slot.
 fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the

@@ -117,7 +117,8 @@ mod tests {
             body.summary.keys_est = Some(10_000_000);
             eta_seconds(&body, &DriverKind::Redis.default_limits(), DriverKind::Redis)
         };
-        // Fast: 20 s for the keys, 2 s for the bytes and 0.5 s for the slots. Slow: 500 s, 100 s, 10 s, and 1 s for waves.
+        // Fast: 20 s for the keys, 2 s for the bytes and 0.5 s for the slots. Slow: 500 s, 100 s, 10 s, and 1 s for
+        // the waves.
         assert_eq!(eta(["c", "c"]), Some((23, 611)));
         assert_eq!(eta(["c", "d"]), Some((12, 306)));
     }

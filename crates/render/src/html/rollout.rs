@@ -37,7 +37,8 @@ impl RolloutPage<'_> {
         let progress = &self.rollout.progress;
         let by_actions = 100 * progress.actions_done / progress.actions_total.max(1);
         let by_slots = (100 * progress.slots_done).checked_div(progress.slots_total).unwrap_or(by_actions);
-        // Both slots and keys take time, and only keys show the progress within a large slot. Their total is an estimate.
+        // Both slots and keys take time, and only keys show the progress within a large slot. Their total is an
+        // estimate.
         let by_keys = self.keys_est().and_then(|keys| progress.keys_moved.saturating_mul(100).checked_div(keys));
         by_keys.map_or(by_slots, |percent| by_slots.midpoint(percent.min(99) as u32))
     }

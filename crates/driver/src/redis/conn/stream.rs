@@ -129,8 +129,8 @@ pub(crate) fn config(tls: &Tls) -> Result<ClientConfig, String> {
     builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {error}"))
 }
 
-/// Returns the error with which the server closes new connections, such as `ERR max number of clients reached`. A client
-/// that has already sent a command sees only a closed connection, or takes the error for a rejected password.
+/// Returns the error with which the server closes new connections, such as `ERR max number of clients reached`. A
+/// client that has already sent a command sees only a closed connection, or takes the error for a rejected password.
 pub(super) async fn read_refusal(address: SocketAddr) -> Option<ErrorReply> {
     let started = Instant::now();
     let mut tcp = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
