@@ -213,7 +213,8 @@ fn peer_tls(args: &ServeArgs) -> Result<Option<TlsConfig>, ConfigError> {
     }
 }
 
-/// Rejects listeners that would be unencrypted or unauthenticated by accident.
+/// Rejects listeners that would be unencrypted or unauthenticated by accident, and a Redis password that could go
+/// anywhere.
 fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<SocketAddr>) -> Result<(), ConfigError> {
     if args.insecure_dev && !listen.ip().is_loopback() {
         return Err(inconsistent(format!("--insecure-dev serves loopback only, not {listen}")));
@@ -232,6 +233,13 @@ fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<Sock
     // port has admin rights.
     if plaintext_peer.is_some() && args.peer_secret_file.is_none() && !args.insecure_dev {
         return Err(ConfigError::MissingPeerSecret);
+    }
+    // Without authentication there is only one user, who can also read the password file.
+    if args.redis.trusts_every_address() && !args.insecure_dev {
+        return Err(inconsistent(
+            "[redis] password_file is set without allow_networks or tls, so any operator could make the controller \
+             send the password to their own server: set allow_networks to the networks of your Redis servers",
+        ));
     }
     Ok(())
 }
@@ -443,6 +451,18 @@ mod tests {
             a.insecure_dev = true;
         });
         assert!(open.unwrap_err().contains("loopback only"));
+    }
+
+    #[test]
+    fn shared_controller_must_limit_where_the_redis_password_goes() {
+        let start = |text: &str, insecure_dev| {
+            let redis = toml::from_str(text).unwrap();
+            let args = ServeArgs { data_dir: Some("d".into()), redis, insecure_dev, ..ServeArgs::default() };
+            Config::from_serve_args(args).map(drop).map_err(|error| error.to_string())
+        };
+        assert!(start("password_file = 'x'", false).unwrap_err().contains("set allow_networks"));
+        assert_eq!(start("password_file = 'x'", true), Ok(()));
+        assert_eq!(start("password_file = 'x'\nallow_networks = ['10.0.4.0/24']", false), Ok(()));
     }
 
     #[test]

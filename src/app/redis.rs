@@ -10,7 +10,7 @@ use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{
     Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls,
 };
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use super::validation::{ConfigError, is_world_readable};
 
@@ -65,7 +65,7 @@ impl RedisTable {
 
     /// Whether the controller would send the Redis password to every node address, with no TLS or network allowlist to
     /// restrict it. A user could then steal the password by adding their own server as a node.
-    fn trusts_every_address(&self) -> bool {
+    pub(super) fn trusts_every_address(&self) -> bool {
         self.password_file.is_some() && self.tls.is_none() && self.allow_networks.is_empty()
     }
 
@@ -79,9 +79,6 @@ impl RedisTable {
         let mut allowed = Vec::new();
         for network in &self.allow_networks {
             allowed.push(network.parse().map_err(|reason: String| inconsistent(&format!("allow_networks: {reason}")))?);
-        }
-        if self.trusts_every_address() {
-            warn!("[redis] password is sent to any address added as a node; set allow_networks to restrict this");
         }
         let defaults = Settings::default();
         self.read_files(Settings {

@@ -125,17 +125,17 @@ impl Controller {
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
         for change in &mut changes {
-            address::verify_address(self, caller, cluster, change).await;
+            address::verify_address(self, caller, cluster, change).await?;
         }
         if propose.is_some() {
             // Do not plan on stale local state.
             self.linearize_for(&caller.principal).await?;
         }
-        let propose = match (propose, self.previous_receipt(caller)?) {
+        let propose = match (propose, self.previous_receipt(caller, cluster)?) {
             (Some(propose), None) => Some(self.with_live_statistics(&*self.cluster(cluster)?, propose).await?),
             (propose, _) => propose,
         };
-        let observations = match (&propose, self.previous_receipt(caller)?) {
+        let observations = match (&propose, self.previous_receipt(caller, cluster)?) {
             (Some(propose), None) => self.observe_for_plan(caller, &*self.cluster(cluster)?, &changes, propose).await,
             _ => None,
         };
@@ -202,9 +202,13 @@ impl Controller {
 
     /// Returns the receipt of an earlier request with the same idempotency key. Call this before validating, because
     /// the first request's effects can make a retry look invalid.
-    pub(super) fn previous_receipt(&self, caller: &Caller) -> Result<Option<Receipt>, ControlError> {
+    pub(super) fn previous_receipt(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+    ) -> Result<Option<Receipt>, ControlError> {
         let Some(idempotency) = &caller.idempotency else { return Ok(None) };
-        let key = format!("{}/{}", caller.principal.name, idempotency.key);
+        let key = idempotency.scoped_key(&caller.principal, Some(cluster));
         match self.read(|state| state.idempotency.get(&key).cloned()) {
             None => Ok(None),
             Some(first) if first.request == idempotency.request => {
@@ -239,7 +243,7 @@ impl ChangeRequest<'_> {
         let Ok(cluster) = controller.cluster(self.cluster) else { return Ok(()) };
         if self.propose.is_some()
             && cluster.is_interrupted_by(self.changes)
-            && controller.previous_receipt(caller)?.is_none()
+            && controller.previous_receipt(caller, self.cluster)?.is_none()
         {
             let trial = Self { dry_run: true, observations: None, ..*self };
             trial.prepare(Arc::clone(&cluster))?;
@@ -256,7 +260,7 @@ impl ChangeRequest<'_> {
         let mut is_current = self.propose.is_some();
         let mut replans = 0;
         loop {
-            if let Some(receipt) = controller.previous_receipt(caller)? {
+            if let Some(receipt) = controller.previous_receipt(caller, cluster)? {
                 return controller.change_result(cluster, receipt, None, None);
             }
             let prepared = controller.cluster(cluster).and_then(|before| self.prepare(before));

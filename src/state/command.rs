@@ -42,10 +42,19 @@ pub struct Command {
 /// An `Idempotency-Key` and a hash of the request it came with.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Idempotency {
-    /// The header's value, at most 128 bytes. Different principals can use the same key without conflict.
+    /// The header's value, at most 128 bytes. Each principal has its own keys in each cluster.
     pub key: String,
     /// Hex SHA-256 of the method, path and body. Reusing the key with a different hash is rejected.
     pub request: String,
+}
+
+impl Idempotency {
+    /// Returns the key under which `State::idempotency` stores the result. `cluster` is `None` for an operation on the
+    /// whole group. Names contain no slash, so keys of different principals or clusters never collide.
+    #[must_use]
+    pub fn scoped_key(&self, by: &Principal, cluster: Option<&ClusterName>) -> String {
+        format!("{}/{}/{}", by.name, cluster.map_or("", ClusterName::as_str), self.key)
+    }
 }
 
 /// An operation on the replicated state.
@@ -102,6 +111,13 @@ pub enum Op {
         /// The cluster's topology version when the planner decided that no rollout is needed, before applying
         /// `changes`.
         base: Version,
+    },
+    /// Audit that the controller is about to send its Redis credentials to a server that is not a node of the cluster.
+    Authenticate {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The server's address, as the request gives it.
+        address: Address,
     },
     /// Schedule servers to be detached from the Redis cluster. Submitted when a request to add nodes fails after the
     /// servers have already joined.
@@ -603,6 +619,7 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
+            Self::Authenticate { .. } => "server.authenticate",
             Self::CancelJoin { .. } => "node.cancel_join",
             Self::NodeLeft { .. } => "node.leave",
             Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
@@ -665,6 +682,7 @@ impl Op {
             | Self::DeleteCluster { name, .. } => Some(name),
             Self::Change { cluster, .. }
             | Self::Settle { cluster, .. }
+            | Self::Authenticate { cluster, .. }
             | Self::CancelJoin { cluster, .. }
             | Self::NodeLeft { cluster, .. }
             | Self::ReportHealth { cluster, .. }
@@ -719,6 +737,7 @@ impl Op {
             }
             Self::Change { .. }
             | Self::Settle { .. }
+            | Self::Authenticate { .. }
             | Self::Withdraw { .. }
             | Self::Start { .. }
             | Self::Steer { .. }

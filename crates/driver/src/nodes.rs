@@ -20,6 +20,9 @@ pub trait NodeAdmin: Send + Sync {
     /// both servers while it transfers a key.
     fn big_key_bytes(&self) -> u64;
 
+    /// Returns whether a connection to `address` sends a password.
+    fn sends_credentials_to(&self, address: &Address) -> bool;
+
     /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
 

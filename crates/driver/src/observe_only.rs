@@ -41,6 +41,10 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         64 << 20
     }
 
+    fn sends_credentials_to(&self, _: &Address) -> bool {
+        false
+    }
+
     fn discover<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
         unreachable!("unexpected discover")
     }

@@ -1,9 +1,10 @@
-//! Records the new addresses of nodes that have moved, and verifies the addresses that operators set.
+//! Records the new addresses of nodes that have moved, and verifies and audits the addresses that operators
+//! name.
 
 use std::sync::Arc;
 
 use futures::future::join;
-use slotkeeper_core::domain::{ClusterName, Node, Permission};
+use slotkeeper_core::domain::{Address, ClusterName, Node, Permission};
 use slotkeeper_driver::nodes::{Depth, Survey};
 use slotkeeper_driver::{LeaseGuard, NodeAdmin, drift};
 use tracing::info;
@@ -72,19 +73,44 @@ pub(super) async fn reconnect_during_rollout(
     Ok(())
 }
 
+/// Allows the driver to connect to `address`, which a request names. Call this before the first connection, even in a
+/// dry run. If the connection will send a password, commits an audit record first, so that no password leaves without a
+/// trace.
+///
+/// # Errors
+/// Fails if the caller may not change the cluster's nodes, or if the group cannot commit the record.
+pub(super) async fn authorize_connection(
+    controller: &Controller,
+    caller: &Caller,
+    nodes: &dyn NodeAdmin,
+    cluster: &ClusterName,
+    address: &Address,
+) -> Result<(), ControlError> {
+    let op = Op::Authenticate { cluster: cluster.clone(), address: address.clone() };
+    // The idempotency key and the precondition belong to the request's own command.
+    let caller = Caller { idempotency: None, precondition: None, ..caller.clone() };
+    if nodes.sends_credentials_to(address) {
+        controller.submit(&caller, op).await?;
+    }
+    Ok(())
+}
+
 /// Marks an address change as verified if the driver finds the same server at the new address. The state machine
 /// decides whether to accept an unverified change.
+///
+/// # Errors
+/// Fails like [`authorize_connection`].
 pub(in crate::controller) async fn verify_address(
     controller: &Controller,
     caller: &Caller,
     name: &ClusterName,
     change: &mut Change,
-) {
+) -> Result<(), ControlError> {
     let changes_address = matches!(change, Change::SetNode { host, port, .. } if host.is_some() || port.is_some());
     let is_exempt =
         || caller.principal.role.may(Permission::Administer) && controller.scope(&caller.principal).is_all();
     if !changes_address || is_exempt() || controller.linearize().await.is_err() {
-        return;
+        return Ok(());
     }
     if let Ok(before) = controller.cluster(name)
         && let Some(inspector) = controller.inspector(before.driver)
@@ -92,12 +118,17 @@ pub(in crate::controller) async fn verify_address(
         && let Change::SetNode { node, host, port, verified, .. } = change
     {
         let moved = &after.nodes[&*node].value;
+        let address = Address::from(moved);
+        if address != Address::from(&before.nodes[&*node].value) {
+            authorize_connection(controller, caller, inspector.nodes(), name, &address).await?;
+        }
         *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
         // Set both host and port, so that the verified address is committed even if a concurrent request changes
         // one of them.
         *host = Some(moved.host.clone());
         *port = Some(moved.port);
     }
+    Ok(())
 }
 
 /// Returns whether the node's new address leads to the same server. The node id is no proof, because any server can

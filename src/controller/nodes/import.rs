@@ -105,6 +105,7 @@ impl Controller {
         let Some(inspector) = self.inspector(DriverKind::Redis) else {
             return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
         };
+        super::address::authorize_connection(self, caller, inspector.nodes(), cluster, seed).await?;
         let Discovery { mut imported, keys } = inspector.nodes().discover(seed).await?;
         if imported.table.range_count() == 0 && before.table.range_count() > 0 {
             let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
@@ -131,7 +132,7 @@ async fn previous_import(
     cluster: &ClusterName,
 ) -> Result<Option<ImportResult>, ControlError> {
     controller.linearize().await?;
-    let Some(receipt) = controller.previous_receipt(caller)? else { return Ok(None) };
+    let Some(receipt) = controller.previous_receipt(caller, cluster)? else { return Ok(None) };
     Ok(Some(ImportResult { receipt, cluster: controller.cluster(cluster)?, notes: Vec::new() }))
 }
 

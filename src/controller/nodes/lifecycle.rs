@@ -14,6 +14,7 @@ use slotkeeper_driver::nodes::{Candidate, LeaseGuard, NodesError};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use super::address::authorize_connection;
 use super::survey::NodeInspector;
 use super::{departure, monitor, status};
 use crate::controller::events::DRIFT_CALL;
@@ -103,12 +104,13 @@ impl Controller {
     ) -> Result<Option<Candidate>, ControlError> {
         let current = self.cluster(cluster)?;
         let Some(inspector) = self.inspector(current.driver) else { return Ok(None) };
-        if self.previous_receipt(caller)?.is_some() {
+        if self.previous_receipt(caller, cluster)?.is_some() {
             return Ok(None);
         }
         if let Some(other) = current.nodes.at(&address.host, address.port) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: format!("{address} ({other})") }.into());
         }
+        authorize_connection(self, caller, inspector.nodes(), cluster, address).await?;
         // First remove the servers that are still leaving the cluster. The new server would otherwise learn of them
         // through gossip, and it may itself be one of them.
         if !current.leaving.is_empty()
@@ -138,7 +140,7 @@ impl Controller {
         if nodes.is_empty() || self.inspector(current.driver).is_none() {
             return self.change(caller, cluster, changes, propose, false).await;
         }
-        if let Some(receipt) = self.previous_receipt(caller)? {
+        if let Some(receipt) = self.previous_receipt(caller, cluster)? {
             return self.change_result(cluster, receipt, None, None);
         }
         // Every new node must have been inspected by `Self::candidate`, which skips retried requests and drivers that
@@ -177,7 +179,8 @@ impl Controller {
         // Catch up with the leader first. If this request is a retry that another member has already handled,
         // `previous_receipt` must see its result.
         self.linearize().await?;
-        if self.inspector(self.cluster(cluster)?.driver).is_some() && self.previous_receipt(caller)?.is_none() {
+        if self.inspector(self.cluster(cluster)?.driver).is_some() && self.previous_receipt(caller, cluster)?.is_none()
+        {
             let op = Op::Change { cluster: cluster.clone(), changes: vec![change.clone()], plan: None };
             self.dry_run_op(caller, op)?;
             notes = call_leader(self, caller, cluster, NodeOp::Forget { node: node.clone(), if_match }).await?;

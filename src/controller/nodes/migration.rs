@@ -28,7 +28,8 @@ impl Controller {
             let cluster = self.cluster(cluster)?;
             // Query the nodes only for a new, valid request. For a retry or an invalid request, `submit` returns the
             // earlier result or the rejection.
-            let is_new = self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
+            let is_new =
+                self.previous_receipt(caller, &cluster.name)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
             if is_new && let Some(reason) = rollback_error(self, &cluster).await {
                 let hint = "let the rollout finish, or run `rollout abort` to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());

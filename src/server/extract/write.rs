@@ -36,11 +36,11 @@ pub trait Payload: Sized {
 #[derive(Debug)]
 pub struct Json<T>(pub T);
 
-/// A JSON object, or `T::default()` if the body is empty.
+/// A JSON object, or `T::default()` if the body is empty or `null`.
 #[derive(Debug)]
 pub struct MaybeJson<T>(pub T);
 
-/// An empty body.
+/// An empty body, or `null`.
 #[derive(Debug)]
 pub struct NoBody;
 
@@ -212,16 +212,21 @@ impl<T: DeserializeOwned> Payload for Json<T> {
 
 impl<T: DeserializeOwned + Default> Payload for MaybeJson<T> {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
-        if bytes.is_empty() { Ok(Self(T::default())) } else { Json::read(media, bytes).map(|Json(body)| Self(body)) }
+        if is_omitted(bytes) { Ok(Self(T::default())) } else { Json::read(media, bytes).map(|Json(body)| Self(body)) }
     }
 }
 
 impl Payload for NoBody {
     fn read(_: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
-        if bytes.is_empty() {
+        if is_omitted(bytes) {
             Ok(Self)
         } else {
             Err(ApiError::malformed("this operation does not accept a request body"))
         }
     }
+}
+
+/// Generated Go and Java clients send `null` for an omitted body.
+fn is_omitted(body: &[u8]) -> bool {
+    body.is_empty() || body.trim_ascii() == b"null"
 }

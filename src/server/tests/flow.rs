@@ -206,6 +206,32 @@ async fn idempotent_replay_returns_the_original_result() {
 }
 
 #[tokio::test]
+async fn each_cluster_has_its_own_idempotency_keys() {
+    let server = Server::start().await;
+    assert_eq!(201, server.as_role(Role::Admin, "POST", "/v1/clusters", r#"{"name":"eu"}"#).await.status);
+    let headers = ["content-type: application/json", "idempotency-key: ticket-42"];
+    for _attempt in 0..2 {
+        for path in ["/v1/clusters/default/nodes", "/v1/clusters/eu/nodes"] {
+            let added = server.send(Role::Operator, "POST", path, &headers, br#"{"host":"h","port":1}"#).await;
+            assert_eq!(201, added.status, "{}", added.json());
+            assert_eq!(1, server.get(path).await.json()["items"].as_array().unwrap().len());
+        }
+    }
+}
+
+#[tokio::test]
+async fn null_stands_only_for_an_optional_body() {
+    let server = Server::start().await;
+    server.import_two().await;
+    let (href, _) = propose_plan(&server).await;
+    let approval = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), "null").await;
+    assert_eq!(422, approval.status, "{}", approval.json());
+    // Go's JSON encoder ends every value with a newline.
+    let rejection = server.as_role(Role::Approver, "POST", &format!("{href}/rejection"), "null\n").await;
+    assert_eq!("rejected", rejection.json()["plan"]["state"], "{}", rejection.json());
+}
+
+#[tokio::test]
 async fn plans_are_refreshed_compared_and_ended() {
     let server = Server::start().await;
     server.import_two().await;

@@ -35,8 +35,8 @@ use slotkeeper_core::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, P
 
 use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
-    Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
-    PlanRecord, Receipt, State, invariants,
+    Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, IdempotencyRecord, Op, PlanRecord,
+    Receipt, State, invariants,
 };
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
@@ -105,7 +105,7 @@ impl State {
         if command.reason.as_ref().is_some_and(|reason| reason.len() > TEXT_MAX_BYTES) {
             return Err(Rejection::invalid("reason", &format!("is longer than {TEXT_MAX_BYTES} bytes")));
         }
-        if let Some(receipt) = self.cached_receipt(&command.by, command.idempotency.as_ref())? {
+        if let Some(receipt) = self.cached_receipt(command)? {
             return Ok(Applied { outcome: Ok(receipt), events: Vec::new(), audit: None });
         }
         if let Some(precondition) = &command.precondition
@@ -115,7 +115,7 @@ impl State {
         }
         let context = Context { now: self.now, by: &command.by, reason: command.reason.as_deref() };
         let outcome = self.dispatch(&context, &command.op)?;
-        self.cache_receipt(&command.by, command.idempotency.as_ref(), &outcome.receipt);
+        self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
         let audit = (!outcome.audit.is_empty()).then(|| {
             self.audit_head.append(AuditRecord {
@@ -151,6 +151,10 @@ impl State {
             Op::Settle { cluster, changes, base } => {
                 self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
             }
+            Op::Authenticate { cluster, address } => self.update_cluster(context, cluster, |_| {
+                let audit = vec![AuditEvent::AuthenticationAllowed { address: address.clone() }];
+                Ok(Outcome { subject: Some(address.to_string()), audit, ..Outcome::default() })
+            }),
             Op::CancelJoin { cluster, nodes } => {
                 self.update_cluster(context, cluster, |cluster| Ok(discard::cancel_join(cluster, nodes)))
             }
@@ -294,8 +298,8 @@ impl State {
     }
 
     /// Returns the receipt of an earlier request with the same idempotency key.
-    fn cached_receipt(&self, by: &Principal, idempotency: Option<&Idempotency>) -> Result<Option<Receipt>, Rejection> {
-        let Some(idempotency) = idempotency else { return Ok(None) };
+    fn cached_receipt(&self, command: &Command) -> Result<Option<Receipt>, Rejection> {
+        let Some(idempotency) = &command.idempotency else { return Ok(None) };
         if idempotency.key.is_empty()
             || idempotency.key.len() > KEY_MAX_BYTES
             || idempotency.request.len() > KEY_MAX_BYTES
@@ -305,7 +309,7 @@ impl State {
                 &format!("is empty or longer than {KEY_MAX_BYTES} bytes"),
             ));
         }
-        match self.idempotency.get(&scoped_key(by, idempotency)) {
+        match self.idempotency.get(&idempotency.scoped_key(&command.by, command.op.cluster())) {
             None => Ok(None),
             Some(record) if record.request == idempotency.request => {
                 Ok(Some(Receipt { repeated: true, ..record.receipt.clone() }))
@@ -314,8 +318,8 @@ impl State {
         }
     }
 
-    fn cache_receipt(&mut self, by: &Principal, idempotency: Option<&Idempotency>, receipt: &Receipt) {
-        let Some(idempotency) = idempotency else { return };
+    fn cache_receipt(&mut self, command: &Command, receipt: &Receipt) {
+        let Some(idempotency) = &command.idempotency else { return };
         if self.idempotency.len() >= IDEMPOTENCY_KEYS_MAX {
             let oldest = self.idempotency.oldest().map(|(_, key)| key.clone());
             if let Some(key) = oldest {
@@ -323,14 +327,8 @@ impl State {
             }
         }
         let record = IdempotencyRecord { request: idempotency.request.clone(), receipt: receipt.clone(), at: self.now };
-        self.idempotency.insert(scoped_key(by, idempotency), record);
+        self.idempotency.insert(idempotency.scoped_key(&command.by, command.op.cluster()), record);
     }
-}
-
-/// Prefixes the key with the principal's name. Names cannot contain a slash, so keys of different principals never
-/// collide.
-fn scoped_key(by: &Principal, idempotency: &Idempotency) -> String {
-    format!("{}/{}", by.name, idempotency.key)
 }
 
 pub(super) fn check_revision(

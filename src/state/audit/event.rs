@@ -74,6 +74,8 @@ pub enum AuditEvent {
     ActionsFinished(ActionBatch),
     ActionFailed { action: ActionId, slots: usize, reverting: bool, error: Cause },
 
+    AuthenticationAllowed { address: Address },
+
     TokenCreated { name: PrincipalName, role: Role },
     TokenLimited { clusters: ClusterScope },
     TokenRevoked { name: PrincipalName, role: Role },

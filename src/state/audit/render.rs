@@ -128,6 +128,10 @@ impl Display for AuditEvent {
             Self::TokenCreated { name, role } => write!(f, "token created for {name}, role {role}"),
             Self::TokenRevoked { name, role } => write!(f, "token revoked for {name}, role {role}"),
 
+            Self::AuthenticationAllowed { address } => {
+                write!(f, "controller may send its Redis credentials to {address}, which is not a node")
+            }
+
             Self::MemberAdded { member, address } => write!(f, "member {member} at {address} invited to join"),
             Self::MemberPromoted { member } => write!(f, "member {member} promoted to voter"),
             Self::MemberRemovalRequested { member, forced } => {

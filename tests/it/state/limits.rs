@@ -99,8 +99,8 @@ fn oldest_idempotency_key_is_evicted_first() {
         fixture.ok(&format!("configure main key=k{number}"));
     }
     assert_eq!(fixture.0.idempotency.len(), IDEMPOTENCY_KEYS_MAX);
-    assert!(!fixture.0.idempotency.contains_key("root/k0"));
-    assert!(fixture.0.idempotency.contains_key("root/k1"));
+    assert!(!fixture.0.idempotency.contains_key("root/main/k0"));
+    assert!(fixture.0.idempotency.contains_key("root/main/k1"));
     assert!(fixture.submit("configure main key=k1").outcome.unwrap().repeated);
 }
 

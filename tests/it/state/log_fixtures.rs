@@ -85,6 +85,10 @@ fn members_and_terms() -> Vec<Command> {
         note(AuditOnlyOp::Transfer { member: 2 }),
         note(AuditOnlyOp::Move { member: 2, address: "10.0.0.12:7474".into() }),
         note(AuditOnlyOp::Backup),
+        (
+            admin.clone(),
+            Op::Authenticate { cluster: "main".parse().unwrap(), address: "10.0.4.9:6379".parse().unwrap() },
+        ),
         executor(Op::SetCause {
             cluster: "main".parse().unwrap(),
             plan: "p-1".parse().unwrap(),
@@ -193,6 +197,7 @@ kinds!(
         DeleteCluster,
         Change,
         Settle,
+        Authenticate,
         CancelJoin,
         NodeLeft,
         Approve,

@@ -126,7 +126,7 @@ impl Controller {
         let current = self.cluster(cluster)?;
         if let (Some(inspector), Some(record)) = (self.inspector(current.driver), current.plans.get(id)) {
             // If the state machine will reject the start anyway, skip the checks and return that rejection.
-            if self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok() {
+            if self.previous_receipt(caller, cluster)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok() {
                 let body = &record.plan.body;
                 let mut observations = collect_observations(&inspector, &current, &body.moved_slots(), false).await;
                 migration::probe_plan(inspector.nodes(), &current, body, &mut observations.facts).await;

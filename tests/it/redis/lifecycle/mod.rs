@@ -4,6 +4,7 @@ mod addresses;
 mod blocked_rollouts;
 mod compatibility;
 mod conditions;
+mod credentials;
 mod degraded;
 mod drain;
 mod drift;

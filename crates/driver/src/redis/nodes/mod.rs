@@ -138,6 +138,12 @@ impl NodeAdmin for Servers {
         self.links.settings().big_key_bytes
     }
 
+    fn sends_credentials_to(&self, address: &Address) -> bool {
+        let settings = self.links.settings();
+        let (credentials, _) = settings.access(&address.host, address.port);
+        credentials.is_some()
+    }
+
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
         Box::pin(discover::discover(self, seed))
     }
