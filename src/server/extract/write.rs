@@ -40,7 +40,7 @@ pub struct Json<T>(pub T);
 #[derive(Debug)]
 pub struct MaybeJson<T>(pub T);
 
-/// An empty body, or `null`.
+/// An empty body.
 #[derive(Debug)]
 pub struct NoBody;
 
@@ -212,21 +212,18 @@ impl<T: DeserializeOwned> Payload for Json<T> {
 
 impl<T: DeserializeOwned + Default> Payload for MaybeJson<T> {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
-        if is_omitted(bytes) { Ok(Self(T::default())) } else { Json::read(media, bytes).map(|Json(body)| Self(body)) }
+        // Generated Go and Java clients send `null` for an omitted body.
+        let is_omitted = bytes.is_empty() || bytes.trim_ascii() == b"null";
+        if is_omitted { Ok(Self(T::default())) } else { Json::read(media, bytes).map(|Json(body)| Self(body)) }
     }
 }
 
 impl Payload for NoBody {
     fn read(_: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
-        if is_omitted(bytes) {
+        if bytes.is_empty() {
             Ok(Self)
         } else {
             Err(ApiError::malformed("this operation does not accept a request body"))
         }
     }
-}
-
-/// Generated Go and Java clients send `null` for an omitted body.
-fn is_omitted(body: &[u8]) -> bool {
-    body.is_empty() || body.trim_ascii() == b"null"
 }
