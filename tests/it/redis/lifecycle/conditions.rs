@@ -29,8 +29,7 @@ enum Step {
     Restart,
     /// Creates or removes a directory where the primary saves its snapshot.
     SpoilSnapshot(bool),
-    /// Starts a second server from the primary's `nodes.conf`. The replica is down meanwhile. It would switch between
-    /// the two servers, and Redis can crash if that happens while it loads a snapshot.
+    /// Starts a second server from the primary's `nodes.conf`.
     StartClone,
     KillClone,
 }
@@ -197,11 +196,13 @@ impl Servers {
                 let clone = self.clone.insert(Server::start(&primary.dir, &self.cluster.options));
                 clone.kill_9();
                 std::fs::copy(primary.dir.join("nodes.conf"), clone.dir.join("nodes.conf")).unwrap();
-                self.cluster.servers[REPLICA].kill_9();
                 clone.restart();
             }
             KillClone => {
                 self.clone = None;
+                // The replica has switched between the two servers. Redis can crash if that happens while it loads a
+                // snapshot, and the next case needs the replica.
+                self.cluster.servers[REPLICA].kill_9();
                 self.cluster.servers[REPLICA].restart();
             }
         }
