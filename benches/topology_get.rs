@@ -44,9 +44,9 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     drop(controller.spawn_background(stop));
     // Keep the background tasks running until the process exits.
     std::mem::forget(background);
-    let policy = Policy::default_for(DriverKind::Flip);
+    let policy = Policy::default_for(DriverKind::Cache);
     controller
-        .bootstrap(&BootstrapConfig { driver: DriverKind::Flip, admin_token: None, policy }, |_| {})
+        .bootstrap(&BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy }, |_| {})
         .await
         .expect("bootstrap");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));

@@ -13,7 +13,7 @@ use slotkeeper_client::Client;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
-use slotkeeper_driver::{Driver, Flip, Manual};
+use slotkeeper_driver::{Cache, Driver, Manual};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{Level, error, info, warn};
@@ -138,7 +138,8 @@ async fn run_controller(
     let controller = Controller::new(raft);
     let (stop, stopping) = watch::channel(false);
 
-    let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
+    let drivers =
+        executor::drivers([Arc::new(Cache) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
     tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
     {
@@ -300,7 +301,7 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
         InitialToken::Supplied(token) => Some(token.clone()),
         _ => None,
     };
-    let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
+    let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Cache };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { driver, policy, admin_token };
     if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {

@@ -535,7 +535,7 @@ class OneMember(Case):
         browser.expect("#state", "Aborted")
 
     def test_forms_work_without_javascript(self):
-        plan = self.servers.plan("cache", driver="flip", limits={"slots_per_second": 5, "slots_per_move": 5})
+        plan = self.servers.plan("cache", driver="cache", limits={"slots_per_second": 5, "slots_per_move": 5})
         with Browser(javascript=False) as plain:
             plain.sign_in(self.url(plan), self.admin)
             for button in "#approve", "#start", "#confirm", "#pause", "#rollback":

@@ -53,7 +53,7 @@ class Chart(unittest.TestCase):
         token = self.sh(f"cd {self.files}; {notes} printf $SLOTKEEPER_TOKEN")
         self.env["SLOTKEEPER_TOKEN"] = token
         self.assertEqual(self.voters(), [1, 2, 3])
-        self.sh("slotkeeper cluster create kept --driver flip")
+        self.sh("slotkeeper cluster create kept --driver cache")
 
         # An upgrade renews the certificates without a restart.
         pods, certificate = self.kubelet.pods().keys(), ssl.get_server_certificate(("127.0.1.1", 7373))

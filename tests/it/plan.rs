@@ -39,7 +39,7 @@ fn combined_add_and_drain_can_be_reverted() {
     add(&mut cluster, "new-1");
     add(&mut cluster, "new-2");
     cluster.shards[1].state = ShardState::Draining;
-    let (lost, limits) = (BTreeSet::new(), DriverKind::Flip.default_limits());
+    let (lost, limits) = (BTreeSet::new(), DriverKind::Cache.default_limits());
     let input = Input { table: &cluster.table, shards: &cluster.shards, lost: &lost, statistics: None };
     let body = plan(&input, BALANCE, &limits).expect("feasible");
     check(&input, BALANCE, &limits, &body).expect("the plan is valid");

@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
     ActionState, ClusterName, DriverKind, Goal, Host, Limits, Node, NodeState, Policy, Principal, PrincipalName, Role,
     RolloutState, Shard, SlotTable, Tolerance, Version, Weight,
 };
-use slotkeeper_driver::{Driver, Flip};
+use slotkeeper_driver::{Cache, Driver};
 use slotkeeper_test_support::eventually_every;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
@@ -45,7 +45,7 @@ impl Member {
         let serving = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         let controller = Controller::new(raft.clone());
         let (stop, stopping) = watch::channel(false);
-        let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>]);
+        let drivers = executor::drivers([Arc::new(Cache) as Arc<dyn Driver>]);
         let executing = executor::spawn(controller.clone(), drivers, stopping.clone());
         let tasks = vec![controller.spawn_background(stopping), executing];
         Self { raft, controller, stop, tasks, serving }
@@ -143,9 +143,9 @@ fn node(shard: &str, port: u16) -> Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollout_continues_after_the_leader_stops() {
     let (_dirs, mut members) = start_three_members().await;
-    let limits = Limits { slots_per_second: Some(1024), ..DriverKind::Flip.default_limits() };
-    let policy = Policy { approvals: 0, limits, ..Policy::default_for(DriverKind::Flip) };
-    let first = BootstrapConfig { driver: DriverKind::Flip, admin_token: None, policy };
+    let limits = Limits { slots_per_second: Some(1024), ..DriverKind::Cache.default_limits() };
+    let policy = Policy { approvals: 0, limits, ..Policy::default_for(DriverKind::Cache) };
+    let first = BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy };
     let tokens = Arc::new(Mutex::new(Vec::new()));
     let starts = members.iter().map(|member| {
         let (controller, first, tokens) = (member.controller.clone(), first.clone(), Arc::clone(&tokens));

@@ -48,10 +48,10 @@ class ScaleOut:
     def start(self, overlap="3600s"):
         self.fleet.configure("--slots-per-second=100000", "--slots-per-move=1024", "--overlap", overlap)
         self.fleet.roll_out("node", "add", self.nodes[1])
-        self.wait_until_flipped()
+        self.wait_until_owner_changed()
         return self
 
-    def wait_until_flipped(self):
+    def wait_until_owner_changed(self):
         eventually(lambda: list(map(self.cache.topology.node, range(16384))).count(self.nodes[1]) == 8192)
 
     def moving_key(self):
@@ -207,7 +207,7 @@ def test_forked_child_follows_changes_on_its_own_connections(fleet, kind):
 
     def run_child():
         assert move.client.client_for("connect") is not inherited
-        move.wait_until_flipped()
+        move.wait_until_owner_changed()
         use_from_threads("child")
         move.client.close()
         move.cache.close()

@@ -215,7 +215,7 @@ def test_server_that_another_node_uses_is_not_flushed(fleet, host):
     fleet.servers[node].kill()
     eventually(lambda: node not in owners(cache))
     restart(fleet, node)
-    fleet.cli("cluster", "create", "other", "--driver=flip")
+    fleet.cli("cluster", "create", "other", "--driver=cache")
     fleet.cli("node", "add", f"{host}:{node.port}", "--cluster=other")
     with connect(node) as server:
         server.set(KEY, b"other")

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_node_is_returned_only_after_a_flip() {
+    fn previous_node_is_returned_only_after_the_owner_changes() {
         let routes = routes();
         let previous = |slot| routes.previous_node(Slot::at(slot)).map(|node| node.port);
         assert_eq!([29, 30, 39, 40].map(previous), [None, Some(2), Some(2), None]);

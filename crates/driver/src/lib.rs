@@ -4,7 +4,7 @@
 //! Raft log before it calls the driver, and commits the outcome afterwards.
 
 pub mod drift;
-mod flip;
+mod cache;
 pub mod health;
 mod lease;
 #[cfg(any(test, feature = "test-util"))]
@@ -28,7 +28,7 @@ use slotkeeper_core::domain::{
 };
 use tracing::warn;
 
-pub use self::flip::Flip;
+pub use self::cache::Cache;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{LeaseGuard, NodeAdmin};

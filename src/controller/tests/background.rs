@@ -11,7 +11,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn changes_are_published_and_deleted_clusters_unpublished() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let (stop, stopped) = watch::channel(false);
     let background = fixture.controller.spawn_background(stopped);
     let publisher = fixture.controller.publisher();
@@ -41,7 +41,7 @@ async fn changes_are_published_and_deleted_clusters_unpublished() {
 
 #[tokio::test]
 async fn nothing_is_published_before_the_member_has_caught_up() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     fixture.group.set_recovered(false);
     assert!(matches!(fixture.controller.ready(), Err(ControlError::Unavailable(_))));
     let (_stop, stopped) = watch::channel(false);
@@ -57,7 +57,7 @@ async fn nothing_is_published_before_the_member_has_caught_up() {
 
 #[tokio::test]
 async fn publications_are_at_least_50_ms_apart() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let (_stop, stopped) = watch::channel(false);
     let _background = fixture.controller.spawn_background(stopped);
     let publisher = fixture.controller.publisher();
@@ -91,7 +91,7 @@ async fn publications_are_at_least_50_ms_apart() {
 
 #[tokio::test]
 async fn proposed_plan_expires_after_its_ttl() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let (_stop, stopped) = watch::channel(false);
     let _background = fixture.controller.spawn_background(stopped);

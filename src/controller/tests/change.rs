@@ -12,7 +12,7 @@ use crate::state::fixture::command;
 
 #[tokio::test]
 async fn node_and_plan_are_committed_in_one_entry() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let log = fixture.group.log().len();
     let changed = fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
     assert_eq!(fixture.group.log().len(), log + 1, "one entry");
@@ -38,7 +38,7 @@ async fn node_and_plan_are_committed_in_one_entry() {
 
 #[tokio::test]
 async fn dry_run_returns_the_same_plan_and_stores_nothing() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let (log, before) = (fixture.group.log().len(), fixture.cluster());
     let changes = vec![add("d", 7300)];
     let dry = fixture.controller.change(&admin(), &main(), changes.clone(), Some(balance()), true).await.unwrap();
@@ -57,7 +57,7 @@ async fn dry_run_returns_the_same_plan_and_stores_nothing() {
 
 #[tokio::test]
 async fn concurrent_change_causes_replanning() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let weight = Change::SetShard {
         shard: id("a"),
         if_match: None,
@@ -79,7 +79,7 @@ async fn concurrent_change_causes_replanning() {
 
 #[tokio::test]
 async fn retry_with_the_same_idempotency_key_changes_nothing() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let idempotency = |request: &str| Idempotency { key: "k1".to_owned(), request: request.to_owned() };
     let caller = Caller { idempotency: Some(idempotency("r1")), ..admin() };
     let send = |caller: Caller| {
@@ -97,7 +97,7 @@ async fn retry_with_the_same_idempotency_key_changes_nothing() {
 
 #[tokio::test]
 async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let log = fixture.group.log().len();
     let changed = fixture.change(Vec::new(), balance()).await.unwrap();
     assert!(changed.plan.is_none() && changed.receipt.is_none());
@@ -110,7 +110,7 @@ async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
 
 #[tokio::test]
 async fn draining_one_node_of_two_is_a_promotion() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
     fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
@@ -124,7 +124,7 @@ async fn draining_one_node_of_two_is_a_promotion() {
 
 #[tokio::test]
 async fn most_up_to_date_replica_is_promoted() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica =
         |name: &str, port| Change::AddNode { node: node(name, port), place: Place::ReplicaOf { shard: id("a") } };
     let changes = vec![replica("r1", 7401), replica("r2", 7402), replica("r3", 7403), replica("r4", 7404)];
@@ -155,7 +155,7 @@ async fn most_up_to_date_replica_is_promoted() {
 
 #[tokio::test]
 async fn repeated_drain_reuses_the_open_plan() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
     fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
     let leaving = |name: &str| Change::DrainNode { node: id(name), lost: false };
@@ -167,7 +167,7 @@ async fn repeated_drain_reuses_the_open_plan() {
     }
 
     // Repeating the drain request creates a new plan if its limits differ or the earlier plan was withdrawn.
-    let slower = Limits { slots_per_second: Some(9), ..DriverKind::Flip.default_limits() };
+    let slower = Limits { slots_per_second: Some(9), ..DriverKind::Cache.default_limits() };
     let slower = Propose { limits: Some(slower), ..balance() };
     let other = fixture.change(vec![leaving("node-b")], slower).await.unwrap().plan.unwrap();
     assert_eq!(plans(), 4);
@@ -184,7 +184,7 @@ async fn repeated_drain_reuses_the_open_plan() {
 async fn concurrent_identical_drains_create_one_plan() {
     let changes = vec![Change::DrainShard { shard: id("a") }];
     for drained_before in [false, true] {
-        let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+        let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
         if drained_before {
             fixture.controller.change(&admin(), &main(), changes.clone(), None, false).await.unwrap();
         }
@@ -204,7 +204,7 @@ async fn concurrent_identical_drains_create_one_plan() {
 
 #[tokio::test]
 async fn repeated_undrain_reuses_the_open_plan() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let drain = Change::DrainShard { shard: id("a") };
     let drained = fixture.change(vec![drain], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&drained).await;
@@ -217,7 +217,7 @@ async fn repeated_undrain_reuses_the_open_plan() {
 
 #[tokio::test]
 async fn rejected_plan_is_not_written_to_the_log() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let (cluster, plan) = (main(), record.plan.id.clone());
     let approve = Op::Approve { cluster, plan: plan.clone(), digest: record.digest, acks: [].into() };
@@ -231,7 +231,7 @@ async fn rejected_plan_is_not_written_to_the_log() {
 
 #[tokio::test]
 async fn concurrent_proposal_is_superseded() {
-    let fixture = Fixture::of(DriverKind::Flip, &[("a", "0-16383"), ("b", "")]).await;
+    let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-16383"), ("b", "")]).await;
     let other = draft::draft(&fixture.cluster(), &[], &balance(), &admin(), Instant(START_MS), &|| [7; 32], None);
     let other = Arc::new(other.unwrap().plan.unwrap());
     let propose = Op::Change { cluster: main(), changes: Vec::new(), plan: Some(Arc::clone(&other)) };
@@ -243,7 +243,7 @@ async fn concurrent_proposal_is_superseded() {
 
 #[tokio::test]
 async fn concurrent_rejection_is_not_included_in_the_new_plan() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let drain = fixture.change(vec![Change::DrainShard { shard: id("a") }], balance()).await.unwrap().plan.unwrap();
     fixture.group.inject_before_next(command(0, Op::Reject { cluster: main(), plan: drain.plan.id.clone() }));
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
@@ -252,7 +252,7 @@ async fn concurrent_rejection_is_not_included_in_the_new_plan() {
 
 #[tokio::test]
 async fn revert_plan_restores_the_slot_table() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let before = fixture.cluster().table.clone();
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
@@ -271,7 +271,7 @@ async fn revert_plan_restores_the_slot_table() {
 
 #[tokio::test]
 async fn revert_of_an_aborted_plan_moves_only_its_own_slots() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let first = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     fixture.begin(&first, 1).await;
     let (cluster, plan) = (main(), first.plan.id.clone());
@@ -286,7 +286,7 @@ async fn revert_of_an_aborted_plan_moves_only_its_own_slots() {
 
 #[tokio::test]
 async fn withdrawing_an_undrain_keeps_the_node() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
     let drained = fixture.change(vec![drain], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&drained).await;
@@ -302,7 +302,7 @@ async fn withdrawing_an_undrain_keeps_the_node() {
 
 #[tokio::test]
 async fn revert_undrains_the_drained_shard() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let before = fixture.cluster().table.clone();
     let changes = vec![add("d", 7300), Change::DrainNode { node: id("node-a"), lost: false }];
     let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
@@ -340,7 +340,7 @@ async fn revert_undrains_the_drained_shard() {
 
 #[tokio::test]
 async fn revert_promotes_the_drained_primary_again() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
     fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
@@ -360,7 +360,7 @@ async fn revert_promotes_the_drained_primary_again() {
 
 #[tokio::test]
 async fn revert_to_a_draining_or_lost_shard_is_rejected() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&record).await;
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
@@ -379,7 +379,7 @@ async fn revert_to_a_draining_or_lost_shard_is_rejected() {
 
 #[tokio::test]
 async fn plan_does_not_expire_early_after_the_clock_goes_back() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let day_ms = 24 * 3_600_000;
     fixture.advance_ms(10 * day_ms);
     fixture.controller.change(&admin(), &main(), vec![add("d", 7300)], None, false).await.unwrap();
@@ -394,7 +394,7 @@ async fn plan_does_not_expire_early_after_the_clock_goes_back() {
 
 #[tokio::test]
 async fn a_refresh_replaces_its_predecessor() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let old = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let refresh = Propose { supersedes: Some(old.plan.id.clone()), ..balance() };
     let new = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
@@ -405,8 +405,8 @@ async fn a_refresh_replaces_its_predecessor() {
 
 #[tokio::test]
 async fn oversized_plan_is_rejected_with_a_hint() {
-    let fixture = Fixture::of(DriverKind::Flip, &[("a", "0-8191"), ("b", "8192-16383")]).await;
-    let limits = Limits { slots_per_move: 1, ..DriverKind::Flip.default_limits() };
+    let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-8191"), ("b", "8192-16383")]).await;
+    let limits = Limits { slots_per_move: 1, ..DriverKind::Cache.default_limits() };
     let drain = Change::DrainShard { shard: id("b") };
     let error = fixture.change(vec![drain], Propose { limits: Some(limits), ..balance() }).await.unwrap_err();
     assert!(matches!(error, ControlError::Rejected(Rejection::LimitExceeded { .. })), "{error}");
@@ -416,8 +416,8 @@ async fn oversized_plan_is_rejected_with_a_hint() {
 
 #[tokio::test]
 async fn invalid_limits_unknown_cluster_and_no_leader_fail() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
-    let limits = Limits { slots_per_move: 0, ..DriverKind::Flip.default_limits() };
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let limits = Limits { slots_per_move: 0, ..DriverKind::Cache.default_limits() };
     let error = fixture.change(Vec::new(), Propose { limits: Some(limits), ..balance() }).await.unwrap_err();
     assert!(error.to_string().contains("slots_per_move"), "{error}");
     let nowhere = fixture.controller.change(&admin(), &id("nowhere"), Vec::new(), None, true).await.unwrap_err();
@@ -429,7 +429,7 @@ async fn invalid_limits_unknown_cluster_and_no_leader_fail() {
 
 #[tokio::test]
 async fn default_names_skip_used_names() {
-    let fixture = Fixture::of(DriverKind::Flip, &[("shard-1", "0-16383"), ("b", "")]).await;
+    let fixture = Fixture::of(DriverKind::Cache, &[("shard-1", "0-16383"), ("b", "")]).await;
     assert_eq!(fixture.controller.fresh_names_for(&main(), 1, &[]).unwrap(), [(id("node-2"), id("shard-2"))]);
     let names = fixture.controller.fresh_names_for(&main(), 2, &["node-2", "shard-4"]).unwrap();
     assert_eq!(names, [(id("node-3"), id("shard-3")), (id("node-5"), id("shard-5"))]);

@@ -13,7 +13,7 @@ struct Fleet {
 
 impl Fleet {
     async fn new(failover: FailoverMode) -> Self {
-        let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+        let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
         let health = HealthPolicy { probe: ProbeKind::Tcp, failover, ..HealthPolicy::default() };
         let policy = Some(Policy { health, ..fixture.cluster().policy.clone() });
         fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();

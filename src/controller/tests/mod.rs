@@ -62,14 +62,14 @@ impl Fixture {
         self.clock_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    /// Runs a plan of a `flip` (cache) cluster to completion by committing the commands that the executor would.
+    /// Runs a plan of a `cache` cluster to completion by committing the commands that the executor would.
     async fn execute(&self, record: &PlanRecord) {
         self.begin(record, record.plan.body.actions.len()).await;
         let complete = Op::Complete { cluster: main(), plan: record.plan.id.clone() };
         self.controller.submit(&Caller::system("executor"), complete).await.unwrap();
     }
 
-    /// Approves and starts a plan of a `flip` (cache) cluster, and executes its first `count` actions.
+    /// Approves and starts a plan of a `cache` cluster, and executes its first `count` actions.
     async fn begin(&self, record: &PlanRecord, count: usize) {
         let (cluster, plan) = (main(), record.plan.id.clone());
         let acks = record.plan.required_acks().collect();

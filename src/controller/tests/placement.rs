@@ -10,7 +10,7 @@ fn one_replica() -> Propose {
 
 /// Three shards, each with its primary and its replica in one zone.
 async fn single_zone_shards() -> Fixture {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let mut changes = Vec::new();
     for (number, name) in (1..).zip(["a", "b", "c"]) {
         let zone: slotkeeper_core::domain::Zone = id(&format!("zone-{name}"));
@@ -85,7 +85,7 @@ async fn placement_reverts_while_a_primary_is_draining() {
 
 #[tokio::test]
 async fn revert_does_not_move_the_last_active_node_of_a_shard() {
-    let fixture = Fixture::of(DriverKind::Flip, &[("a", "0-8191"), ("b", "8192-16383")]).await;
+    let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-8191"), ("b", "8192-16383")]).await;
     let replica = |number: u16| {
         let host = Host::new(&format!("10.0.1.{number}")).unwrap();
         let node = Node { host, ..node(&format!("replica-{number}"), 7100) };
@@ -128,7 +128,7 @@ async fn placement_is_stale_after_a_zone_change() {
 
 #[tokio::test]
 async fn zone_placement_rejects_nodes_without_a_zone() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let error = fixture.change(Vec::new(), one_replica()).await.unwrap_err().to_string();
     assert!(error.contains("the zone of 3 nodes is not known (node-a, node-b, node-c)"), "{error}");
 }
@@ -136,7 +136,7 @@ async fn zone_placement_rejects_nodes_without_a_zone() {
 #[tokio::test]
 async fn undrained_shard_regains_its_previous_slots() {
     let quarters = [("a", "0-4095"), ("b", "4096-8191"), ("c", "8192-12287"), ("d", "12288-16383")];
-    let fixture = Fixture::of(DriverKind::Flip, &quarters).await;
+    let fixture = Fixture::of(DriverKind::Cache, &quarters).await;
     let before = fixture.cluster().table.clone();
     let pairs = [("b", "d"), ("d", "a")];
     for (first, second) in pairs {

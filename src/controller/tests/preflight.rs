@@ -120,7 +120,7 @@ async fn drift_is_cleared_when_the_driver_changes() {
     }
     let observed = fixture.controller.observed().status(&main()).drift;
     assert!(observed.contains_key(&DriftKind::Unreachable), "{observed:?}");
-    let driver = Some(DriverKind::Flip);
+    let driver = Some(DriverKind::Cache);
     fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
     fixture.controller.observe(1, &main()).await.unwrap();
     assert_eq!(fixture.controller.observed().status(&main()).drift, BTreeMap::new());
@@ -189,11 +189,11 @@ async fn planning_is_bounded_when_nodes_are_down_or_disagree() {
 /// The revert's target shard is still draining until the revert is committed. That must not prevent key sampling.
 #[tokio::test(start_paused = true)]
 async fn revert_samples_the_slots_returning_to_a_drained_shard() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let drained = fixture.change(vec![Change::DrainShard { shard: id("b") }], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&drained).await;
     let nodes = Arc::new(DisagreeingNodes::default());
-    fixture.controller.set_drivers([(DriverKind::Flip, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
+    fixture.controller.set_drivers([(DriverKind::Cache, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
     let revert = Propose { reverts: Some(drained.plan.id.clone()), ..balance() };
     assert!(fixture.change(Vec::new(), revert).await.unwrap().plan.is_some());
     assert_eq!(*nodes.sampled.lock().unwrap(), [[id::<SlotRange>("5461-10922")]]);
@@ -202,9 +202,9 @@ async fn revert_samples_the_slots_returning_to_a_drained_shard() {
 /// Planning must accept a new node that has not joined the Redis cluster, because a dry run never joins it.
 #[tokio::test(start_paused = true)]
 async fn unjoined_node_passes_planning_but_prevents_the_start() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let nodes = Arc::new(IsolatedNode(id("node-d"))) as Arc<dyn Driver>;
-    fixture.controller.set_drivers([(DriverKind::Flip, nodes)].into());
+    fixture.controller.set_drivers([(DriverKind::Cache, nodes)].into());
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let checks: Vec<&str> = record.plan.checks.iter().map(|check| check.name.as_str()).collect();
     assert!(checks.contains(&"nodes-agree"), "{checks:?}");
@@ -220,13 +220,13 @@ async fn unjoined_node_passes_planning_but_prevents_the_start() {
 
 #[tokio::test(start_paused = true)]
 async fn new_unacknowledged_warning_prevents_the_start() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let (plan, acks) = (record.plan.id.clone(), std::collections::BTreeSet::new());
     fixture.submit(Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks }).await.unwrap();
     fixture
         .controller
-        .set_drivers([(DriverKind::Flip, Arc::new(DisagreeingNodes::default()) as Arc<dyn Driver>)].into());
+        .set_drivers([(DriverKind::Cache, Arc::new(DisagreeingNodes::default()) as Arc<dyn Driver>)].into());
     let error = fixture.controller.start(&admin(), &main(), &plan).await.unwrap_err();
     let ControlError::Rejected(Rejection::ChecksFailed { failed, .. }) = &error else { panic!("{error}") };
     assert!(failed.iter().any(|reason| reason.starts_with("big-key: slot 5: \"cart\" 65 MiB")), "{failed:?}");

@@ -27,7 +27,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn promotion_reverts_unless_the_old_primary_is_gone() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let apply = async |change| fixture.controller.change(&admin(), &main(), vec![change], None, false).await.unwrap();
     apply(Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } }).await;
     let lost = Change::DrainNode { node: id("node-a"), lost: true };
@@ -53,7 +53,7 @@ async fn promotion_reverts_unless_the_old_primary_is_gone() {
 
 #[tokio::test]
 async fn rollback_discards_the_changes() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let before = fixture.cluster().topology();
     let plan = fixture.rolled_back(vec![add("d", 7300), drain("node-a")]).await;
     assert_eq!(fixture.discarded(&plan), ["add node node-d at 10.0.0.1:7300 to shard d", "drain node node-a"]);
@@ -70,7 +70,7 @@ async fn rollback_discards_the_changes() {
 
 #[tokio::test]
 async fn rollback_keeps_drains_completed_by_an_earlier_plan() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("b") } };
     let changes = vec![replica, drain("node-a"), drain("node-b")];
     fixture.execute(&fixture.change(changes, balance()).await.unwrap().plan.unwrap()).await;
@@ -81,7 +81,7 @@ async fn rollback_keeps_drains_completed_by_an_earlier_plan() {
 
 #[tokio::test]
 async fn rollback_undrains_a_primary_and_removes_its_new_cache_replica() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
     let plan = fixture.rolled_back(vec![replica, drain("node-a")]).await;
     assert_eq!(fixture.discarded(&plan), ["add node replica at 10.0.0.1:7400 to shard a", "drain node node-a"]);
@@ -91,7 +91,7 @@ async fn rollback_undrains_a_primary_and_removes_its_new_cache_replica() {
 
 #[tokio::test]
 async fn rollback_discards_an_undrain() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let drained = fixture.change(vec![drain("node-a")], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&drained).await;
     fixture.rolled_back(vec![Change::UndrainNode { node: id("node-a") }]).await;

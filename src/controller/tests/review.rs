@@ -14,7 +14,7 @@ fn find_check<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {
 
 #[tokio::test]
 async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
-    for (driver, needs_ack) in [(DriverKind::Manual, true), (DriverKind::Flip, false)] {
+    for (driver, needs_ack) in [(DriverKind::Manual, true), (DriverKind::Cache, false)] {
         let fixture = Fixture::of(driver, &THIRDS).await;
         let lost = Change::DrainNode { node: id("node-b"), lost: true };
         let record = fixture.change(vec![lost], balance()).await.unwrap().plan.unwrap();
@@ -93,7 +93,7 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
 
 #[tokio::test]
 async fn policy_auto_approves_small_plans() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let policy = Policy { auto_approve_max_slots: Some(5000), ..fixture.cluster().policy.clone() };
     let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
     fixture.submit(configure).await.unwrap();
@@ -103,7 +103,7 @@ async fn policy_auto_approves_small_plans() {
 
 #[tokio::test]
 async fn explanation_covers_pinned_moved_and_kept_slots() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let pin = Change::SetShard {
         shard: id("a"),
         if_match: None,
@@ -151,7 +151,7 @@ async fn explanation_covers_pinned_moved_and_kept_slots() {
 #[tokio::test]
 async fn finished_plan_is_explained_as_of_its_creation() {
     let quarters = [("a", "0-4095"), ("b", "4096-8191"), ("c", "8192-12287"), ("d", "12288-16383")];
-    let fixture = Fixture::of(DriverKind::Flip, &quarters).await;
+    let fixture = Fixture::of(DriverKind::Cache, &quarters).await;
     let drain = |shard: &str| Change::DrainShard { shard: id(shard) };
     let mut plans = Vec::new();
     for change in [drain("b"), Change::UndrainShard { shard: id("b") }, drain("a")] {

@@ -119,7 +119,7 @@ fn observe_rollback(mut state: State, plan: Plan) -> Rollback {
 
 #[test]
 fn plan_predicts_its_rollback_for_every_action() {
-    for driver in [DriverKind::Flip, DriverKind::Manual, DriverKind::Redis] {
+    for driver in [DriverKind::Cache, DriverKind::Manual, DriverKind::Redis] {
         let first = ActionKind::MoveSlots { from: id("a"), to: id("b"), ranges: vec![id("0-9")] };
         for kind in std::iter::successors(Some(first), next_example).filter(|kind| driver.can(kind)) {
             let state = initial_state(driver);

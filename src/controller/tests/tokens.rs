@@ -102,7 +102,7 @@ async fn revoked_token_cannot_change_membership() {
 /// These requests commit nothing, so they bypass the state machine's token check. The controller must reject them.
 #[tokio::test]
 async fn revoked_token_cannot_request_a_plan() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     for propose in [Some(balance()), None] {
         let (_, bearer) = fixture
             .controller
@@ -133,7 +133,7 @@ async fn unknown_token_lookups_are_batched_per_100_ms() {
 }
 
 fn bootstrap_config() -> BootstrapConfig {
-    BootstrapConfig { driver: DriverKind::Flip, admin_token: None, policy: Policy::default_for(DriverKind::Flip) }
+    BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy: Policy::default_for(DriverKind::Cache) }
 }
 
 #[tokio::test]

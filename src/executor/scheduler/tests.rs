@@ -129,7 +129,7 @@ fn redis_shard_never_imports_and_exports_concurrently() {
     let kinds = vec![move_slots("a", "c", "0-3"), move_slots("c", "b", "9000-9003"), move_slots("b", "a", "8192-8195")];
     let mut record = record(kinds, |_| {});
     let step = |record: &PlanRecord, driver| next_step(record, driver, true, &mut LocalProgress::new(0), 0, Instant(0));
-    assert_eq!(step(&record, DriverKind::Flip), Step::Begin(ids([1, 2, 3])));
+    assert_eq!(step(&record, DriverKind::Cache), Step::Begin(ids([1, 2, 3])));
     assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([1])));
     set_actions(&mut record, ActionState::Done, [1]);
     assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([2])));
@@ -296,7 +296,7 @@ fn overlap_survives_leader_changes_and_clock_jumps() {
     let decide = |record: &PlanRecord, local: &mut LocalProgress, now_ms, now| {
         local.observe(record.rollout.as_ref().unwrap(), now_ms, now);
         local.executed.insert(ActionId(1), now_ms);
-        next_step(record, DriverKind::Flip, true, local, now_ms, Instant(0))
+        next_step(record, DriverKind::Cache, true, local, now_ms, Instant(0))
     };
     let mut local = LocalProgress::new(0);
     assert_eq!(

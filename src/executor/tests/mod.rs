@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
     ActionId, ActionState, Cause, CauseCode, Limits, Plan, PlanId, PlanState, Principal, Role, RolloutState, Serving,
     ShardId, Slot,
 };
-use slotkeeper_driver::{Direction, DriverError, Flip, Job, Manual, Scripted};
+use slotkeeper_driver::{Cache, Direction, DriverError, Job, Manual, Scripted};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -179,8 +179,8 @@ fn gated() -> (Scripted, Arc<Semaphore>) {
 }
 
 #[tokio::test]
-async fn flip_completes_in_batches() {
-    let fixture = Fixture::start(Arc::new(Flip), 16, |_| {}).await;
+async fn cache_completes_in_batches() {
+    let fixture = Fixture::start(Arc::new(Cache), 16, |_| {}).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
     let cluster = fixture.cluster();
     assert_eq!(cluster.table.count_of(&id("c")), 160);
@@ -195,7 +195,7 @@ async fn flip_completes_in_batches() {
 #[tokio::test]
 async fn rate_limit_is_never_exceeded() {
     let (slots, rate) = (4, 80);
-    let fixture = Fixture::start(Arc::new(Flip), slots, |limits| limits.slots_per_second = Some(rate)).await;
+    let fixture = Fixture::start(Arc::new(Cache), slots, |limits| limits.slots_per_second = Some(rate)).await;
     let started = fixture.rollout().started_at.0;
     fixture.until_rollout(RolloutState::Succeeded).await;
     let mut total = 0;
@@ -210,9 +210,9 @@ async fn rate_limit_is_never_exceeded() {
 }
 
 #[tokio::test]
-async fn flip_lists_slots_as_moving_during_the_overlap() {
+async fn cache_lists_slots_as_moving_during_the_overlap() {
     let overlap_ms = 120;
-    let fixture = Fixture::start(Arc::new(Flip), 8, |limits| limits.overlap_ms = overlap_ms).await;
+    let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.overlap_ms = overlap_ms).await;
     fixture.until("moving", |cluster| !cluster.moving.is_empty()).await;
     let cluster = fixture.cluster();
     assert!(cluster.moving.iter().all(|moving| moving.serving == Serving::To));
@@ -376,8 +376,8 @@ async fn rollback_restores_the_table_in_reverse_order() {
 }
 
 #[tokio::test]
-async fn flip_rolls_back_when_stale_cache_is_acknowledged() {
-    let fixture = Fixture::start(Arc::new(Flip), 8, |limits| limits.slots_per_second = Some(80)).await;
+async fn cache_rolls_back_when_stale_cache_is_acknowledged() {
+    let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.slots_per_second = Some(80)).await;
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
     fixture.steer(SteerVerb::RollBack, &["stale-cache"]).await;
     fixture.until_rollout(RolloutState::RolledBack).await;
@@ -442,7 +442,7 @@ async fn missing_driver_blocks_the_rollout() {
     for command in fixture.group.log().into_iter().filter(|command| command.by != Principal::system("executor")) {
         group.submit(command).await.unwrap();
     }
-    let other = Fixture::with_group(group, controller, [Arc::new(Flip)]);
+    let other = Fixture::with_group(group, controller, [Arc::new(Cache)]);
     other.until_rollout(RolloutState::Blocked).await;
     let cause = Cause::new(CauseCode::DriverUnavailable, "the manual driver is not available on the leader");
     assert_eq!(other.rollout().cause, Some(cause));

@@ -162,7 +162,7 @@ mod tests {
             assert!(status == 422 && field.as_deref().is_some_and(|f| f.starts_with("pinned[0]")), "{bad}: {field:?}");
         }
         let cluster = |body: &str| parse_error::<ClusterCreate>(body.as_bytes());
-        let limits = r#"{"name":"c","driver":"flip","policy":{"limits":{"slots":1}}}"#;
+        let limits = r#"{"name":"c","driver":"cache","policy":{"limits":{"slots":1}}}"#;
         assert_eq!(named("policy.limits.slots"), cluster(limits));
         assert_eq!(named("driver"), cluster(r#"{"name":"c","driver":"teleport"}"#));
     }

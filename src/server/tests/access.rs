@@ -201,7 +201,7 @@ async fn token_secret_is_shown_once_and_revocation_applies() {
 #[tokio::test]
 async fn insecure_dev_requires_loopback_host_and_origin() {
     let config = ServerConfig { insecure_dev: true, ..ServerConfig::default() };
-    let server = Server::start_with(config, DriverKind::Flip).await;
+    let server = Server::start_with(config, DriverKind::Cache).await;
     let whoami = |host: &'static str, more: &'static str| {
         format!("GET /v1/whoami HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{more}\r\n")
     };
@@ -277,7 +277,7 @@ async fn last_admin_token_cannot_be_revoked() {
 #[tokio::test]
 async fn insecure_dev_allows_revoking_the_last_token() {
     let config = ServerConfig { insecure_dev: true, ..ServerConfig::default() };
-    let server = Server::start_with(config, DriverKind::Flip).await;
+    let server = Server::start_with(config, DriverKind::Cache).await;
     let tokens = server.get("/v1/tokens").await.json();
     let head = format!("host: {}\r\nconnection: close\r\n\r\n", server.address);
     for token in tokens["items"].as_array().unwrap() {

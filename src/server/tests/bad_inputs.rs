@@ -27,8 +27,8 @@ async fn invalid_values_return_422_with_the_field() {
     let zero_weights = format!(r#"{{"reweight":{{"{}":0,"{}":0}}}}"#, "a".repeat(40), "b".repeat(40));
     let oversized_move = r#"{"add":[{"host":"h","port":1}],"limits":{"slots_per_move":16384}}"#;
     for (method, path, body, field) in [
-        ("POST", "/v1/clusters", r#"{"name":"a b","driver":"flip"}"#, "name"),
-        ("POST", "/v1/clusters", r#"{"name":"a","driver":"flip","policy":{"approvals":3}}"#, "policy.approvals"),
+        ("POST", "/v1/clusters", r#"{"name":"a b","driver":"cache"}"#, "name"),
+        ("POST", "/v1/clusters", r#"{"name":"a","driver":"cache","policy":{"approvals":3}}"#, "policy.approvals"),
         ("POST", "/v1/clusters/default/nodes", r#"{"host":"h","port":1,"prt":2}"#, "prt"),
         ("POST", "/v1/clusters/default/nodes", r#"{"host":"h","port":1,"port":1}"#, "port"),
         ("POST", "/v1/clusters/default/nodes", r#"{"host":"h h","port":1}"#, "host"),
@@ -72,7 +72,7 @@ async fn invalid_values_return_422_with_the_field() {
 #[tokio::test]
 async fn unsupported_types_and_encodings_return_415() {
     let server = Server::start().await;
-    let body = br#"{"name":"x","driver":"flip"}"#;
+    let body = br#"{"name":"x","driver":"cache"}"#;
     for headers in [
         &["content-type: text/plain"][..],
         &["content-type: application/xml"],
@@ -119,7 +119,7 @@ async fn unmet_if_match_is_never_ignored() {
     server.import_two().await;
     let node = format!("/v1/clusters/default/nodes/{}", "a".repeat(40));
     let drain = format!("{node}/drain");
-    let (headers, body) = ([JSON, "if-match: \"r9\""], br#"{"name":"x","driver":"flip"}"#);
+    let (headers, body) = ([JSON, "if-match: \"r9\""], br#"{"name":"x","driver":"cache"}"#);
     let response = server.send(Role::Admin, "POST", "/v1/clusters", &headers, body).await;
     assert_eq!("malformed", response.problem(400));
     assert_eq!("If-Match", response.json()["field"]);
@@ -144,7 +144,7 @@ async fn replay_after_resource_deletion_returns_409() {
     assert_eq!(("conflict", "Idempotency-Key"), (&*replay.problem(409), replay.json()["field"].as_str().unwrap()));
 
     let key = [JSON, "idempotency-key: k2"];
-    let create = || server.send(Role::Admin, "POST", "/v1/clusters", &key, br#"{"name":"x","driver":"flip"}"#);
+    let create = || server.send(Role::Admin, "POST", "/v1/clusters", &key, br#"{"name":"x","driver":"cache"}"#);
     let revision = format!("if-match: {}", create().await.header("etag").unwrap());
     assert_eq!(200, server.send(Role::Admin, "DELETE", "/v1/clusters/x", &[&revision], b"").await.status);
     let replay = create().await;
@@ -330,7 +330,7 @@ async fn only_local_reads_succeed_without_a_leader() {
     for (method, path, body) in [
         ("GET", "/v1/clusters", ""),
         ("GET", "/v1/clusters/default/topology?consistency=linearizable", ""),
-        ("POST", "/v1/clusters", r#"{"name":"x","driver":"flip"}"#),
+        ("POST", "/v1/clusters", r#"{"name":"x","driver":"cache"}"#),
         ("POST", "/v1/clusters/default/plans", "{}"),
         ("GET", "/readyz", ""),
     ] {

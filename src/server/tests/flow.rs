@@ -159,13 +159,13 @@ async fn dry_run_reports_the_current_version() {
 #[tokio::test]
 async fn insecure_dev_allows_self_approval_by_default() {
     for (insecure_dev, body, expected) in [
-        (true, r#"{"name":"x","driver":"flip"}"#, true),
-        (true, r#"{"name":"x","driver":"flip","policy":{"approvals":2}}"#, true),
-        (true, r#"{"name":"x","driver":"flip","policy":{"author_may_approve":false}}"#, false),
-        (false, r#"{"name":"x","driver":"flip"}"#, false),
+        (true, r#"{"name":"x","driver":"cache"}"#, true),
+        (true, r#"{"name":"x","driver":"cache","policy":{"approvals":2}}"#, true),
+        (true, r#"{"name":"x","driver":"cache","policy":{"author_may_approve":false}}"#, false),
+        (false, r#"{"name":"x","driver":"cache"}"#, false),
     ] {
         let config = crate::server::ServerConfig { insecure_dev, ..crate::server::ServerConfig::default() };
-        let server = Server::start_with(config, DriverKind::Flip).await;
+        let server = Server::start_with(config, DriverKind::Cache).await;
         let created = server.post("/v1/clusters", body).await;
         assert_eq!(201, created.status, "{}", created.json());
         assert_eq!(json!(expected), created.json()["cluster"]["policy"]["author_may_approve"], "{body}");
@@ -309,7 +309,7 @@ async fn a_plan_is_explained_per_slot_and_per_shard() {
 
 #[tokio::test]
 async fn mover_requests_require_the_manual_driver() {
-    let server = Server::start_with(crate::server::ServerConfig::default(), DriverKind::Flip).await;
+    let server = Server::start_with(crate::server::ServerConfig::default(), DriverKind::Cache).await;
     server.import_two().await;
     let (href, _) = propose_plan(&server).await;
     let response = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/a-1/done"), "").await;
@@ -341,7 +341,7 @@ async fn invalid_member_ids_and_addresses_return_422() {
     }
 }
 
-/// By default the flip driver is limited to 64 slots per second and the Redis driver is unlimited.
+/// By default the cache driver is limited to 64 slots per second and the Redis driver is unlimited.
 #[tokio::test]
 async fn driver_change_updates_only_a_default_rate_limit() {
     let server = Server::start().await;
@@ -351,10 +351,10 @@ async fn driver_change_updates_only_a_default_rate_limit() {
         let cluster = response.json()["cluster"].clone();
         (cluster["policy"]["approvals"].clone(), cluster["policy"]["limits"]["slots_per_second"].clone())
     };
-    assert_eq!((json!(1), json!(64)), configure("if-match: \"r1\"", json!({"driver": "flip"})).await);
+    assert_eq!((json!(1), json!(64)), configure("if-match: \"r1\"", json!({"driver": "cache"})).await);
     let both = json!({"driver": "redis", "policy": {"approvals": 2}});
     assert_eq!((json!(2), Value::Null), configure("if-match: \"r2\"", both).await);
-    assert_eq!((json!(2), json!(64)), configure("if-match: \"r3\"", json!({"driver": "flip"})).await);
+    assert_eq!((json!(2), json!(64)), configure("if-match: \"r3\"", json!({"driver": "cache"})).await);
     let chosen = json!({"policy": {"limits": {"slots_per_second": 7}}});
     assert_eq!((json!(2), json!(7)), configure("if-match: \"r4\"", chosen).await);
     assert_eq!((json!(2), json!(7)), configure("if-match: \"r5\"", json!({"driver": "redis"})).await);

@@ -146,7 +146,7 @@ async fn min_version_returns_own_writes_or_503() {
 #[tokio::test]
 async fn waiters_are_capped() {
     let config = crate::server::ServerConfig { waiters_max: 0, ..crate::server::ServerConfig::default() };
-    let server = Server::start_with(config, slotkeeper_core::domain::DriverKind::Flip).await;
+    let server = Server::start_with(config, slotkeeper_core::domain::DriverKind::Cache).await;
     let (g, e) = server.import_published().await;
     let response = server.get(&format!("{PATH}?after={g}.{e}&wait=1s")).await;
     assert_eq!("too-many-waiters", response.problem(429));

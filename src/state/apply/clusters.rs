@@ -160,7 +160,7 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
 
 fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
     if policy.health.is_enabled() && driver.capabilities().moves_data {
-        return Err(Rejection::invalid("policy.health.probe", &"must be off unless the driver is flip"));
+        return Err(Rejection::invalid("policy.health.probe", &"must be off unless the driver is cache"));
     }
     check_backoff_support(policy, driver)?;
     let limits = policy.limits.validate();

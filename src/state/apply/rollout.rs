@@ -17,7 +17,7 @@ use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, TEXT_MAX_BYTES, actions};
 use crate::state::{AuditEvent, Cluster, SteerVerb};
 
-/// The acknowledgement that an operator must give to roll back a cache cluster (`flip` driver). The slots return to
+/// The acknowledgement that an operator must give to roll back a cache cluster. The slots return to
 /// their previous owners, which may still cache outdated values.
 const STALE_CACHE: Ack = Ack::Check(CheckName::StaleCache);
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.

@@ -60,8 +60,8 @@ impl Fixture {
 }
 
 #[test]
-fn scale_out_completes_with_flip_and_manual_drivers() {
-    for driver in [DriverKind::Flip, DriverKind::Manual] {
+fn scale_out_completes_with_cache_and_manual_drivers() {
+    for driver in [DriverKind::Cache, DriverKind::Manual] {
         let mut fixture = Fixture::new();
         fixture.accept(create("main", driver));
         fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
@@ -94,8 +94,8 @@ fn scale_out_completes_with_flip_and_manual_drivers() {
             undone: None,
             arrivals: Vec::new(),
         });
-        // With the `flip` driver and an `overlap_ms` of 0, an action finishes as soon as it starts.
-        assert_eq!(fixture.epoch(), if driver == DriverKind::Flip { Epoch(4) } else { Epoch(5) });
+        // With the `cache` driver and an `overlap_ms` of 0, an action finishes as soon as it starts.
+        assert_eq!(fixture.epoch(), if driver == DriverKind::Cache { Epoch(4) } else { Epoch(5) });
         fixture.accept(Op::Complete { cluster: id("main"), plan: id("p-1") });
 
         let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];

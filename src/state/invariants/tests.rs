@@ -200,7 +200,7 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
         }
         22 => drop(c.plans.remove(&id::<PlanId>(["p-1", "p-2"][x % 2]))),
         23 => record(c).rollout.iter_mut().for_each(|rollout| rollout.state = RolloutState::Succeeded),
-        24 => c.driver = [DriverKind::Flip, DriverKind::Manual][x % 2],
+        24 => c.driver = [DriverKind::Cache, DriverKind::Manual][x % 2],
         _ => c.epoch = Epoch((x % 3) as u64),
     }
 }
@@ -210,7 +210,7 @@ fn valid_clusters() -> Vec<Cluster> {
     let others: Vec<String> = (0..80).map(|number| format!("s-{number}")).collect();
     let mut found = Vec::new();
     for (driver, others) in
-        [(DriverKind::Manual, &others[..]), (DriverKind::Flip, &others[..]), (DriverKind::Flip, &[])]
+        [(DriverKind::Manual, &others[..]), (DriverKind::Cache, &others[..]), (DriverKind::Cache, &[])]
     {
         let (mut state, cluster) = mid_rollout_with(driver, others);
         found.push(cluster);

@@ -152,7 +152,7 @@ async fn restored_rollout_is_paused_with_its_actions_in_flight() {
     assert!(paused["cause"]["hint"].as_str().unwrap().contains("rollout resume"), "{paused}");
     assert_ne!(paused["progress"]["slots_in_flight"], 0);
     let paused_topology = topology(&new).await;
-    // Twice the overlap period, after which a running flip would have finished.
+    // Twice the overlap period, after which a running move would have finished.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(rollout(&new, &plan).await, paused);
     assert_eq!(topology(&new).await, paused_topology);
@@ -206,7 +206,7 @@ async fn snapshot_requested_during_another_snapshot_completes() {
         |n: u32| format!("{n:040x} 10.0.0.1:{}@0 master - 0 0 {n} connected {}-{}\n", n + 1, n * 16, n * 16 + 15);
     let nodes: String = (0..1024).map(line).collect();
     for number in 0..8 {
-        member.post("/v1/clusters", json!({"name": format!("c{number}"), "driver": "flip"})).await.expect(201);
+        member.post("/v1/clusters", json!({"name": format!("c{number}"), "driver": "cache"})).await.expect(201);
         member.post(&format!("/v1/clusters/c{number}/import"), Value::String(nodes.clone())).await.expect(200);
     }
     let take_snapshot = || async { member.request(Method::POST, "/v1/snapshots", None).await.unwrap().expect(200) };
@@ -281,7 +281,7 @@ async fn members_form_a_group_only_if_restored_identically() {
     let [first, second] = statuses.map(|response| response.body);
     assert_eq!(first["group_id"], report[0]["group_id"]);
     assert_eq!(second["group_id"], report[0]["group_id"]);
-    members[1].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
+    members[1].post("/v1/clusters", json!({"name": "after", "driver": "cache"})).await.expect(201);
     verify_audit_log(&members[0]).await;
 }
 
@@ -292,7 +292,7 @@ async fn force_new_group_keeps_state_and_rejects_old_members() {
     import(&group.members[0], "01-3m3r.nodes.txt").await;
     for number in 0..10 {
         let name = format!("c-{number}");
-        group.members[number % 3].post("/v1/clusters", json!({"name": name, "driver": "flip"})).await.expect(201);
+        group.members[number % 3].post("/v1/clusters", json!({"name": name, "driver": "cache"})).await.expect(201);
     }
     let before = version(&group.members[0]).await;
     let old_group = group.members[0].get("/v1/status").await.expect(200)["group_id"].clone();
@@ -329,7 +329,7 @@ async fn force_new_group_keeps_state_and_rejects_old_members() {
     for number in 0..10 {
         member.get(&format!("/v1/clusters/c-{number}")).await.expect(200);
     }
-    member.post("/v1/clusters", json!({"name": "alone", "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": "alone", "driver": "cache"})).await.expect(201);
     let status = member.get("/v1/status").await.expect(200);
     assert_eq!(status["members"].as_array().unwrap().len(), 1);
     assert_eq!(status["group_id"], report["group_id"]);
@@ -341,7 +341,7 @@ async fn force_new_group_keeps_state_and_rejects_old_members() {
     })
     .await;
     let member = &group.members[last];
-    member.post("/v1/clusters", json!({"name": "undisturbed", "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": "undisturbed", "driver": "cache"})).await.expect(201);
     assert_eq!(member.get("/v1/status").await.expect(200)["term"], status["term"]);
     let records = member.get("/v1/audit?limit=1000").await.expect(200);
     let forced: Vec<&Value> =

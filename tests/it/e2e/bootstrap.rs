@@ -86,7 +86,7 @@ async fn peers_may_resolve_late_and_change_their_ip_address() {
         let second = start("sk-1", ip);
         second.ready().await;
         assert_eq!(second.get("/v1/status").await.expect(200)["member_id"], 2);
-        first.post("/v1/clusters", json!({"name": cluster, "driver": "flip"})).await.expect(201);
+        first.post("/v1/clusters", json!({"name": cluster, "driver": "cache"})).await.expect(201);
         // If heartbeats never got a connection, the follower would start an election about once per second.
         let term = || async { first.get("/v1/status").await.expect(200)["term"].as_u64().unwrap() };
         eventually("a term that lasts", || async {

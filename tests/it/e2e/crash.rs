@@ -38,7 +38,7 @@ async fn acknowledged_write_and_idempotency_key_survive_a_crash() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut member = Member::dev(temp_dir.path());
     member.ready().await;
-    let body = json!({"name": "kept", "driver": "flip"});
+    let body = json!({"name": "kept", "driver": "cache"});
     let key = [("idempotency-key", "create-kept")];
     let path = "/v1/clusters";
     let first = member.request_with(Method::POST, path, Some(body.clone()), &key).await.unwrap().expect(201);

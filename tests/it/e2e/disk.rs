@@ -50,7 +50,7 @@ impl FaultyDisk {
 }
 
 async fn create(member: &Member, number: usize) -> bool {
-    let body = json!({"name": format!("c-{number}"), "driver": "flip"});
+    let body = json!({"name": format!("c-{number}"), "driver": "cache"});
     let response = member.request(Method::POST, "/v1/clusters", Some(body)).await;
     response.is_ok_and(|response| response.status == 201)
 }

@@ -67,7 +67,7 @@ async fn full_group_crash_keeps_writes_and_needs_quorum_to_resume() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     for number in 0..5 {
-        let body = json!({"name": format!("c{number}"), "driver": "flip"});
+        let body = json!({"name": format!("c{number}"), "driver": "cache"});
         group.members[number % 3].post("/v1/clusters", body).await.expect(201);
     }
     for member in &mut group.members {
@@ -75,7 +75,7 @@ async fn full_group_crash_keeps_writes_and_needs_quorum_to_resume() {
     }
     group.members[1].start();
     let response = eventually("the member responds", || async {
-        group.members[1].request(Method::POST, "/v1/clusters", Some(json!({"name": "x", "driver": "flip"}))).await.ok()
+        group.members[1].request(Method::POST, "/v1/clusters", Some(json!({"name": "x", "driver": "cache"}))).await.ok()
     })
     .await;
     assert_eq!(response.status, 503, "no quorum: {}", response.body);
@@ -163,7 +163,7 @@ async fn member_with_outdated_store_is_rejected() {
     group.members[follower].start();
     group.members[follower].ready().await;
     for number in 0..5 {
-        let body = json!({"name": format!("c{number}"), "driver": "flip"});
+        let body = json!({"name": format!("c{number}"), "driver": "cache"});
         group.members[follower].post("/v1/clusters", body).await.expect(201);
     }
     group.members[follower].terminate();
@@ -181,7 +181,7 @@ async fn member_with_outdated_store_is_rejected() {
     for index in [leader, other] {
         assert_eq!(group.members[index].exit_code(), None, "healthy members must keep running");
     }
-    group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
+    group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "cache"})).await.expect(201);
     let clusters = group.members[other].get("/v1/clusters").await.expect(200);
     assert_eq!(clusters["items"].as_array().unwrap().len(), 7, "{clusters}");
 }

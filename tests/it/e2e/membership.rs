@@ -34,7 +34,7 @@ impl Load {
                     let name = format!("load-{number}");
                     while !stop.load(Ordering::Relaxed) {
                         let body: ClusterCreate =
-                            serde_json::from_value(json!({"name": name, "driver": "flip"})).unwrap();
+                            serde_json::from_value(json!({"name": name, "driver": "cache"})).unwrap();
                         match client.create_cluster(&body).await {
                             Err(error) => errors.push(format!("create: {error}")),
                             Ok(created) => {
@@ -231,7 +231,7 @@ async fn removal_that_would_lose_quorum_is_rejected() {
     assert_eq!(dead_leader.status.code(), Some(3), "{dead_leader:?}");
     // Removing the dead member preserves the quorum.
     group.members[leader].cli_ok(&["member", "remove", &number(dead), "--yes"]);
-    group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
+    group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "cache"})).await.expect(201);
     // The removed member learns of its removal when it restarts, and exits.
     group.members[dead].start();
     assert_eq!(wait_for_exit(&mut group.members[dead]).await, 10);

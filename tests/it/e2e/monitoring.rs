@@ -97,7 +97,7 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
     let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
     let config = GroupConfig { env: webhook_env(dir.path(), &receiver.address), ..GroupConfig::direct(3) };
     let mut group = Group::start_with(dir.path(), &[0, 1, 2], &config).await;
-    let plan = propose_growth(&group.members[0], "flip").await;
+    let plan = propose_growth(&group.members[0], "cache").await;
     // The rollout finishes although the receiver never responds.
     let pending = receiver.next_request().await;
     approve_and_start(&group.members[0], &group.members[0], &plan).await;
@@ -177,7 +177,7 @@ async fn notification_is_dropped_after_the_retry_period() {
     let (dir, address) = (tempfile::tempdir().unwrap(), unused_address().await);
     let env = webhook_env(dir.path(), &address);
     let member = Member::serve(&dir.path().join("data"), &["--webhook-retry-period", "2s"], env);
-    let plan = propose_growth(&member, "flip").await;
+    let plan = propose_growth(&member, "cache").await;
     log_lines(&member, "webhook notification dropped", 1).await;
     assert_metric(&member, "webhook_dropped_total", 1).await;
     assert!(!member.log_text().contains("secret-path"));
@@ -191,7 +191,7 @@ async fn notification_is_dropped_after_the_retry_period() {
 async fn first_webhook_skips_earlier_transitions() {
     let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
     let data = dir.path().join("data");
-    let plan = propose_growth(&Member::serve(&data, &[], Vec::new()), "flip").await;
+    let plan = propose_growth(&Member::serve(&data, &[], Vec::new()), "cache").await;
     let member = Member::serve(&data, &[], webhook_env(dir.path(), &receiver.address));
     member.ready().await;
     approve_and_start(&member, &member, &plan).await;

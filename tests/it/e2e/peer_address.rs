@@ -36,7 +36,7 @@ async fn member_rejoins_after_its_peer_address_is_updated() {
 
     // With the third member down, a write commits only if the existing leader uses the new address.
     group.members[other].kill_9();
-    group.members[leader].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
+    group.members[leader].post("/v1/clusters", json!({"name": "after", "driver": "cache"})).await.expect(201);
     assert_eq!(group.leader().await, leader);
     // The third member uses the new address after a restart, and the moved member can become leader.
     group.members[other].start();
@@ -44,7 +44,7 @@ async fn member_rejoins_after_its_peer_address_is_updated() {
     group.members[other].cli_ok(&["member", "transfer", &id]);
     assert_eq!(group.leader().await, moved);
     group.members[leader].kill_9();
-    group.members[other].post("/v1/clusters", json!({"name": "last", "driver": "flip"})).await.expect(201);
+    group.members[other].post("/v1/clusters", json!({"name": "last", "driver": "cache"})).await.expect(201);
     assert_eq!(list_members(&group.members[other]).await.len(), 3);
 
     group.members[other].cli_ok(&update);

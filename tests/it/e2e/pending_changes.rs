@@ -182,11 +182,11 @@ async fn operator_cannot_redirect_a_serving_node() {
     assert_eq!(cli_json(&member, &set)["node"]["host"], "elsewhere");
 }
 
-/// Starts a `flip` cluster whose only node is `a`.
+/// Starts a `cache` cluster whose only node is `a`.
 async fn start_cache(dir: &std::path::Path) -> Member {
     let member = Member::dev(dir);
     member.ready().await;
-    member.cli_ok(&["cluster", "configure", "--driver", "flip"]);
+    member.cli_ok(&["cluster", "configure", "--driver", "cache"]);
     set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null})).await;
     let plan = propose(&member, json!({"add": [{"name": "a", "host": "cache", "port": 1}]})).await;
     approve_and_start(&member, &member, &show(&member, &plan).await).await;

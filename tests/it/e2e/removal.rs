@@ -31,7 +31,7 @@ async fn wait_until_unreachable(observer: &Member, index: usize) {
 }
 
 async fn create_cluster(member: &Member, name: &str) {
-    member.post("/v1/clusters", json!({"name": name, "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": name, "driver": "cache"})).await.expect(201);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +54,7 @@ async fn forced_removal_warns_and_completes_when_quorum_returns() {
     );
     // As the warning states, writes fail and the removal stays pending.
     for index in [leader, other] {
-        let body = json!({"name": "meanwhile", "driver": "flip"});
+        let body = json!({"name": "meanwhile", "driver": "cache"});
         let response = group.members[index].request(Method::POST, "/v1/clusters", Some(body)).await.unwrap();
         assert_eq!(response.status, 503, "{}", response.body);
         assert_eq!(group.members[index].exit_code(), None);

@@ -43,7 +43,7 @@ impl Fixture {
         member.token.clone_from(&unscoped);
         member.ready().await;
         for name in [HIDDEN, OWN] {
-            let (body, key) = (json!({"name": name, "driver": "flip"}), [("idempotency-key", name)]);
+            let (body, key) = (json!({"name": name, "driver": "cache"}), [("idempotency-key", name)]);
             member.request_with(Method::POST, "/v1/clusters", Some(body), &key).await.unwrap().expect(201);
             member.post(&format!("/v1/clusters/{name}/import"), nodes_text::generate(2).into()).await.expect(200);
             let drain = json!({"drain_shards": [nodes_text::node_id(0)]});
@@ -137,7 +137,7 @@ async fn scoped_admin_creates_only_its_own_clusters() {
     let member = &fixture.member;
     // The first request repeats one of the unscoped admin, with the same principal name and idempotency key.
     for (name, status) in [(HIDDEN, 403), ("other", 403), ("future", 201)] {
-        let (body, key) = (json!({"name": name, "driver": "flip"}), [("idempotency-key", name)]);
+        let (body, key) = (json!({"name": name, "driver": "cache"}), [("idempotency-key", name)]);
         let response = member.request_with(Method::POST, "/v1/clusters", Some(body), &key).await.unwrap();
         assert_eq!(response.expect(status)["epoch"].is_null(), status == 403, "{name}");
     }

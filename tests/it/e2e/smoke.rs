@@ -73,7 +73,7 @@ async fn pause_resume_and_rollback_leave_no_slot_open() {
     member.post(&format!("{path}/resume"), json!({})).await.expect(200);
     wait_for_slots_done(&member, &plan, done + 100).await;
     let rejected = member.post(&format!("{path}/rollback"), json!({})).await.expect(409);
-    assert_eq!(rejected["code"], "acknowledgement-missing", "rolling back a flip exposes stale values");
+    assert_eq!(rejected["code"], "acknowledgement-missing", "rolling back a cache move exposes stale values");
     member.post(&format!("{path}/rollback"), json!({"acks": ["stale-cache"]})).await.expect(200);
     wait_for_state(&member, &plan, "rolled_back").await;
     let end = topology(&member).await;

@@ -11,7 +11,7 @@ use crate::support::network::{Network, RecordedRequest};
 type Damage = fn(&std::path::Path, &std::path::Path);
 
 async fn create(member: &Member, name: &str) {
-    member.post("/v1/clusters", json!({"name": name, "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": name, "driver": "cache"})).await.expect(201);
 }
 
 #[tokio::test(flavor = "multi_thread")]

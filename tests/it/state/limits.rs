@@ -13,7 +13,7 @@ struct Fixture(State, u64);
 impl Fixture {
     fn new() -> Self {
         let mut fixture = Self(State::default(), 1000);
-        fixture.ok("create main driver=flip approvals=0");
+        fixture.ok("create main driver=cache approvals=0");
         fixture.ok("change main import a=0-8191 b=8192-16383");
         fixture
     }

@@ -30,7 +30,7 @@ fn line(state: &State, entropy: &Entropy) -> String {
     let node = |choice| pick(choice, &["node-a", "node-b", "node-c", "node-d", "r1", "r2"]);
     let cluster = state.clusters.get(&id::<ClusterName>(&name)).map(AsRef::as_ref);
     let Some(cluster) = cluster else {
-        let driver = pick(1, &["flip overlap=0", "flip overlap=50", "manual per_source=2"]);
+        let driver = pick(1, &["cache overlap=0", "cache overlap=50", "manual per_source=2"]);
         return format!("create {name} driver={driver} approvals={} ttl={}", entropy[2] % 3, 10 + entropy[3] % 60);
     };
     if cluster.shards.is_empty() {

@@ -113,7 +113,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
     let rest = |from: usize| words.bare[from..].join(" ");
     match words.word(0) {
         "create" => {
-            let driver = words.get("driver").map_or(DriverKind::Flip, |driver: String| driver_kind(&driver));
+            let driver = words.get("driver").map_or(DriverKind::Cache, |driver: String| driver_kind(&driver));
             let policy = policy(words, &Policy::default_for(driver));
             let id = words.get("id").unwrap_or_else(|| id(&format!("id-{}", words.word(1))));
             Op::CreateCluster { name: name(), id, driver, policy }
@@ -218,7 +218,7 @@ fn variant<T: serde::de::DeserializeOwned>(name: String) -> T {
 
 fn driver_kind(name: &str) -> DriverKind {
     match name {
-        "flip" => DriverKind::Flip,
+        "cache" => DriverKind::Cache,
         "manual" => DriverKind::Manual,
         "redis" => DriverKind::Redis,
         other => panic!("unknown driver {other:?}"),

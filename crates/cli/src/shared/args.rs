@@ -46,7 +46,7 @@ pub struct PolicyArgs {
 }
 
 #[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Health checks (flip driver)")]
+#[command(next_help_heading = "Health checks (cache driver)")]
 pub struct HealthArgs {
     /// How the leader checks each node: off, tcp, redis, memcached or http
     #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
@@ -177,7 +177,7 @@ pub struct LimitArgs {
     /// Rate limit for the rollout, in bytes
     #[arg(long, value_name = "N")]
     pub bytes_per_second: Option<u64>,
-    /// How long the flip driver keeps a range listed as moving, such as 500ms or 30s
+    /// How long the cache driver keeps a range listed as moving, such as 500ms or 30s
     #[arg(long = "overlap", value_name = "DURATION", value_parser = duration_ms)]
     pub overlap_ms: Option<u64>,
     /// Start actions only in this UTC window, such as "mon-fri 22:00-06:00" (repeatable); none allows any time
@@ -246,7 +246,7 @@ impl LimitArgs {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Driver {
     /// Change ownership without moving data (for caches)
-    Flip,
+    Cache,
     /// An external mover executes actions through the REST API
     #[default]
     Manual,
@@ -258,7 +258,7 @@ impl Driver {
     #[must_use]
     pub const fn kind(self) -> DriverKind {
         match self {
-            Self::Flip => DriverKind::Flip,
+            Self::Cache => DriverKind::Cache,
             Self::Manual => DriverKind::Manual,
             Self::Redis => DriverKind::Redis,
         }

@@ -271,7 +271,7 @@ fn golden_plan() -> Plan {
             placement: None,
         },
         checks: vec![ack],
-        limits: DriverKind::Flip.default_limits(),
+        limits: DriverKind::Cache.default_limits(),
         approvals_required: 1,
         author_may_approve: false,
         author: Principal::system("test"),

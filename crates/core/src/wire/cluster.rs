@@ -80,7 +80,7 @@ pub struct ClusterCreate {
     /// Cluster name.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub name: ClusterName,
-    /// Driver that executes slot moves. Defaults to `flip`.
+    /// Driver that executes slot moves. Defaults to `cache`.
     #[serde(default = "default_driver")]
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
     pub driver: DriverKind,
@@ -93,7 +93,7 @@ pub struct ClusterCreate {
 }
 
 const fn default_driver() -> DriverKind {
-    DriverKind::Flip
+    DriverKind::Cache
 }
 
 /// Updates a cluster. Omitted fields are unchanged.

@@ -11,7 +11,7 @@ use crate::domain::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HealthPolicyBody {
-    /// How the leader checks each node. Only the `flip` driver supports probes.
+    /// How the leader checks each node. Only the `cache` driver supports probes.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Probe))]
     pub probe: ProbeKind,
     /// Path of the `http` probe.
@@ -49,7 +49,7 @@ pub struct HealthPolicyBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HealthPolicyPatch {
-    /// How the leader checks each node. Only the `flip` driver supports probes.
+    /// How the leader checks each node. Only the `cache` driver supports probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Probe>))]
     pub probe: Option<ProbeKind>,

@@ -71,7 +71,7 @@ pub struct LimitsPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1))]
     pub bytes_per_second: Option<Option<u64>>,
-    /// With the `flip` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
+    /// With the `cache` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
     /// During this time, clients can fetch missing values from the previous owner. At most `1d`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "overlap", with = "crate::wire::duration::option")]
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn patch_keeps_omitted_fields_and_clears_null_limits() {
-        let base = Policy::default_for(DriverKind::Flip);
+        let base = Policy::default_for(DriverKind::Cache);
         let patch: PolicyPatch =
             serde_json::from_str(r#"{"approvals":2,"limits":{"slots_per_second":null,"slots_per_move":8}}"#).unwrap();
         let policy = patch.apply("policy", &base).unwrap();
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn invalid_patch_errors_name_the_field() {
-        let base = Policy::default_for(DriverKind::Flip);
+        let base = Policy::default_for(DriverKind::Cache);
         let invalid_field = |json: &str| {
             let patch: PolicyPatch = serde_json::from_str(json).unwrap();
             patch.apply("policy", &base).unwrap_err().field

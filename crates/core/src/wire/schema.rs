@@ -169,7 +169,7 @@ pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the 
 #[schema(rename_all = "snake_case")]
 pub enum Driver {
     /// Changes ownership without moving data. Intended for caches.
-    Flip,
+    Cache,
     /// An external program (the mover) claims actions through the HTTP API, executes them and reports the results.
     Manual,
     /// Migrates slots between Redis or Valkey servers.

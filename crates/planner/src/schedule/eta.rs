@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn repairs_and_resyncs_have_no_eta() {
-        let limits = Limits { slots_per_second: Some(64), ..DriverKind::Flip.default_limits() };
+        let limits = Limits { slots_per_second: Some(64), ..DriverKind::Cache.default_limits() };
         let has_estimate = |kind: &ActionKind, driver| {
             let actions = vec![Action { id: ActionId(1), kind: kind.clone() }];
             eta_seconds(&PlanBody { actions, ..body(None) }, &limits, driver).is_some()
@@ -97,7 +97,7 @@ mod tests {
         let copy = ActionKind::SetReplicaOf { node: "r".parse().unwrap(), shard: "a".parse().unwrap() };
         let promotion =
             ActionKind::Promote { shard: "a".parse().unwrap(), from: "p".parse().unwrap(), to: "r".parse().unwrap() };
-        let by_driver = |kind| [DriverKind::Flip, DriverKind::Redis].map(|driver| has_estimate(kind, driver));
+        let by_driver = |kind| [DriverKind::Cache, DriverKind::Redis].map(|driver| has_estimate(kind, driver));
         assert_eq!([&repair, &copy, &promotion].map(by_driver), [[false, false], [true, false], [true, true]]);
     }
 
@@ -136,7 +136,7 @@ mod tests {
             (None, Some(50_000_000), None, None),
             (None, None, Some(30_000_000_000), None),
         ] {
-            let limits = DriverKind::Flip.default_limits();
+            let limits = DriverKind::Cache.default_limits();
             let limits = Limits { slots_per_second, bytes_per_second, overlap_ms: 0, ..limits };
             assert_eq!(
                 eta_seconds(&body(bytes_est), &limits, DriverKind::Redis),

@@ -21,7 +21,7 @@ async fn assert_storage_exit(testbed: &mut Testbed, index: usize, reason: &str) 
 /// Stops the member and changes one byte of a row in its database.
 async fn corrupt_database(testbed: &mut Testbed, index: usize) {
     let member = &mut testbed.group.members[index];
-    member.post("/v1/clusters", json!({"name": MARKER, "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": MARKER, "driver": "cache"})).await.expect(201);
     assert!(member.terminate().success(), "{}", member.log_text());
     let database = member.data_dir().join("slotkeeper.db");
     let mut bytes = std::fs::read(&database).unwrap();

@@ -173,7 +173,7 @@ impl Testbed {
 
     /// Creates a cluster through one member without retrying. Returns the response and its latency.
     async fn create(&self, index: usize, name: &str) -> (Response, Duration) {
-        let (started, body) = (Instant::now(), json!({"name": name, "driver": "flip"}));
+        let (started, body) = (Instant::now(), json!({"name": name, "driver": "cache"}));
         let response = self.member(index).request(Method::POST, "/v1/clusters", Some(body)).await.unwrap();
         let took = started.elapsed();
         self.note(format!("creating {name} at {}: {} after {took:?}", index + 1, response.status));

@@ -40,7 +40,7 @@ async fn paused_leader_stops_executing_after_it_resumes() {
     testbed.signal("STOP", before.0);
     let stopped = Instant::now();
     // This request waits in the socket buffer during the pause.
-    let body = json!({"name": "sent-during-pause", "driver": "flip"});
+    let body = json!({"name": "sent-during-pause", "driver": "cache"});
     let request = testbed.member(before.0).request(Method::POST, "/v1/clusters", Some(body));
     let fail_over = async {
         testbed.wait_for_new_leader(&others, before).await;

@@ -45,7 +45,7 @@ impl Registers {
     /// Creates the registers and starts the clients. Preferred members are assigned round-robin.
     pub async fn start(testbed: &Testbed, clients: usize) -> Self {
         let member = testbed.member(0);
-        member.post("/v1/clusters", json!({"name": CLUSTER, "driver": "flip"})).await.expect(201);
+        member.post("/v1/clusters", json!({"name": CLUSTER, "driver": "cache"})).await.expect(201);
         let nodes = Value::String(fixture("01-3m3r.nodes.txt"));
         member.post(&format!("/v1/clusters/{CLUSTER}/import"), nodes).await.expect(200);
         let nodes = cluster(&testbed.client(0)).nodes().await.unwrap();

@@ -28,7 +28,7 @@ async fn import_discovers_cluster_from_a_replica() {
     let output = fixture.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
     assert!(output.contains("6 nodes in 3 shards, 0 slots unassigned"), "{output}");
     assert!(output.contains("zones specified for unknown nodes: 10.9.9.9"), "{output}");
-    assert!(output.contains("changed the driver from flip to redis"), "{output}");
+    assert!(output.contains("changed the driver from cache to redis"), "{output}");
     assert!(output.contains("3 primaries run redis 7."), "{output}");
     let topology = fixture.topology().await;
     for (index, line) in fixture.cluster.primaries() {
@@ -266,7 +266,7 @@ async fn replace_rejects_topology_of_another_cluster() {
     let with_one = other.replace("aaaaaaaa", "256f8fad");
     import("default", &with_one).await.expect(409);
     // The error names the cluster that already has most of these primaries.
-    member.post("/v1/clusters", json!({"name": "other", "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": "other", "driver": "cache"})).await.expect(201);
     import("other", &other).await.expect(200);
     let refused = import("default", &with_one).await.expect(409);
     assert!(refused["detail"].as_str().unwrap().contains("cluster other"), "{refused}");
@@ -305,7 +305,7 @@ async fn replace_accepts_same_cluster_with_new_primaries() {
         // Another tool replaced the second server.
         ("replaced", text(&[(11, lower), (12, upper)]), text(&[(11, lower), (13, upper)])),
     ] {
-        member.post("/v1/clusters", json!({"name": name, "driver": "flip"})).await.expect(201);
+        member.post("/v1/clusters", json!({"name": name, "driver": "cache"})).await.expect(201);
         for text in [before, now] {
             let body = json!({"nodes_text": text, "replace": true});
             member.post(&format!("/v1/clusters/{name}/import"), body).await.expect(200);

@@ -289,7 +289,7 @@ async fn invalid_or_unenforceable_limits_are_rejected() {
     for (driver, flag, message) in [
         ("redis", "--max-node-latency=3s", "policy.max_node_latency"),
         ("redis", "--max-target-memory-percent=101", "policy.max_target_memory_percent"),
-        ("flip", "--max-replica-lag-bytes=1", "cannot enforce"),
+        ("cache", "--max-replica-lag-bytes=1", "cannot enforce"),
     ] {
         let output = member.cli(&["cluster", "create", "other", "--driver", driver, flag]);
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");

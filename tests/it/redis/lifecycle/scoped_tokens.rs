@@ -23,7 +23,7 @@ async fn forged_ids_and_host_aliases_do_not_reach_another_cluster() {
     for seed in [port, 1] {
         member.post("/v1/clusters/team/import", json!({"seed": format!("localhost:{seed}")})).await.expect(403);
     }
-    member.post("/v1/clusters", json!({"name": "cache", "driver": "flip"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": "cache", "driver": "cache"})).await.expect(201);
     member.post("/v1/clusters/cache/import", forged).await.expect(200);
     patch("/v1/clusters/cache", json!({"driver": "redis"})).await.expect(403);
 

@@ -67,7 +67,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     if !cluster.driver.capabilities().moves_data && args.file.is_some() {
         let _ = writeln!(
             text,
-            "The flip driver only updates the slot table and sends nothing to the servers. To migrate their \
+            "The cache driver only updates the slot table and sends nothing to the servers. To migrate their \
              slots, run:\n  slotkeeper{} cluster configure {} --driver redis",
             settings.global_flags(),
             cluster.name

@@ -58,7 +58,7 @@ pub struct CreateArgs {
     #[arg(value_name = "NAME")]
     pub name: ClusterName,
     /// Driver that migrates the slots
-    #[arg(long, value_enum, default_value_t = Driver::Flip)]
+    #[arg(long, value_enum, default_value_t = Driver::Cache)]
     pub driver: Driver,
     #[command(flatten)]
     pub reason: ReasonArgs,
@@ -371,7 +371,7 @@ mod tests {
     fn list_reports_node_problems_on_any_member() {
         let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         settings.cluster = "east".to_owned();
-        let clusters = [cluster("east", DriverKind::Redis), cluster("west", DriverKind::Flip)];
+        let clusters = [cluster("east", DriverKind::Redis), cluster("west", DriverKind::Cache)];
         let below = |clusters: &[ClusterView], status: &StatusView| {
             let text = list(clusters, status, &settings);
             text.split_inclusive('\n').skip(1 + clusters.len()).collect::<String>()

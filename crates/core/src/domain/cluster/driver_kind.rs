@@ -9,7 +9,7 @@ use crate::domain::{ActionKind, Limits};
 #[serde(rename_all = "snake_case")]
 pub enum DriverKind {
     /// Changes slot ownership without moving data. Intended for caches.
-    Flip,
+    Cache,
     /// An external program, called a mover, claims actions through the REST API, moves the data and reports the
     /// results.
     Manual,
@@ -41,7 +41,7 @@ impl DriverKind {
     #[must_use]
     pub const fn capabilities(self) -> Capabilities {
         match self {
-            Self::Flip => Capabilities {
+            Self::Cache => Capabilities {
                 moves_data: false,
                 external_movers: false,
                 observes_nodes: false,
@@ -75,7 +75,7 @@ impl DriverKind {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Flip => "flip",
+            Self::Cache => "cache",
             Self::Manual => "manual",
             Self::Redis => "redis",
         }
@@ -85,7 +85,7 @@ impl DriverKind {
     #[must_use]
     pub const fn default_limits(self) -> Limits {
         match self {
-            Self::Flip => Limits {
+            Self::Cache => Limits {
                 moves_per_source: 16,
                 moves_per_target: 16,
                 slots_per_move: 16,

@@ -18,7 +18,7 @@ pub struct Limits {
     pub slots_per_second: Option<u32>,
     /// Byte rate limit across the rollout. `None` means unlimited. The plan warns if the driver cannot enforce it.
     pub bytes_per_second: Option<u64>,
-    /// With the `flip` driver, how long a slot range stays listed as moving after its owner has changed. During this
+    /// With the `cache` driver, how long a slot range stays listed as moving after its owner has changed. During this
     /// overlap, clients can fetch missing values from the previous owner.
     pub overlap_ms: u64,
     /// Weekly UTC windows in which actions may start. Empty means any time. Rollbacks ignore the windows.

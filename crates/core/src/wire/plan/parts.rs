@@ -387,7 +387,7 @@ pub struct LimitsView {
     /// Byte rate limit across all actions. `null` means unlimited.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub bytes_per_second: Option<u64>,
-    /// With the `flip` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
+    /// With the `cache` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
     /// During this time, clients can fetch missing values from the previous owner. At most `1d`.
     #[serde(rename = "overlap", with = "crate::wire::duration")]
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]

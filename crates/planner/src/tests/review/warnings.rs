@@ -104,7 +104,7 @@ fn unenforced_limits_are_listed() {
         checks(&review).into_iter().find(|check| check.name.as_str() == "unenforced-limit").map(|check| check.text)
     };
     assert_eq!(warning(DriverKind::Redis), None);
-    assert_eq!(warning(DriverKind::Flip).unwrap(), "driver flip does not enforce bytes_per_second 5000");
+    assert_eq!(warning(DriverKind::Cache).unwrap(), "driver cache does not enforce bytes_per_second 5000");
     let both = "driver manual does not enforce slots_per_second 64 or bytes_per_second 5000";
     assert_eq!(warning(DriverKind::Manual).unwrap(), both);
 }

@@ -5,18 +5,18 @@ use slotkeeper_core::domain::{DriverKind, Topology};
 
 use super::{Driver, DriverError, Job};
 
-/// The driver of kind `flip`.
+/// The driver of kind `cache`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Flip;
+pub struct Cache;
 
-impl Driver for Flip {
+impl Driver for Cache {
     fn kind(&self) -> DriverKind {
-        DriverKind::Flip
+        DriverKind::Cache
     }
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
         let unsupported =
-            || DriverError::Pause(format!("the flip driver cannot execute action {}", job.action.id).into());
+            || DriverError::Pause(format!("the cache driver cannot execute action {}", job.action.id).into());
         Box::pin(ready(if self.supports(&job.action.kind) { Ok(()) } else { Err(unsupported()) }))
     }
 
