@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::nodes::{departure, takeover};
+use super::nodes::takeover;
 use super::tokens::{self, Bearer, FIRST_TOKEN};
 use super::{Caller, ControlError, Controller, Op, events, members};
 use crate::raft::off_thread;
@@ -57,7 +57,6 @@ impl Controller {
                 () = publish_loop(&controller) => {}
                 () = events::leader_drift_loop(controller.group(), &controller.inner.leader_drift) => {}
                 () = expiry_loop(&controller) => {}
-                () = departure::departure_loop(&controller) => {}
                 () = takeover::takeover_loop(&controller) => {}
                 () = members::finish_member_changes(&controller) => {}
             }

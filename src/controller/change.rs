@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_planner as planner;
 
-use super::nodes::address;
+use super::nodes::{address, membership};
 use super::planning::draft::{self, Draft, Observations};
 use super::{
     Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt, SteerVerb,
@@ -50,7 +50,7 @@ impl PreparedChange {
         let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
         let has_no_effect = self.after.shards.values().map(|shard| &shard.value).eq(&shards)
             && self.after.nodes.values().map(|node| &node.value).eq(before.nodes.values().map(|node| &node.value));
-        if self.changes.is_empty() || !has_no_effect {
+        if self.changes.is_empty() && !new.body.is_removal() || !has_no_effect {
             return None;
         }
         let can_start = |plan: &Plan| {
@@ -83,7 +83,10 @@ fn is_concurrent_change(error: &ControlError) -> bool {
 /// cluster's pending changes need no slot moves and can be made permanent without a review. A more lenient goal can
 /// yield no plan even though the changes do call for moves.
 fn is_exact(propose: &Propose) -> bool {
-    propose.goal == Goal::Balance { tolerance: Tolerance(0) } && propose.reverts.is_none() && !propose.repair
+    propose.goal == Goal::Balance { tolerance: Tolerance(0) }
+        && propose.reverts.is_none()
+        && !propose.repair
+        && propose.remove.is_empty()
 }
 
 /// Returns whether the old plan was created under a stricter approval policy.
@@ -131,6 +134,9 @@ impl Controller {
             // Do not plan on stale local state.
             self.linearize_for(&caller.principal).await?;
         }
+        if let (Ok(before), None) = (self.cluster(cluster), self.previous_receipt(caller, cluster)?) {
+            membership::check_request(self, &before, &changes, propose.as_ref()).await?;
+        }
         let propose = match (propose, self.previous_receipt(caller, cluster)?) {
             (Some(propose), None) => Some(self.with_live_statistics(&*self.cluster(cluster)?, propose).await?),
             (propose, _) => propose,
@@ -152,35 +158,6 @@ impl Controller {
             request.stop_interrupted_rollout().await?;
         }
         request.run().await
-    }
-
-    /// Checks that [`Self::change`] would accept a request, without the preflight checks.
-    pub(super) async fn validate_change(
-        &self,
-        caller: &Caller,
-        before: &Arc<Cluster>,
-        changes: &[Change],
-        propose: Option<Propose>,
-    ) -> Result<(), ControlError> {
-        let propose = match propose {
-            Some(propose) => Some(self.with_live_statistics(before, propose).await?),
-            None => None,
-        };
-        let request = ChangeRequest {
-            controller: self,
-            caller,
-            cluster: &before.name,
-            changes,
-            propose: propose.as_ref(),
-            observations: None,
-            dry_run: true,
-        };
-        let PreparedChange { changes, draft, .. } = request.prepare(Arc::clone(before))?;
-        let op = Op::Change { cluster: before.name.clone(), changes, plan: draft.plan.map(Arc::new) };
-        match self.dry_run_op(caller, op).map_err(ControlError::from) {
-            Err(error) if !is_concurrent_change(&error) => Err(error),
-            _ => Ok(()),
-        }
     }
 
     /// Pauses a running rollout or aborts a rollback, before a plan to replace a lost node is computed. Otherwise,

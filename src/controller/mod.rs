@@ -24,7 +24,6 @@ use slotkeeper_core::domain::{
     Rejection, ShardId, Slot, Statistics, TokenId, Version,
 };
 use slotkeeper_driver::Lease;
-pub use slotkeeper_driver::nodes::Candidate;
 use tokio::sync::watch;
 
 pub use self::background::BootstrapConfig;
@@ -70,8 +69,6 @@ struct Inner {
     drivers: OnceLock<Drivers>,
     counters: Counters,
     observed: Observed,
-    /// Held while the leader removes servers from a Redis cluster because the plan that added them was discarded.
-    departures: tokio::sync::Mutex<()>,
 }
 
 /// The identity and request metadata attached to every write.
@@ -107,6 +104,8 @@ pub struct Propose {
     pub placement: Option<PlacementGoal>,
     /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
     pub repair: bool,
+    /// Nodes to remove. If there are any, the plan does nothing else, and the goal is ignored.
+    pub remove: Vec<NodeId>,
 }
 
 /// How a plan selects slots, after the goal has determined how many move.
@@ -183,7 +182,6 @@ impl Controller {
                 drivers: OnceLock::new(),
                 counters: Counters::default(),
                 observed: Observed::default(),
-                departures: tokio::sync::Mutex::default(),
             }),
         }
     }

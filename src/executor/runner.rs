@@ -231,7 +231,7 @@ impl RolloutRunner {
         if self.addresses.as_ref().is_some_and(|previous| previous.nodes.is_same(&cluster.nodes)) {
             return;
         }
-        driver.set_addresses(&self.cluster, &cluster.topology());
+        driver.set_addresses(&self.cluster, &cluster.planned_topology());
         let Some(previous) = self.addresses.replace(Arc::clone(cluster)) else { return };
         let mut kept = previous.nodes.values().map(|old| &old.value).filter(|old| cluster.nodes.contains_key(&old.id));
         if kept.any(|old| cluster.nodes.at(&old.host, old.port) != Some(&old.id)) {
@@ -396,6 +396,8 @@ impl RolloutRunner {
         calls: &InFlightCalls,
     ) {
         let topology = Arc::new(cluster.topology());
+        let planned =
+            if cluster.unjoined.is_empty() { Arc::clone(&topology) } else { Arc::new(cluster.planned_topology()) };
         let acks = Arc::new(record.acks.clone());
         let ending = is_ending(record);
         for id in ids {
@@ -406,6 +408,7 @@ impl RolloutRunner {
                 action: merged_action(record, *id),
                 direction,
                 topology: Arc::clone(&topology),
+                planned: Arc::clone(&planned),
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
                 failed_over: cluster.failovers_during(record, *id),
                 resumed: !local.undispatched.contains(id),
@@ -563,7 +566,8 @@ impl RolloutRunner {
             self.verifying = subject;
             self.verifications = 0;
         }
-        let (mut result, retries_max, base_delay_ms) = if ending {
+        // A plan that does not touch the slots must be able to end in a cluster that has drift.
+        let (mut result, retries_max, base_delay_ms) = if ending || record.plan.body.changes_only_membership() {
             (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
         } else {
             (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)

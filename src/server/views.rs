@@ -36,7 +36,6 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         active_plan: cluster.active.clone(),
         pending_changes: cluster.pending_changes().iter().map(ToString::to_string).collect(),
         health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
-        leaving_nodes: cluster.leaving.iter().map(Into::into).collect(),
         rollout: rollout.map(|rollout| RolloutBrief {
             state: rollout.state,
             cause: CauseView::of_rollout(rollout),
@@ -98,6 +97,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
         outages: recorded.map_or(0, |health| health.outages),
     });
     Some(NodeView {
+        unjoined: !cluster.has_joined(&id),
         id,
         host,
         port,
@@ -114,6 +114,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
 
 /// Like [`node`], with what the leader's polls have found.
 pub fn node_with_status(cluster: &Cluster, id: &NodeId, status: Option<&ClusterStatus>) -> Option<NodeView> {
+    let status = status.filter(|_| cluster.has_joined(id));
     Some(NodeView { status: status.map(|status| status.node(id).into()), ..node(cluster, id)? })
 }
 
@@ -121,10 +122,10 @@ pub fn node_with_status(cluster: &Cluster, id: &NodeId, status: Option<&ClusterS
 pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&ClusterStatus>) -> Option<ShardView> {
     let view = shard(cluster, id)?;
     let nodes = cluster.shards.get(id)?.value.nodes().filter_map(|id| Some(&cluster.nodes.get(id)?.value));
-    let nodes: Vec<&Node> = nodes.filter(|node| node.state != NodeState::Lost).collect();
+    let nodes: Vec<&Node> = nodes.filter(|node| cluster.may_hold_data(&node.id)).collect();
     let holds_data = view.slots > 0 && cluster.driver.capabilities().moves_data;
     let exposure = Exposure::of(nodes.iter().map(|node| node.zone.as_ref())).filter(|_| holds_data);
-    let status = status.map(|status| {
+    let status = status.filter(|_| cluster.has_joined(&view.primary)).map(|status| {
         let replicas = nodes.iter().filter(|node| node.id != view.primary);
         let replicas: Vec<NodeStatus> = replicas.map(|node| status.node(&node.id)).collect();
         ShardStatusView::new(&status.node(&view.primary), &replicas)
@@ -170,10 +171,6 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         slotkeeper_core::domain::PlanState::Proposed | slotkeeper_core::domain::PlanState::Approved
     );
     let changes = if is_pending { cluster.stale_reasons(&record.plan) } else { Vec::new() };
-    let members = |change: &slotkeeper_core::domain::ShardChange| {
-        let shard = cluster.shards.get(&change.id)?;
-        Some((change.id.clone(), shard.value.nodes().cloned().collect()))
-    };
     let status = PlanStatus {
         state: record.state,
         digest: record.digest,
@@ -187,28 +184,23 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
-        members: record.plan.body.shards.iter().filter_map(members).collect(),
     };
-    let mut view = PlanView::new(&record.plan, status);
-    for shard in &mut view.shards {
-        let address = |id: &NodeId| {
-            let node = cluster.nodes.get(id).expect("shard nodes exist in the cluster");
-            slotkeeper_core::domain::Address::from(&node.value)
-        };
-        shard.addresses = shard.nodes.iter().map(address).collect();
-    }
-    view
+    PlanView::new(&record.plan, status)
 }
 
-/// Builds a plan's list entry. Its title names shards by their address in `cluster`.
-pub fn plan_item(cluster: Option<&Cluster>, record: &PlanRecord) -> PlanItem {
+/// Builds a plan's list entry. Its title names shards by the address that their primary had at planning time.
+pub fn plan_item(record: &PlanRecord) -> PlanItem {
     let plan = &record.plan;
-    let address = |id: &ShardId| Some(cluster?.nodes.get(&cluster?.shards.get(id)?.value.primary)?.value.to_string());
+    let address = |id: &ShardId| Some(plan.nodes.get(id)?.first()?.address.to_string());
     let name = |id: &ShardId| address(id).unwrap_or_else(|| ShortIds::of([id.as_str()]).show(id.as_str()).to_owned());
+    let node_name = |id: &NodeId| {
+        let node = plan.nodes.values().flatten().find(|node| node.id == *id);
+        node.map_or_else(|| id.to_string(), |node| node.address.to_string())
+    };
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
     PlanItem {
-        title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name),
+        title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name),
         id: plan.id.clone(),
         state: record.state,
         digest: record.digest,
@@ -236,6 +228,8 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
         digest: record.digest,
         href: format!("/v1/clusters/{}/plans/{}", cluster.name, plan.id),
         slots: plan.body.summary.slots,
+        driver: plan.driver,
+        migrates_keys: plan.driver.capabilities().moves_data,
         state: record.state,
         supersedes: plan.supersedes.clone(),
         summary: (&plan.body).into(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, HealthStatus, Instant,
-    Moving, Node, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId,
-    SharedMap, SlotTable, TokenId, Version,
+    Moving, NodeId, NodeState, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard,
+    ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
@@ -101,10 +101,10 @@ pub struct Cluster {
     /// The original values of nodes and shards whose changes are waiting for a rollout. Used to undo those changes if
     /// their plan does not complete.
     pub undo: UndoLog,
-    /// Servers that joined the Redis cluster for a plan or request that was then abandoned. They are not in the
-    /// topology, and the leader must still detach them from the Redis cluster.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub leaving: Vec<Node>,
+    /// The nodes whose servers are not members of the Redis cluster. They join when a plan runs. Until then, they
+    /// own no slots and are not in [`Self::topology`].
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub unjoined: SharedMap<NodeId, ()>,
     /// The ids of removed nodes, oldest first, so that drift detection can report one that rejoins. Recorded only if
     /// the driver can query nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -141,7 +141,8 @@ pub struct PlanRecord {
     pub sequence: u64,
     /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
-    /// The node and shard changes that were waiting for a rollout when the plan was proposed. Empty for a repair plan.
+    /// The node and shard changes that were waiting for a rollout when the plan was proposed. Empty for a repair or a
+    /// removal.
     pub changes: Arc<Vec<PendingChange>>,
     /// The principals that proposed the plan or made one of its changes.
     pub authors: BTreeSet<PrincipalName>,
@@ -228,6 +229,24 @@ impl Cluster {
         self.shards.get(self.shards.containing(node)?).map(AsRef::as_ref)
     }
 
+    /// Whether the node is in a shard of [`Self::topology`].
+    #[must_use]
+    pub fn has_joined(&self, node: &NodeId) -> bool {
+        self.nodes.contains_key(node) && !self.unjoined.contains_key(node)
+    }
+
+    /// Whether the node may have a copy of its shard's keys: it has joined and is not lost.
+    #[must_use]
+    pub fn may_hold_data(&self, node: &NodeId) -> bool {
+        self.has_joined(node) && self.nodes[node].value.state != NodeState::Lost
+    }
+
+    /// Whether only a plan may remove the node, because that changes its server and the others.
+    #[must_use]
+    pub fn needs_plan_to_remove(&self, node: &NodeId) -> bool {
+        self.driver.capabilities().changes_membership && self.has_joined(node)
+    }
+
     /// Returns which of the source and target shards of action `id` have had a failover since the action started.
     #[must_use]
     pub fn failovers_during(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {
@@ -244,10 +263,10 @@ impl PlanRecord {
     /// Creates the record of a plan that is proposed for `cluster`.
     #[must_use]
     pub fn new(cluster: &Cluster, plan: Arc<Plan>) -> Self {
-        let (changes, mut authors) = if plan.body.is_repair() {
-            (Vec::new(), BTreeSet::new())
-        } else {
+        let (changes, mut authors) = if plan.body.owns_pending_changes() {
             (cluster.pending_changes(), cluster.undo.authors.clone())
+        } else {
+            (Vec::new(), BTreeSet::new())
         };
         authors.insert(plan.author.name.clone());
         Self {

@@ -119,21 +119,6 @@ pub enum Op {
         /// The server's address, as the request gives it.
         address: Address,
     },
-    /// Schedule servers to be detached from the Redis cluster. Submitted when a request to add nodes fails after the
-    /// servers have already joined.
-    CancelJoin {
-        /// The cluster name.
-        cluster: ClusterName,
-        /// The servers, in the order in which they leave.
-        nodes: Vec<Node>,
-    },
-    /// Record that a server listed in `Cluster::leaving` has been detached from the Redis cluster.
-    NodeLeft {
-        /// The cluster name.
-        cluster: ClusterName,
-        /// The node id.
-        node: NodeId,
-    },
     /// Approve a plan by its digest.
     Approve {
         /// The cluster name.
@@ -620,8 +605,6 @@ impl Op {
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
             Self::Authenticate { .. } => "server.authenticate",
-            Self::CancelJoin { .. } => "node.cancel_join",
-            Self::NodeLeft { .. } => "node.leave",
             Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
             Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
                 [change] => change.name(),
@@ -683,8 +666,6 @@ impl Op {
             Self::Change { cluster, .. }
             | Self::Settle { cluster, .. }
             | Self::Authenticate { cluster, .. }
-            | Self::CancelJoin { cluster, .. }
-            | Self::NodeLeft { cluster, .. }
             | Self::ReportHealth { cluster, .. }
             | Self::Eject { cluster, .. }
             | Self::Readmit { cluster, .. }
@@ -760,8 +741,6 @@ impl Op {
             | Self::Complete { .. }
             | Self::Observe { .. }
             | Self::ObserveAddresses { .. }
-            | Self::CancelJoin { .. }
-            | Self::NodeLeft { .. }
             | Self::Expire
             | Self::AdvanceWebhook { .. }
             | Self::Lead { .. } => None,

@@ -84,6 +84,8 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
     Plan {
         id: PlanId::new(name).unwrap(),
         supersedes: None,
+        driver: cluster.driver,
+        nodes: cluster.plan_nodes(),
         reverts: None,
         intent: Intent {
             goal,

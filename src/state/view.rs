@@ -1,17 +1,24 @@
 //! Values derived from the state: the client-visible topology and the state hash.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use slotkeeper_core::domain::{Epoch, NodeId, Shard, Topology, TopologyShard, hex};
+use slotkeeper_core::domain::{Epoch, NodeId, PlanNode, Shard, ShardId, Topology, TopologyShard, hex};
 
 use super::{Cluster, State};
 
 impl Cluster {
-    /// Returns the client-visible topology.
+    /// Returns the client-visible topology, which has only the nodes that have joined.
     #[must_use]
     pub fn topology(&self) -> Topology {
+        self.planned_topology().without(|node| self.unjoined.contains_key(node))
+    }
+
+    /// Returns the topology including the nodes that have not joined yet.
+    #[must_use]
+    pub fn planned_topology(&self) -> Topology {
         let node = |id: &NodeId| self.nodes[id].value.clone();
         let shard = |shard: &Shard| TopologyShard {
             id: shard.id.clone(),
@@ -29,6 +36,13 @@ impl Cluster {
         }
     }
 
+    /// Returns each shard's nodes with their addresses, primary first, for a new plan.
+    #[must_use]
+    pub fn plan_nodes(&self) -> BTreeMap<ShardId, Vec<PlanNode>> {
+        let node = |id: &NodeId| PlanNode { id: id.clone(), address: (&self.nodes[id].value).into() };
+        self.shards.iter().map(|(id, shard)| (id.clone(), shard.value.nodes().map(node).collect())).collect()
+    }
+
     /// Sets the epoch to that of `before`, plus one if the topology changed. Returns whether it changed.
     pub(super) fn update_epoch(&mut self, before: &Self) -> bool {
         let changed = !self.has_same_topology(before);
@@ -36,8 +50,8 @@ impl Cluster {
         changed
     }
 
-    /// Whether both clusters have the same client-visible topology, ignoring the epoch. This runs for every command, so
-    /// it compares fields directly instead of building two `Topology` values.
+    /// Whether both clusters have the same topology and planned topology, ignoring the epoch. This runs for every
+    /// command, so it compares fields directly instead of building `Topology` values.
     fn has_same_topology(&self, other: &Self) -> bool {
         fn visible_fields(shard: &Shard) -> impl PartialEq {
             (&shard.id, shard.weight, shard.state, &shard.primary, &shard.replicas)
@@ -46,7 +60,8 @@ impl Cluster {
         let shards = self.shards.differences(&other.shards, |a, b| {
             Arc::ptr_eq(a, b) || visible_fields(&a.value) == visible_fields(&b.value)
         });
-        self.table == other.table && self.moving == other.moving && nodes.count() == 0 && shards.count() == 0
+        let joins = self.unjoined.differences(&other.unjoined, |(), ()| true);
+        self.table == other.table && self.moving == other.moving && nodes.count() + shards.count() + joins.count() == 0
     }
 }
 

@@ -183,6 +183,7 @@ async fn rollout_continues_after_the_leader_stops() {
         reverts: None,
         placement: None,
         repair: false,
+        remove: Vec::new(),
     };
     let changed =
         retry_until_leader(|| follower.change(&root, &name, vec![add.clone()], Some(propose.clone()), false)).await;

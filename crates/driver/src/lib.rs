@@ -50,6 +50,8 @@ pub struct Job {
     pub direction: Direction,
     /// The topology at the time when the start of the action was committed.
     pub topology: Arc<Topology>,
+    /// Like `topology`, but including the nodes that have not joined yet.
+    pub planned: Arc<Topology>,
     /// For the rollback of a `SetReplicaOf`, the node's original shard.
     pub came_from: Option<ShardId>,
     /// The shards involved in the action that have failed over since it began. They may have lost acknowledged writes.

@@ -1,20 +1,19 @@
-//! Node administration: discovery, inspection and membership changes. See [`super::Driver::nodes`].
+//! Node administration: discovery and inspection. See [`super::Driver::nodes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use serde::{Deserialize, Serialize};
 use slotkeeper_cluster_nodes::{ImportedCluster, View};
 use slotkeeper_core::domain::{
-    Address, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet,
-    Topology,
+    ActionKind, Address, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample, ShardId,
+    SlotSet, Topology,
 };
 use tokio::time::timeout;
 
 use super::Lease;
 
-/// Inspects, adds and removes data nodes. Every call has a timeout and a reply size limit.
+/// Inspects data nodes. Every call has a timeout and a reply size limit.
 pub trait NodeAdmin: Send + Sync {
     /// Returns the key size in bytes above which a reviewer must acknowledge the migration, because `MIGRATE` blocks
     /// both servers while it transfers a key.
@@ -69,21 +68,14 @@ pub trait NodeAdmin: Send + Sync {
         together: &'a [Address],
     ) -> BoxFuture<'a, Result<Candidate, NodesError>>;
 
-    /// Adds an inspected server to the cluster and waits until every node knows it. Idempotent.
-    fn admit<'a>(
-        &'a self,
-        guard: &'a LeaseGuard,
-        topology: &'a Topology,
-        candidate: &'a Candidate,
-        replica_of: Option<&'a NodeId>,
-    ) -> BoxFuture<'a, Result<(), NodesError>>;
-
-    /// Waits until the admitted servers accept client commands, which takes a few seconds after joining.
-    fn wait_until_serving<'a>(
+    /// Checks that the joins and removals among `actions` can run in this order. `planned` is `topology` with the nodes
+    /// that have not joined. Returns one error per server that cannot join or leave. Changes nothing.
+    fn check_membership<'a>(
         &'a self,
         topology: &'a Topology,
-        candidates: &'a [Candidate],
-    ) -> BoxFuture<'a, Result<(), NodesError>>;
+        planned: &'a Topology,
+        actions: &'a [ActionKind],
+    ) -> BoxFuture<'a, Vec<NodesError>>;
 
     /// Asks `peers` to connect to `node` at the address in `survey`. Does not wait for the result. Idempotent.
     fn introduce<'a>(
@@ -93,14 +85,6 @@ pub trait NodeAdmin: Send + Sync {
         node: &'a NodeId,
         peers: &'a [&'a NodeId],
     ) -> BoxFuture<'a, Result<(), NodesError>>;
-
-    /// Resets `node` if it is reachable and makes all other nodes forget it. Idempotent.
-    fn forget<'a>(
-        &'a self,
-        guard: &'a LeaseGuard,
-        topology: &'a Topology,
-        node: &'a NodeId,
-    ) -> BoxFuture<'a, Result<Removal, NodesError>>;
 }
 
 /// The leader's authority to change a cluster's nodes during one term.
@@ -233,7 +217,7 @@ pub fn missed_s(replica: &View, primary: &NodeId, link_lost_ms: Option<u64>) -> 
 }
 
 /// A server that passed inspection and can join the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The server's node ID.
     pub id: NodeId,
@@ -241,13 +225,6 @@ pub struct Candidate {
     pub address: Address,
     /// The cluster bus port, unless it is the default.
     pub bus_port: Option<u16>,
-    /// Warnings for the operator.
-    pub notes: Vec<String>,
-}
-
-/// The result of removing a node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Removal {
     /// Warnings for the operator.
     pub notes: Vec<String>,
 }

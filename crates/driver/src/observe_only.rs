@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
-use slotkeeper_core::domain::{Address, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology};
+use slotkeeper_core::domain::{
+    ActionKind, Address, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
+};
 
-use super::nodes::{Candidate, Depth, Discovery, NodesError, Removal, Survey};
+use super::nodes::{Candidate, Depth, Discovery, NodesError, Survey};
 use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
 
-/// Supplies the survey and sample results of a test driver. Discovery, execution and membership changes panic.
+/// Supplies the survey and sample results of a test driver. Discovery, inspection and execution panic.
 pub trait ObserveOnlyDriver: Send + Sync {
     /// Returns the result that [`NodeAdmin::survey`] should report.
     fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey>;
@@ -88,18 +90,13 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         unreachable!("unexpected inspect")
     }
 
-    fn admit<'a>(
+    fn check_membership<'a>(
         &'a self,
-        _: &'a LeaseGuard,
         _: &'a Topology,
-        _: &'a Candidate,
-        _: Option<&'a NodeId>,
-    ) -> BoxFuture<'a, Result<(), NodesError>> {
-        unreachable!("unexpected admit")
-    }
-
-    fn wait_until_serving<'a>(&'a self, _: &'a Topology, _: &'a [Candidate]) -> BoxFuture<'a, Result<(), NodesError>> {
-        unreachable!("unexpected wait_until_serving")
+        _: &'a Topology,
+        _: &'a [ActionKind],
+    ) -> BoxFuture<'a, Vec<NodesError>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     fn introduce<'a>(
@@ -110,14 +107,5 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         _: &'a [&'a NodeId],
     ) -> BoxFuture<'a, Result<(), NodesError>> {
         unreachable!("unexpected introduce")
-    }
-
-    fn forget<'a>(
-        &'a self,
-        _: &'a LeaseGuard,
-        _: &'a Topology,
-        _: &'a NodeId,
-    ) -> BoxFuture<'a, Result<Removal, NodesError>> {
-        unreachable!("unexpected forget")
     }
 }

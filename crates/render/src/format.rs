@@ -1,6 +1,8 @@
 //! Human-readable numbers, durations and slot ranges.
 
 use slotkeeper_core::domain::SlotRange;
+use slotkeeper_core::domain::{DriverKind, NodeId};
+use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView};
 
 /// Formats a duration with at most two units: `52s`, `12m`, `23h41m`, `6d3h`.
 #[must_use]
@@ -91,4 +93,32 @@ fn scaled(number: u64, base: u64, units: &[&str]) -> String {
     } else {
         format!("{}.{}{}", tenths / 10, tenths % 10, units[unit])
     }
+}
+
+/// Says what happens to the keys of the slots that a plan moves.
+#[must_use]
+pub const fn describe_keys(driver: DriverKind) -> &'static str {
+    match driver {
+        DriverKind::Redis => "keys are migrated with their slots",
+        DriverKind::Manual => "keys are migrated by an external mover",
+        DriverKind::Cache => "keys are not migrated: a moved slot starts empty",
+    }
+}
+
+/// Returns the verb, the noun and the nodes of each kind of membership change that a plan's title names. It leaves out
+/// new primaries if the title already names their shards.
+pub(crate) fn membership_changes<'a>(
+    intent: &IntentView,
+    actions: &'a [ActionView],
+) -> [(&'static str, &'static str, Vec<&'a NodeId>); 3] {
+    let [mut primaries, mut replicas, mut removed] = [const { Vec::new() }; 3];
+    for action in actions {
+        match &action.kind {
+            ActionKindView::Join { node, replica_of: None } if intent.add.is_empty() => primaries.push(node),
+            ActionKindView::Join { node, replica_of: Some(_) } => replicas.push(node),
+            ActionKindView::Remove { node } => removed.push(node),
+            _ => {}
+        }
+    }
+    [("add", "node", primaries), ("add", "replica", replicas), ("remove", "node", removed)]
 }

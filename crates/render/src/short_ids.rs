@@ -36,7 +36,10 @@ impl ShortIds {
     pub fn of_plan(plan: &PlanView) -> Self {
         let nodes = plan.actions.iter().flat_map(|action| match &action.kind {
             ActionKindView::Promote { from, to, .. } => vec![from.as_str(), to.as_str()],
-            ActionKindView::SetReplicaOf { node, .. } | ActionKindView::RepairNode { node, .. } => vec![node.as_str()],
+            ActionKindView::SetReplicaOf { node, .. }
+            | ActionKindView::RepairNode { node, .. }
+            | ActionKindView::Join { node, .. }
+            | ActionKindView::Remove { node } => vec![node.as_str()],
             _ => Vec::new(),
         });
         Self::of(plan.shards.iter().map(|shard| shard.id.as_str()).chain(nodes))

@@ -335,6 +335,7 @@ impl HealthChecker {
             reverts: None,
             placement: None,
             repair: false,
+            remove: Vec::new(),
         };
         let now = self.controller.now();
         let random = &*self.controller.inner.random;

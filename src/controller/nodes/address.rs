@@ -65,7 +65,11 @@ pub(super) async fn reconnect_during_rollout(
     let topology = cluster.topology();
     let guard = LeaseGuard { cluster: cluster.name.clone(), lease: controller.lease(term) };
     guard.confirm().await?;
-    inspector.fence(&guard, &topology).await?;
+    inspector
+        .driver()
+        .fence(&cluster.name, &topology, &guard.lease)
+        .await
+        .map_err(|error| ControlError::NodeUnreachable(error.to_string()))?;
     for (node, peers) in drift::misaddressed(&topology, survey) {
         inspector.nodes().introduce(&guard, survey, node, &peers).await?;
         info!(cluster = %cluster.name, %node, peers = peers.len(), "sent a node's current address to its peers");

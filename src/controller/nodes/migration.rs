@@ -54,7 +54,8 @@ async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<Ro
             routes.insert((to.clone(), from.clone()));
         }
     }
-    let methods = timeout(ROLLBACK_PROBE_TIMEOUT, inspector.nodes().select_methods(&cluster.topology(), &routes)).await;
+    let methods =
+        timeout(ROLLBACK_PROBE_TIMEOUT, inspector.nodes().select_methods(&cluster.planned_topology(), &routes)).await;
     let timed_out = || RouteError::ProbeFailed(format!("a node did not reply within {ROLLBACK_PROBE_TIMEOUT:?}"));
     let errors: Vec<RouteError> =
         methods.map_or_else(|_| vec![timed_out()], |methods| methods.into_values().filter_map(Result::err).collect());
@@ -64,9 +65,15 @@ async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<Ro
     errors.into_iter().find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
 }
 
-/// Asks the nodes whether the plan's slot moves (in both directions) and slot repairs can run. Stores the answers in
-/// `facts` for the preflight checks.
+/// Asks the nodes whether the plan's joins, removals, slot moves (in both directions) and slot repairs can run. Stores
+/// the answers in `facts` for the preflight checks.
 pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
+    let kinds = body.actions.iter().map(|action| &action.kind);
+    let membership: Vec<ActionKind> = kinds.filter(|kind| kind.changes_membership()).cloned().collect();
+    if !membership.is_empty() {
+        let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), &membership).await;
+        facts.membership_errors = errors.iter().map(ToString::to_string).collect();
+    }
     let reachable = reachable_shards(cluster, facts);
     let mut routes = BTreeSet::new();
     for (from, to) in body.routes() {
@@ -74,7 +81,7 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
             routes.extend([(to.clone(), from.clone()), (from, to)]);
         }
     }
-    facts.methods = nodes.select_methods(&cluster.topology(), &routes).await;
+    facts.methods = nodes.select_methods(&cluster.planned_topology(), &routes).await;
     facts.aborted_slots = aborted_slots(cluster);
     let mut repairs = BTreeMap::new();
     for action in &body.actions {
@@ -87,7 +94,7 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
 
 /// Tries the path from each source of an approved plan to its targets. Returns one message per failure.
 pub(super) async fn rehearse(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<String> {
-    let failures = nodes.rehearse(&cluster.topology(), &body.routes(), &facts.sample).await;
+    let failures = nodes.rehearse(&cluster.planned_topology(), &body.routes(), &facts.sample).await;
     failures.iter().map(|failure| format!("{}: {failure}", CheckName::MigrationMethod)).collect()
 }
 

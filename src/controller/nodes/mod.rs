@@ -1,9 +1,9 @@
-//! Operations that query or change the data nodes.
+//! Operations that query the data nodes.
 
 pub(super) mod address;
-pub(super) mod departure;
 pub(super) mod import;
-mod lifecycle;
+mod leader_call;
+pub(super) mod membership;
 mod migration;
 pub(super) mod monitor;
 pub(super) mod slot_stats;

@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use super::status::{ClusterStatus, LoadSample, StatusTracker};
 use super::{address, survey};
 use crate::controller::events::DriftCounts;
-use crate::controller::{Caller, ControlError, Controller, Failover, Op};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Failover, Op};
 use crate::raft::off_thread;
 
 /// While nothing changes, the leader reads the nodes' views once in `nodes / NODES_PER_SKIPPED_POLL` polls, because
@@ -123,12 +123,12 @@ impl Controller {
     /// Fails if a change cannot be committed because the group is unavailable.
     pub async fn observe(&self, term: u64, cluster: &ClusterName) -> Result<(), ControlError> {
         let Ok(before) = self.cluster(cluster) else { return Ok(()) };
-        let Some(inspector) = self.inspector(before.driver).filter(|_| !before.shards.is_empty()) else {
+        let polled = before.topology();
+        let Some(inspector) = self.inspector(before.driver).filter(|_| !polled.shards.is_empty()) else {
             // Clear drift from before the cluster was emptied or changed its driver.
             self.observed().retain(|known| known != cluster);
             return Ok(());
         };
-        let polled = before.topology();
         if self.observed().begin_poll(cluster, before.version(), before.nodes.len()) {
             let poll = inspector.nodes().survey(&polled, Depth::Status).await;
             if !self.record_statuses(cluster, &polled, &poll) {
@@ -195,7 +195,8 @@ impl Controller {
 /// leader change does not look like the end of their drift.
 pub(super) fn drift_counts(controller: &Controller) -> DriftCounts {
     let mut clusters = controller.clusters();
-    clusters.retain(|cluster| controller.inspector(cluster.driver).is_none() || cluster.shards.is_empty());
+    let is_empty = |cluster: &Cluster| cluster.nodes.len() == cluster.unjoined.len();
+    clusters.retain(|cluster| controller.inspector(cluster.driver).is_none() || is_empty(cluster));
     let mut counts: DriftCounts = clusters.iter().map(|cluster| (cluster.name.clone(), BTreeMap::new())).collect();
     let observed = controller.observed().lock();
     let surveyed = observed.iter().filter(|(_, tracker)| tracker.surveys >= 2);

@@ -17,8 +17,9 @@ use crate::state::PendingChange;
 
 /// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
 const PLAN_BASE_BYTES: usize = 512 * 1024;
-/// Extra plan size allowed per node. It fits one shard's slot counts and several actions, with ids of maximum length.
-const PLAN_BYTES_PER_NODE: usize = 1024;
+/// Extra plan size allowed per node. It fits the address, one shard's slot counts and several actions, with ids of
+/// maximum length.
+const PLAN_BYTES_PER_NODE: usize = 1536;
 
 /// Live node data collected for a plan.
 #[derive(Debug, Default)]
@@ -63,6 +64,7 @@ pub fn draft(
     let facts = observations.map(|observations| &observations.facts);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
     let mut body = match &propose.reverts {
+        None if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
         None if propose.repair => repair(cluster, &input, &limits, observations)?,
         Some(reverted) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
         None => run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?,
@@ -105,6 +107,8 @@ pub fn draft(
             version: cluster.version(),
             fingerprint: cluster.fingerprint(&body.moved_slots()),
         },
+        driver: cluster.driver,
+        nodes: cluster.plan_nodes(),
         body,
         checks,
         limits,
@@ -150,7 +154,7 @@ fn plan_goal(
     limits: &Limits,
     facts: Option<&Facts>,
 ) -> Result<PlanBody, AssemblyError> {
-    planner::assemble(&AssemblyInput {
+    let body = planner::assemble(&AssemblyInput {
         input,
         nodes,
         goal: propose.goal,
@@ -159,7 +163,58 @@ fn plan_goal(
         limits,
         history: &history::owner_history(cluster, None),
         promotions: &promotions(cluster, facts),
-    })
+    })?;
+    Ok(planner::with_leading_waves(body, joins(cluster)))
+}
+
+/// Returns the waves of actions that join the new nodes: the primaries, then the replicas. The first node of a cluster
+/// joins alone, so that the others have a peer to meet.
+fn joins(cluster: &Cluster) -> Vec<Vec<ActionKind>> {
+    let mut waves = vec![Vec::new(); 3];
+    let mut has_members = cluster.unjoined.len() < cluster.nodes.len();
+    for node in cluster.unjoined.keys().filter(|node| will_join(cluster, node)) {
+        let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+        let replica_of = (shard.primary != *node).then(|| shard.id.clone());
+        let wave = if replica_of.is_some() { 2 } else { usize::from(std::mem::replace(&mut has_members, true)) };
+        waves[wave].push(ActionKind::Join { node: node.clone(), replica_of });
+    }
+    waves
+}
+
+/// Returns whether the next plan joins this unjoined node: it is active, or an active replica needs it as its primary.
+pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
+    let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+    rank(cluster, node) == 2 || shard.primary == *node && shard.state == ShardState::Active
+}
+
+/// Returns the actions that remove the nodes of `propose` and of the open plan, replicas first. Skips the nodes that
+/// are already gone.
+///
+/// # Errors
+/// Fails if slots or replicas depend on one of the nodes.
+pub fn removals(cluster: &Cluster, propose: &Propose) -> Result<Vec<ActionKind>, Rejection> {
+    let open = cluster.open_plan().filter(|_| !propose.remove.is_empty());
+    let inherited = open.into_iter().flat_map(|open| open.plan.body.removed_nodes());
+    let is_primary = |node: &NodeId| cluster.shard_of(node).is_some_and(|shard| shard.value.primary == *node);
+    let nodes = inherited.chain(&propose.remove).filter(|node| cluster.has_joined(node));
+    let nodes: BTreeSet<(bool, &NodeId)> = nodes.map(|node| (is_primary(node), node)).collect();
+    cluster.check_removals(nodes.iter().map(|(_, node)| *node))?;
+    Ok(nodes.into_iter().map(|(_, node)| ActionKind::Remove { node: node.clone() }).collect())
+}
+
+/// Plans the removal of nodes, one at a time.
+fn plan_removal(
+    cluster: &Cluster,
+    input: &Input<'_>,
+    limits: &Limits,
+    propose: &Propose,
+) -> Result<PlanBody, ControlError> {
+    let waves = removals(cluster, propose)?.into_iter().map(|action| vec![action]).collect();
+    let mut body = planner::repair(input, &BTreeMap::new(), limits)?;
+    body.no_plan_reason = Some("the nodes were already removed".to_owned());
+    let body = planner::with_leading_waves(body, waves);
+    planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
+    Ok(body)
 }
 
 /// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
@@ -410,9 +465,9 @@ fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRe
     }
 }
 
-/// Returns the draining shards whose nodes are all lost.
+/// Returns the draining shards of which no node has the data.
 fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
-    let is_lost = |node: &NodeId| rank(cluster, node) == 0;
+    let is_lost = |node: &NodeId| !cluster.may_hold_data(node);
     let shards = cluster.shards.values().map(|shard| &shard.value);
     let lost = shards.filter(|shard| shard.state == ShardState::Draining && shard.nodes().all(is_lost));
     lost.map(|shard| shard.id.clone()).collect()
@@ -427,7 +482,11 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>) -> Vec<ActionKind> {
         .filter_map(|shard| {
             let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
             let fitness = |node: &&NodeId| (rank(cluster, node), is_healthy(node), sync_status(facts, node));
-            let best = shard.replicas.iter().rev().max_by_key(fitness)?;
+            // A new replica gets its data from the primary when it joins.
+            let will_have_data = |node: &&NodeId| {
+                cluster.has_joined(node) || will_join(cluster, node) && rank(cluster, &shard.primary) > 0
+            };
+            let best = shard.replicas.iter().rev().filter(will_have_data).max_by_key(fitness)?;
             (rank(cluster, best) > rank(cluster, &shard.primary)).then(|| ActionKind::Promote {
                 shard: shard.id.clone(),
                 from: shard.primary.clone(),
@@ -454,10 +513,10 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
 
 /// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
 fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
-    if propose.repair {
-        // A repair plan adds, drains and reweights no shards, so leave those lists empty.
+    let reason = reason(cluster, propose);
+    if propose.repair || !propose.remove.is_empty() {
+        // A repair or a removal adds, drains and reweights no shards, so leave those lists empty.
         let goal = propose.goal;
-        let reason = propose.reason.clone();
         return Intent { goal, add: vec![], drain: vec![], reweight: vec![], reason, placement: propose.placement };
     }
     let counts: BTreeMap<&ShardId, u32> = cluster.table.shards().iter().zip(cluster.table.counts()).collect();
@@ -490,9 +549,17 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
             .collect(),
         drain: shards().filter(leaving).map(|shard| shard.id.clone()).collect(),
         reweight: reweight.into_iter().collect(),
-        reason: propose.reason.clone(),
+        reason,
         placement: propose.placement,
     }
+}
+
+/// Returns the reason of the request. Without one, a plan that continues the work of the open plan keeps its reason.
+fn reason(cluster: &Cluster, propose: &Propose) -> String {
+    let kind = (propose.repair, !propose.remove.is_empty(), &propose.reverts);
+    let open = cluster.open_plan().map(|open| &open.plan);
+    let continued = open.filter(|open| (open.body.is_repair(), open.body.is_removal(), &open.reverts) == kind);
+    continued.filter(|_| propose.reason.is_empty()).map_or(&propose.reason, |open| &open.intent.reason).clone()
 }
 
 /// Returns whether `changes` is non-empty and only drains or undrains. Such changes are idempotent.

@@ -112,6 +112,7 @@ fn balance() -> Propose {
         reverts: None,
         placement: None,
         repair: false,
+        remove: Vec::new(),
     }
 }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, Cause, CauseCode, CheckName, DriverKind, Node, NodeRepair, Plan, Rollback, Shard,
-    ShardId, Slot,
+    ShardId, Slot, TopologyShard,
 };
 use slotkeeper_planner::{Input, ReviewInput, checks};
 
 use crate::state::fixture::{command, create, id, import, plan};
-use crate::state::{Change, Cluster, Op, State, SteerVerb};
+use crate::state::{Change, Cluster, Op, Place, State, SteerVerb};
 
 /// Returns the example after `kind`. The match is exhaustive, so that a new kind of action needs an example.
 fn next_example(kind: &ActionKind) -> Option<ActionKind> {
@@ -20,7 +20,9 @@ fn next_example(kind: &ActionKind) -> Option<ActionKind> {
         ActionKind::Promote { .. } => ActionKind::SetReplicaOf { node: id("replica"), shard: id("b") },
         ActionKind::SetReplicaOf { .. } => ActionKind::RepairSlot { slot: Slot::at(16383), owner: id("b") },
         ActionKind::RepairSlot { .. } => ActionKind::RepairNode { node: id("node-b"), repair: NodeRepair::Meet },
-        ActionKind::RepairNode { .. } => return None,
+        ActionKind::RepairNode { .. } => ActionKind::Join { node: id("new"), replica_of: Some(id("b")) },
+        ActionKind::Join { .. } => ActionKind::Remove { node: id("replica") },
+        ActionKind::Remove { .. } => return None,
     })
 }
 
@@ -40,12 +42,12 @@ fn shards(cluster: &Cluster) -> Vec<Shard> {
 }
 
 /// Returns the owner of each slot and the nodes of each shard.
-fn layout(state: &State) -> (Vec<Option<ShardId>>, Vec<Shard>) {
+fn layout(state: &State) -> (Vec<Option<ShardId>>, Vec<TopologyShard>) {
     let cluster = cluster(state);
-    (Slot::all().map(|slot| cluster.table.owner(slot).cloned()).collect(), shards(cluster))
+    (Slot::all().map(|slot| cluster.table.owner(slot).cloned()).collect(), cluster.topology().shards)
 }
 
-/// Creates a cluster in which shard `a` has a replica and slot 16383 is unassigned.
+/// Creates a cluster in which shard `a` has a replica, shard `b` has a new one, and slot 16383 is unassigned.
 fn initial_state(driver: DriverKind) -> State {
     let mut state = State::default();
     submit(&mut state, create("main", driver));
@@ -54,6 +56,8 @@ fn initial_state(driver: DriverKind) -> State {
     let Change::Import { nodes, shards, .. } = &mut changes[0] else { unreachable!() };
     nodes.push(Node { id: id("replica"), port: 7100, ..nodes[0].clone() });
     shards[0].replicas.push(id("replica"));
+    let node = Node { id: id("new"), port: 7101, ..nodes[0].clone() };
+    changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: id("b") } });
     submit(&mut state, op);
     state
 }

@@ -111,6 +111,8 @@ fn describe(kind: &ActionKind) -> String {
         _ => match kind {
             ActionKind::Promote { shard, to, .. } => format!("promotion of {to} in {shard}"),
             ActionKind::SetReplicaOf { node, shard } => format!("making {node} a replica of {shard}"),
+            ActionKind::Join { node, .. } => format!("join of {node}"),
+            ActionKind::Remove { node } => format!("removal of {node}"),
             _ => "repair".to_owned(),
         },
     }

@@ -9,6 +9,8 @@ use super::roles::RoleOrder;
 
 /// Maximum concurrent actions that query every primary.
 pub(super) const SURVEYS_MAX: usize = 64;
+/// Maximum concurrent joins. Each polls every node, and a new replica makes its primary write a snapshot.
+const JOINS_MAX: usize = 8;
 /// Approximate memory budget for all actions that query every primary, in lines of `CLUSTER NODES` output. Each primary
 /// returns one line per node.
 const LINES_MAX: usize = 2_000_000;
@@ -22,6 +24,7 @@ pub fn surveys_max(primaries: usize, nodes: usize) -> usize {
 const fn needs_survey(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairSlot { .. } | ActionKind::AssignSlots { .. } | ActionKind::Promote { .. })
         || matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Forget, .. })
+        || kind.changes_membership()
 }
 
 const fn is_meet(kind: &ActionKind) -> bool {
@@ -104,6 +107,13 @@ impl<'a> ConcurrencyLimits<'a> {
         let kind = &action.kind;
         if self.roles.must_wait(kind, reverting) || self.meeting && !reverting && !is_meet(kind) {
             return false;
+        }
+        if kind.changes_membership() {
+            // Servers leave one at a time, because each must reach all remaining members.
+            let max = if reverting { 1 } else { self.surveys_max.min(JOINS_MAX) };
+            let allowed = self.surveying < max;
+            self.surveying += usize::from(allowed);
+            return allowed;
         }
         if self.has_live_nodes && needs_survey(kind) && self.surveying >= self.surveys_max {
             return false;

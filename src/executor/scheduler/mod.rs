@@ -204,9 +204,13 @@ impl Scheduler<'_> {
     ///
     /// An action may overtake one that is waiting for a concurrency limit, but not one that is rate limited.
     fn begin(&self, local: &mut LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> Option<Step> {
+        let waves = &self.body.waves;
         let order: &mut dyn Iterator<Item = &ActionId> = match self.rollout.state {
-            RolloutState::Running => &mut self.body.waves.iter().flatten(),
-            RolloutState::RollingBack => &mut self.body.waves.iter().rev().flat_map(|wave| wave.iter().rev()),
+            RolloutState::Running => &mut waves.iter().take(self.count_open_waves(waves.iter())).flatten(),
+            RolloutState::RollingBack => {
+                let open = self.count_open_waves(waves.iter().rev());
+                &mut waves.iter().rev().take(open).flat_map(|wave| wave.iter().rev())
+            }
             _ => return None,
         };
         let eligible_state = if self.rollout.state == RolloutState::Running { None } else { Some(ActionState::Done) };
@@ -260,6 +264,27 @@ impl Scheduler<'_> {
             slots += size;
         }
         (!chosen.is_empty()).then_some(Step::Begin(chosen))
+    }
+
+    /// Returns how many of `waves` may begin actions. A wave of joins or removals runs alone, because each action
+    /// works with the members that the cluster had when it began.
+    fn count_open_waves<'w>(&self, waves: impl Iterator<Item = &'w Vec<ActionId>>) -> usize {
+        let is_finished = |id: &ActionId| match self.rollout.state_of(*id) {
+            state if self.rollout.state == RolloutState::Running => state == Some(ActionState::Done),
+            state => matches!(state, None | Some(ActionState::Failed | ActionState::Reverted)),
+        };
+        let mut has_unfinished = false;
+        for (index, wave) in waves.enumerate() {
+            let runs_alone = wave.first().is_some_and(|id| self.action(*id).kind.changes_membership());
+            if runs_alone && has_unfinished {
+                return index;
+            }
+            has_unfinished = has_unfinished || !wave.iter().all(is_finished);
+            if runs_alone && has_unfinished {
+                return index + 1;
+            }
+        }
+        usize::MAX
     }
 
     /// Decides the outcome of a running rollout that has no action in flight and none that can begin now.

@@ -184,9 +184,7 @@ pub async fn stream_events(
 fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Frame> {
     let (name, field, value) = match kind {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
-        EventKind::Plan(record) => {
-            ("plan", "plan", json!(views::plan_item(app.controller.cluster(&cluster).ok().as_deref(), &record)))
-        }
+        EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&record))),
         EventKind::Rollout(record) => {
             let view = views::rollout(&record, record.rollout.as_ref()?, app.controller.now(), |_| false);
             ("rollout", "rollout", json!(view))

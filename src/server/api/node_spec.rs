@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use slotkeeper_core::domain::{ClusterName, NodeId, ShardId};
 use slotkeeper_core::wire::{NodeSpec, Placement, ShardRef};
 
-use crate::controller::{Caller, Candidate, Change, Place};
+use crate::controller::{Caller, Change, Place};
 use crate::server::App;
 use crate::server::error::ApiError;
 
@@ -70,10 +70,10 @@ impl App {
 }
 
 /// The result of `App::inspect`. `specs` holds the requested nodes, named with the IDs that their servers reported.
-/// `candidates` holds what each server reported, primaries first.
+/// `notes` holds the warnings about those servers.
 pub struct InspectedNodes {
     pub specs: Vec<NodeSpec>,
-    pub candidates: Vec<Candidate>,
+    pub notes: Vec<String>,
 }
 
 impl App {
@@ -85,9 +85,8 @@ impl App {
         cluster: &ClusterName,
         requested: Vec<RequestedNode<'_>>,
     ) -> Result<InspectedNodes, ApiError> {
-        let mut inspected = InspectedNodes { specs: Vec::new(), candidates: Vec::new() };
+        let mut inspected = InspectedNodes { specs: Vec::new(), notes: Vec::new() };
         let addresses: Vec<_> = requested.iter().map(|(spec, _)| spec.address()).collect();
-        let mut replicas = Vec::new();
         for (spec, prefix) in requested {
             let candidate = self.controller.candidate(caller, cluster, &spec.address(), &addresses).await;
             let mut spec = spec.clone();
@@ -96,17 +95,11 @@ impl App {
                     let reason = format!("the server reports ID {}, not {name}; omit the name", candidate.id);
                     return Err(ApiError::invalid(format!("{prefix}name"), &reason));
                 }
-                spec.name = Some(candidate.id.clone());
-                if spec.replica_of.is_some() {
-                    replicas.push(candidate);
-                } else {
-                    inspected.candidates.push(candidate);
-                }
+                spec.name = Some(candidate.id);
+                inspected.notes.extend(candidate.notes);
             }
             inspected.specs.push(spec);
         }
-        // List the replicas last, because a replica can join the cluster only after its primary has joined.
-        inspected.candidates.extend(replicas);
         Ok(inspected)
     }
 }

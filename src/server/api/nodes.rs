@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use slotkeeper_core::wire::{
-    DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Text,
+    DrainRequest, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeSpec, NodeView, Page, Text,
 };
 use utoipa::IntoParams;
 
@@ -47,6 +47,7 @@ pub fn rebalance_proposal(propose: Option<bool>, reason: Option<&Text>) -> Optio
         reverts: None,
         placement: None,
         repair: false,
+        remove: Vec::new(),
     })
 }
 
@@ -102,10 +103,11 @@ pub async fn list_nodes(
 /// Add a node.
 ///
 /// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
-/// proposed. It supersedes the open plan and includes that plan's changes.
+/// proposed. It supersedes the open plan and includes that plan's changes. With the `redis` driver, the request only
+/// reads from the servers, and the node joins when the plan runs.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, ConditionalHeaders),
     request_body = NodeAdd,
-    responses((status = 201, description = "Added; no slot has moved yet.", body = NodeResponse,
+    responses((status = 201, description = "Recorded; no server has changed yet.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String)))))]
 pub async fn add_node(
     State(app): State<Shared>,
@@ -116,14 +118,14 @@ pub async fn add_node(
     app.controller.linearize().await?;
     let caller = input.caller_for(Resource::Cluster, add.reason.as_ref());
     let spec = NodeSpec::from(add.clone());
-    let InspectedNodes { specs, candidates } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
+    let InspectedNodes { specs, notes } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
     let change = app.add_node_changes(&name, &[(&specs[0], String::new())])?.remove(0);
     let Change::AddNode { node, .. } = &change else { unreachable!("add_node_changes returns only AddNode") };
     let id = node.id.clone();
     let propose = rebalance_proposal(add.propose, add.reason.as_ref());
-    let changed = app.controller.add_nodes(&caller, &name, vec![change], &candidates, propose).await;
+    let changed = app.controller.change(&caller, &name, vec![change], propose, false).await;
     let mut response = node_response(&app, &changed.map_err(|error| app.cluster_error(&name, error))?, &id)?;
-    response.notes = candidates.into_iter().flat_map(|candidate| candidate.notes).collect();
+    response.notes = notes;
     let location = format!("/v1/clusters/{name}/nodes/{}", response.node.id);
     let revision = response.node.revision.0;
     Ok(([(LOCATION, location)], with_etag(StatusCode::CREATED, revision, response)).into_response())
@@ -176,27 +178,37 @@ pub async fn change_node(
 
 /// Remove a node.
 ///
-/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too. An open plan
-/// that adds or drains the node is refreshed, or withdrawn if it has no other changes.
+/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too.
+///
+/// A member of a Redis cluster is removed by a plan, which this request proposes. The plan supersedes the open plan,
+/// and includes that plan's removals. Any other node is removed at once. An open plan that adds or drains such a node
+/// is refreshed, or withdrawn if it has no other changes.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
-        (status = 200, description = "Removed.", body = NodeRemoved),
+        (status = 200, description = "Removed.", body = NodeRemoval),
+        (status = 202, description = "A plan that removes the node was proposed.", body = NodeRemoval),
     ))]
 pub async fn remove_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<NoBody, RemovalQuery>,
-) -> Result<Json<NodeRemoved>, ApiError> {
+) -> Result<(StatusCode, Json<NodeRemoval>), ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
-    let if_match = input.if_match;
-    let caller = input.caller(input.query.reason.as_ref());
-    let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
-    let (changed, mut notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
+    let reason = input.query.reason.as_ref();
+    app.controller.linearize().await?;
+    let (caller, requested, propose) = if app.controller.cluster(&cluster)?.needs_plan_to_remove(&node) {
+        let propose = rebalance_proposal(None, reason).map(|propose| Propose { remove: vec![node.clone()], ..propose });
+        (input.caller_for(Resource::Node(node.clone()), reason), Vec::new(), propose)
+    } else {
+        (input.caller(reason), vec![Change::RemoveNode { node: node.clone(), if_match: input.if_match }], None)
+    };
+    let changed = app.controller.change(&caller, &cluster, requested, propose, false).await;
+    let changed = changed.map_err(|error| app.cluster_error(&cluster, error))?;
+    let mut notes = Vec::new();
     let after = &changed.cluster;
     if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
-        // Update the open plan in a separate commit. The node has already left the cluster, so a planning error must
-        // not undo its removal.
+        // Update the open plan in a separate commit. A planning error must not undo the removal.
         let old = &open.plan.id;
         let caller = Caller { idempotency: None, ..caller };
         let result = if after.undo.is_empty() {
@@ -213,7 +225,9 @@ pub async fn remove_node(
         });
     }
     let version = changed.version;
-    Ok(Json(NodeRemoved { generation: version.generation.0, epoch: version.epoch.0, removed: node, notes }))
+    let plan = changed.plan.as_ref().map(|record| views::plan_summary(&app.config, after, record));
+    let status = if plan.is_some() { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok((status, Json(NodeRemoval { generation: version.generation.0, epoch: version.epoch.0, node, plan, notes })))
 }
 
 /// Drain a node.

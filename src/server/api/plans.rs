@@ -18,7 +18,7 @@ use utoipa::IntoParams;
 use super::node_spec::InspectedNodes;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, with_etag};
 use crate::controller::{
-    Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Resource, Subject,
+    Caller, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Resource, Subject,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
@@ -77,17 +77,17 @@ impl HasConsistency for ExplainQuery {
     }
 }
 
-/// Converts the request to a list of changes: node additions, then drains, then new weights. Also queries the servers
-/// of the new nodes and returns what they reported.
+/// Converts the request to a list of changes: node additions, then drains, then new weights. Queries the servers of
+/// the new nodes for their IDs.
 async fn desired_changes(
     app: &App,
     caller: &Caller,
     cluster: &ClusterName,
     request: &PlanRequest,
-) -> Result<(Vec<Change>, Vec<Candidate>), ApiError> {
+) -> Result<Vec<Change>, ApiError> {
     let path = |index: usize| format!("add[{index}].");
     let requested = request.add.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
-    let InspectedNodes { specs, candidates } = app.inspect(caller, cluster, requested).await?;
+    let InspectedNodes { specs, .. } = app.inspect(caller, cluster, requested).await?;
     let requested: Vec<_> = specs.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
     let mut changes = app.add_node_changes(cluster, &requested)?;
     let current = app.controller.cluster(cluster)?;
@@ -104,7 +104,7 @@ async fn desired_changes(
         max_slots: None,
         pinned: None,
     }));
-    Ok((changes, candidates))
+    Ok(changes)
 }
 
 /// Validates the request's planning options, such as its goal and limits, and converts them to a `Propose`.
@@ -130,7 +130,7 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
         placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
     let reverts = request.revert.clone();
     let repair = request.repair;
-    Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair })
+    Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair, remove: Vec::new() })
 }
 
 /// Attributes an error about the resulting weights to the field of `request` that caused it.
@@ -201,7 +201,7 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
 ///
 /// The new plan supersedes the open plan and includes all pending changes, such as node additions and drains that are
 /// not yet rolled out. These changes are discarded if the plan expires or is rejected, withdrawn or rolled back. No
-/// slot moves until the plan is approved and started.
+/// server changes until the plan is approved and started.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
     params(ClusterPath, ProposeQuery, ConditionalHeaders), request_body = PlanRequest,
     responses(
@@ -221,12 +221,8 @@ pub async fn propose_plan(
     let cluster = app.controller.cluster(&name)?;
     let propose = build_proposal(request, &cluster)?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
-    let (desired, candidates) = desired_changes(&app, &caller, &name, request).await?;
-    let changed = if input.query.dry_run {
-        app.controller.change(&caller, &name, desired, Some(propose), true).await
-    } else {
-        app.controller.add_nodes(&caller, &name, desired, &candidates, Some(propose)).await
-    };
+    let desired = desired_changes(&app, &caller, &name, request).await?;
+    let changed = app.controller.change(&caller, &name, desired, Some(propose), input.query.dry_run).await;
     let changed = changed.map_err(|error| match find_missing_reference(&error, request) {
         Some(field) => ApiError::from(error).field(field),
         None => app.cluster_error(&name, map_field_name(error, request)),
@@ -248,7 +244,7 @@ pub async fn list_plans(
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(Some(&cluster), record)).map(Json)
+    page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(record)).map(Json)
 }
 
 /// Query parameters for reading a plan.
@@ -329,6 +325,8 @@ pub async fn explain_plan(
 }
 
 /// Compare two plans.
+///
+/// The result includes every difference that changes the digest.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/diff/{other}", tag = "plans",
     params(PairPath, ReadQuery),
     responses((status = 200, description = "The differences between the plans.", body = PlanDiff)))]

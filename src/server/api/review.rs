@@ -129,5 +129,6 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
         reverts: plan.reverts.clone(),
         placement: plan.intent.placement,
         repair: plan.body.is_repair(),
+        remove: plan.body.removed_nodes().cloned().collect(),
     }
 }

@@ -52,7 +52,8 @@ fn body(request: &PageRequest<'_>, topology: &Topology) -> Result<Value> {
         return Ok(json!({"repair": true}));
     }
     let weight: Option<u32> = request.parse("weight", "an integer")?;
-    let replica_of = form.text("replica_of").map(|text| find_shard(topology, "replica_of", text)).transpose()?;
+    // The API resolves this, because the topology does not list a primary that has not joined yet.
+    let replica_of = form.text("replica_of");
     let mut add = Vec::new();
     for text in form.list("add") {
         let Address { host, port } = text.parse().map_err(|_| invalid("add", text, "host:port"))?;

@@ -1,7 +1,6 @@
 //! The page of a node, and its removal.
 
-use axum::http::Method;
-use slotkeeper_core::wire::{ClusterView, NodeView};
+use slotkeeper_core::wire::{ClusterView, NodeRemoval, NodeView};
 use slotkeeper_render::html::{Confirm, NodePage, Page};
 
 use super::{PageRequest, Reply, Result, encode};
@@ -23,10 +22,11 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
     let path = format!("/clusters/{name}/nodes/{node}");
     if request.is_post {
         let query = request.form.text("reason").map(|reason| encode("reason", reason)).unwrap_or_default();
-        let result = request.rest.send(Method::DELETE, &format!("/v1{path}?{query}"), None).await;
-        if request.keep_error(result).is_some() {
+        let result = request.rest.delete::<NodeRemoval>(&format!("/v1{path}?{query}")).await;
+        if let Some(removal) = request.keep_error(result) {
             request.console.health.forget(&cluster.id);
-            return Ok(Reply::Redirect(format!("/ui/clusters/{name}")));
+            let page = removal.plan.map(|plan| format!("/plans/{}", plan.id)).unwrap_or_default();
+            return Ok(Reply::Redirect(format!("/ui/clusters/{name}{page}")));
         }
     }
     let node: NodeView = request.rest.read(&format!("/v1{path}")).await?;
@@ -35,8 +35,9 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         form: &request.form,
         action,
         subject: format!("{} (cluster {name})", node.address()),
-        effect: if cluster.driver.capabilities().observes_nodes {
-            "The server is reset, and the other nodes forget it. A replica loses its copy of the data."
+        effect: if cluster.driver.capabilities().changes_membership && !node.unjoined {
+            "This proposes a plan. When it runs, the server is reset, and the other nodes forget it. A replica loses its \
+             copy of the data."
         } else {
             "The node leaves the topology."
         },

@@ -113,12 +113,11 @@ fn confirm(
     rollback: Rollback,
     rollout: Option<&RolloutView>,
 ) -> Result<Page> {
-    const CLOSES: &str = "The plan is closed permanently and its changes are discarded. Nodes that were added for it \
-                          leave the cluster. No slot moves.";
+    const CLOSES: &str = "The plan is closed permanently and its changes are discarded. No server changes.";
     let (action, effect) = match op {
         "reject" => ("Reject plan", CLOSES),
         "withdraw" => ("Withdraw plan", CLOSES),
-        "start" => ("Start rollout", "Slots begin to move. You can pause, throttle or abort the rollout at any time."),
+        "start" => ("Start rollout", "The actions begin. You can pause, throttle or abort the rollout at any time."),
         "resume" => ("Resume rollout", "Failed actions are retried, and the rollout continues."),
         "abort" => (
             "Abort rollout",
@@ -131,8 +130,12 @@ fn confirm(
                 Rollback::Full | Rollback::StaleCache => {
                     "Moved slots return to their previous owners, and the plan's changes are discarded."
                 }
-                Rollback::Partial => "Moved slots return to their previous owners. Assignments and repairs are final.",
-                Rollback::Ineffective => "No completed action is undone, because assignments and repairs are final.",
+                Rollback::Partial => {
+                    "Moved slots return to their previous owners. Assignments, repairs and removals are final."
+                }
+                Rollback::Ineffective => {
+                    "No completed action is undone, because assignments, repairs and removals are final."
+                }
                 Rollback::Refused => "The rollback is refused if the slots still cannot move back.",
             },
         ),
@@ -153,7 +156,8 @@ fn confirm(
 
 pub async fn diff(request: &PageRequest<'_>, cluster: &str, first: &str, second: &str) -> Result<Reply> {
     let diff = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{first}/diff/{second}")).await?;
-    let topology = request.rest.topology(cluster).await?;
-    let page = Diff { diff, shards: Shards::of_topology(&topology, None) };
+    let old: PlanView = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{first}")).await?;
+    let new: PlanView = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{second}")).await?;
+    let page = Diff { diff, first: Shards::of_plan(&old, None), second: Shards::of_plan(&new, None) };
     Ok(Reply::Page(Page::new("Diff", &page).under(&[cluster, first])))
 }

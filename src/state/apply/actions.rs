@@ -10,9 +10,9 @@ use slotkeeper_core::domain::{
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle};
 use super::effect::{Direction, apply_failure, apply_start, apply_success};
-use super::roles::role_change_blocker;
+use super::roles::{membership_blocker, role_change_blocker};
 use super::staleness::invalid_plan_state;
-use super::{Context, Outcome, TEXT_MAX_BYTES};
+use super::{Context, Outcome, TEXT_MAX_BYTES, nodes};
 use crate::state::{ActionBatch, AuditEvent, Cluster};
 
 /// Starts several slot moves between the same two shards as one job, which the driver transfers together. Rejects moves
@@ -100,7 +100,9 @@ pub(super) fn begin(
     for action in &pending {
         let record = &cluster.plans[id];
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
-        if let Some(reason) = role_change_blocker(cluster, &record.plan.body, rollout, action, direction) {
+        let blocker = membership_blocker(cluster, &action.kind, direction)
+            .or_else(|| role_change_blocker(cluster, &record.plan.body, rollout, action, direction));
+        if let Some(reason) = blocker {
             return Err(reject(action.id, reason));
         }
         let merged_into = job.filter(|job| *job != action.id);
@@ -287,6 +289,9 @@ fn complete(
     direction: Direction,
 ) -> Result<(), Rejection> {
     let came_from = active_rollout(cluster, id, "finish")?.actions[&action.id].came_from.clone();
+    if let (ActionKind::Remove { node }, Direction::Forward) = (&action.kind, direction) {
+        nodes::remove_departed(cluster, node)?;
+    }
     let came_from = apply_success(cluster, action, direction, came_from.as_ref());
     let state = if direction == Direction::Reverse { ActionState::Reverted } else { ActionState::Done };
     update(cluster, context, id, action.id, state, |progress| {

@@ -113,7 +113,7 @@ pub(super) fn settle(
 fn needs_review(cluster: &Cluster, change: &Change) -> bool {
     match change {
         Change::Import { .. } | Change::RemoveNode { .. } => false,
-        Change::SetNode { node, .. } => cluster.undo.added.contains_key(node),
+        Change::SetNode { node, .. } => cluster.undo.added.contains_key(node) || !cluster.has_joined(node),
         _ => true,
     }
 }
@@ -181,8 +181,10 @@ fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog,
             Change::DrainNode { node, lost } => nodes::drain(cluster, node, *lost, &mut log)?,
             Change::UndrainNode { node } => nodes::undrain(cluster, node, &mut log)?,
             Change::RemoveNode { node, if_match } => {
+                if cluster.needs_plan_to_remove(node) {
+                    return Err(Rejection::conflict(format!("node {node} has joined, so only a plan can remove it")));
+                }
                 nodes::remove(cluster, node, *if_match, &mut log)?;
-                nodes::add_tombstone(cluster, node);
             }
             Change::SetShard { .. } => nodes::set_shard(cluster, change, &mut log)?,
             Change::DrainShard { shard } => nodes::drain_shard(cluster, shard, &mut log)?,

@@ -49,7 +49,7 @@ impl State {
             plans_proposed: 0,
             active: None,
             undo: UndoLog::default(),
-            leaving: Vec::new(),
+            unjoined: SharedMap::new(),
             removed: Vec::new(),
             health: SharedMap::new(),
         };
@@ -100,7 +100,11 @@ pub(super) fn configure(
                 record.state.as_str()
             )));
         }
-        cluster.leaving.clear();
+        if let Some(node) = cluster.unjoined.keys().next() {
+            let node = &cluster.nodes[node].value;
+            let reason = format!("the driver cannot change while node {node} has not joined: remove it first");
+            return Err(Rejection::conflict(reason));
+        }
         changes.push(SettingChange::new("driver", cluster.driver.as_str(), new_driver.as_str()));
     }
     changes.extend(policy_changes(&cluster.policy, &new_policy));

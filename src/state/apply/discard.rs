@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Node, NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
+use slotkeeper_core::domain::{NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
 
-use super::{ChangeLog, Outcome, nodes};
-use crate::state::{AuditEvent, Cluster, NODES_MAX, PendingChange, ShardSettings, UndoLog};
+use super::{ChangeLog, nodes};
+use crate::state::{AuditEvent, Cluster, PendingChange, ShardSettings, UndoLog};
 
-/// Keeps the pending changes permanently if plan `id` completed, and discards them otherwise. A repair plan leaves them
-/// pending. The plan must have just ended.
+/// Keeps the pending changes permanently if plan `id` completed, and discards them otherwise. A repair or a removal
+/// leaves them pending. The plan must have just ended.
 pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
-    if cluster.plans[id].plan.body.is_repair() {
+    if !cluster.plans[id].plan.body.owns_pending_changes() {
         return Vec::new();
     }
     if matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss) {
@@ -107,13 +107,13 @@ fn has_taken_effect(cluster: &Cluster, change: &PendingChange, owners: &BTreeSet
         PendingChange::AddNode { node, shard, .. } => {
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
-            owners.contains(shard) && (aborted || !is_cache_replica)
+            owners.contains(shard) && cluster.has_joined(node) && (aborted || !is_cache_replica)
         }
         PendingChange::SetState { node, to, .. } if aborted => {
             let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
             let is_replaced = shard.state == ShardState::Active && shard.primary != *node;
             match to {
-                NodeState::Active => owners.contains(&shard.id),
+                NodeState::Active => owners.contains(&shard.id) && cluster.has_joined(node),
                 NodeState::Draining => is_replaced || !owners.contains(&shard.id),
                 NodeState::Lost => true,
             }
@@ -148,36 +148,6 @@ fn remove_added_nodes(cluster: &mut Cluster, changes: &[PendingChange]) {
         _ => None,
     });
     for (_, id) in added.collect::<BTreeSet<_>>() {
-        let node = cluster.nodes[id].value.clone();
-        if nodes::remove(cluster, id, None, &mut ChangeLog::default()).is_ok() {
-            mark_leaving(cluster, node);
-        }
+        _ = nodes::remove(cluster, id, None, &mut ChangeLog::default());
     }
-}
-
-/// Adds `node` to `cluster.leaving`, the servers that the leader must detach from the Redis cluster. Returns `false` if
-/// the node is in the topology or already listed, the list is full, or the driver does not query nodes.
-fn mark_leaving(cluster: &mut Cluster, node: Node) -> bool {
-    let is_listed = cluster.nodes.contains_key(&node.id) || cluster.leaving.iter().any(|other| other.id == node.id);
-    if is_listed || !cluster.driver.capabilities().observes_nodes || cluster.leaving.len() >= NODES_MAX {
-        return false;
-    }
-    nodes::add_tombstone(cluster, &node.id);
-    cluster.leaving.push(node);
-    true
-}
-
-/// Cleans up after a request that joined `nodes` to the Redis cluster and then failed: schedules them to be detached
-/// again. Skips nodes that another request has since added to the topology.
-pub(super) fn cancel_join(cluster: &mut Cluster, nodes: &[Node]) -> Outcome {
-    let leaving = nodes.iter().filter(|&node| mark_leaving(cluster, node.clone()));
-    let audit = leaving.map(|node| AuditEvent::JoinCancelled { node: node.id.clone(), address: node.into() });
-    Outcome { audit: audit.collect(), ..Outcome::default() }
-}
-
-/// Records that a server has left the Redis cluster. Repeating this has no effect.
-pub(super) fn node_left(cluster: &mut Cluster, id: &NodeId) -> Outcome {
-    let Some(index) = cluster.leaving.iter().position(|node| node.id == *id) else { return Outcome::default() };
-    let event = AuditEvent::NodeLeft { node: id.clone(), address: (&cluster.leaving.remove(index)).into() };
-    Outcome { subject: Some(id.to_string()), audit: vec![event], ..Outcome::default() }
 }

@@ -5,7 +5,7 @@
 
 use slotkeeper_core::domain::{Action, ActionKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
 
-use super::nodes::sync_shard_state;
+use super::nodes::{add_tombstone, sync_shard_state};
 use crate::state::Cluster;
 
 /// The direction in which an action is executed.
@@ -51,7 +51,7 @@ pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Dir
 }
 
 /// Applies the result of a successful action. A forward `SetReplicaOf` returns the node's previous shard, which must be
-/// passed as `came_from` to revert it.
+/// passed as `came_from` to revert it. `Remove` can fail, so the caller applies it.
 pub(super) fn apply_success(
     cluster: &mut Cluster,
     action: &Action,
@@ -61,6 +61,15 @@ pub(super) fn apply_success(
     clear_moving(cluster, action);
     assign(cluster, action.kind.ranges(), direction.endpoints(&action.kind).1);
     match &action.kind {
+        ActionKind::Join { node, .. } => {
+            if direction == Direction::Forward {
+                cluster.unjoined.remove(node);
+            } else {
+                cluster.unjoined.insert(node.clone(), ());
+                add_tombstone(cluster, node);
+            }
+            None
+        }
         ActionKind::Promote { shard, from, to } => {
             let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
             promote(cluster, shard, from, to, None);
@@ -81,7 +90,8 @@ pub(super) fn apply_success(
         ActionKind::MoveSlots { .. }
         | ActionKind::AssignSlots { .. }
         | ActionKind::RepairSlot { .. }
-        | ActionKind::RepairNode { .. } => None,
+        | ActionKind::RepairNode { .. }
+        | ActionKind::Remove { .. } => None,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use slotkeeper_core::domain::{
-    Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version, plural,
+    Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SharedMap, SlotTable, Version, plural,
 };
 
 use super::ChangeLog;
@@ -62,7 +62,7 @@ pub(super) fn import(
     // Invalidate ETags that were issued before the import.
     cluster.revision += 1;
     carry_over_revisions(cluster, &before);
-    cluster.leaving.retain(|node| !cluster.nodes.contains_key(&node.id));
+    cluster.unjoined = SharedMap::new();
     let unassigned = table.unassigned_count();
     log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
     Ok(())

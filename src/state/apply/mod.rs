@@ -155,12 +155,6 @@ impl State {
                 let audit = vec![AuditEvent::AuthenticationAllowed { address: address.clone() }];
                 Ok(Outcome { subject: Some(address.to_string()), audit, ..Outcome::default() })
             }),
-            Op::CancelJoin { cluster, nodes } => {
-                self.update_cluster(context, cluster, |cluster| Ok(discard::cancel_join(cluster, nodes)))
-            }
-            Op::NodeLeft { cluster, node } => {
-                self.update_cluster(context, cluster, |cluster| Ok(discard::node_left(cluster, node)))
-            }
             Op::Reject { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
                 review::end(cluster, context, plan, review::Decision::Rejected)
             }),
@@ -385,6 +379,7 @@ impl Cluster {
     fn remove_node(&mut self, id: &NodeId) {
         self.revision_high = self.nodes.get(id).map_or(0, |node| node.revision).max(self.revision_high);
         self.nodes.remove(id);
+        self.unjoined.remove(id);
     }
 
     /// Removes a shard, which must own no slots.

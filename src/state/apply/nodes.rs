@@ -12,9 +12,6 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
     if cluster.nodes.contains_key(&node.id) {
         return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
     }
-    if cluster.leaving.iter().any(|leaving| leaving.id == node.id) {
-        return Err(Rejection::conflict(format!("node {} is still leaving the cluster; retry later", node.id)));
-    }
     check_address(cluster, &node.id, &node.host, node.port)?;
     if node.state != NodeState::Active {
         return Err(Rejection::invalid("node.state", &"a new node must be active"));
@@ -52,6 +49,9 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
     });
     set_subject(log, Some(&node.id), Some(shard), added.revision);
     cluster.nodes.insert(added);
+    if cluster.driver.capabilities().changes_membership {
+        cluster.unjoined.insert(node.id.clone(), ());
+    }
     Ok(())
 }
 
@@ -145,8 +145,7 @@ pub(super) fn remove(
         if shard.state == ShardState::Active && !has_active_node(cluster, &remaining) {
             return in_use(format!("it is the last active node of shard {name}"));
         }
-        let is_lost = |node: &NodeId| cluster.nodes[node].value.state == NodeState::Lost;
-        if slots > 0 && remaining.nodes().all(is_lost) {
+        if slots > 0 && cluster.has_joined(id) && !remaining.nodes().any(|node| cluster.may_hold_data(node)) {
             return in_use(format!(
                 "every other node of shard {name}, which owns {owned}, is lost; run `plan create` first"
             ));
@@ -174,11 +173,28 @@ pub(super) fn remove(
     Ok(())
 }
 
-/// Records a removed node so that drift detection can report it if it rejoins.
-pub(super) fn add_tombstone(cluster: &mut Cluster, node: &NodeId) {
-    if !cluster.driver.capabilities().observes_nodes {
-        return;
+/// Removes a node whose server has left the Redis cluster, together with its pending changes.
+pub(super) fn remove_departed(cluster: &mut Cluster, node: &NodeId) -> Result<(), Rejection> {
+    let before = cluster.clone();
+    remove(cluster, node, None, &mut ChangeLog::default())?;
+    cluster.record_undo(&before);
+    add_tombstone(cluster, node);
+    Ok(())
+}
+
+impl Cluster {
+    /// Checks that a plan may remove `nodes` in this order.
+    ///
+    /// # Errors
+    /// Fails if a node does not exist, or if slots or replicas depend on it.
+    pub fn check_removals<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Result<(), Rejection> {
+        let mut after = self.clone();
+        nodes.into_iter().try_for_each(|node| remove(&mut after, node, None, &mut ChangeLog::default()))
     }
+}
+
+/// Records a node that has left, so that drift detection can report it if it rejoins.
+pub(super) fn add_tombstone(cluster: &mut Cluster, node: &NodeId) {
     cluster.removed.push(node.clone());
     let surplus = cluster.removed.len().saturating_sub(REMOVED_MAX);
     cluster.removed.drain(..surplus);

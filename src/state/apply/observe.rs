@@ -28,7 +28,7 @@ pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover
             let now = &shard.value.primary;
             return Err(Rejection::conflict(format!("the primary of shard {id} is {now}, not {from}")));
         }
-        if !shard.value.replicas.contains(to) {
+        if !shard.value.replicas.contains(to) || !cluster.has_joined(to) {
             return Err(Rejection::conflict(format!("node {to} is not a replica of shard {id}")));
         }
         if let Some(action) = in_flight_role_change(cluster, &[from, to]) {

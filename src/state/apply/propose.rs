@@ -108,6 +108,7 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
             return invalid("actions", format!("{} repeats a slot or has unsorted ranges", action.id));
         }
         let key = match &action.kind {
+            ActionKind::Join { node, .. } | ActionKind::Remove { node } => format!("membership {node}"),
             ActionKind::Promote { shard, .. } => format!("promote {shard}"),
             ActionKind::SetReplicaOf { node, .. } => format!("replica {node}"),
             ActionKind::RepairSlot { slot, .. } => format!("repair {slot}"),

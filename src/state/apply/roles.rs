@@ -1,4 +1,4 @@
-//! Preconditions of actions that change primary and replica roles.
+//! Preconditions of actions that change the roles or the membership of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -156,4 +156,29 @@ pub(super) fn role_change_blocker(
         }
         _ => None,
     }
+}
+
+/// Returns the reason why an action cannot start because of which nodes have joined, or `None` if it can. This ensures
+/// that no slot and no member of the cluster depends on a node that is outside it.
+pub(super) fn membership_blocker(cluster: &Cluster, kind: &ActionKind, direction: Direction) -> Option<String> {
+    let primary_of = |shard: &ShardId| Some(&cluster.shards.get(shard)?.value.primary);
+    let needed = match (kind, direction) {
+        (ActionKind::Remove { node }, Direction::Forward) => {
+            return cluster.check_removals([node]).err().map(|rejection| rejection.to_string());
+        }
+        (ActionKind::Remove { .. }, Direction::Reverse) => Vec::new(),
+        (ActionKind::Join { node, .. }, Direction::Reverse) => {
+            let shard = &cluster.shard_of(node)?.value;
+            let is_needed =
+                cluster.table.count_of(&shard.id) > 0 || shard.replicas.iter().any(|r| cluster.has_joined(r));
+            return (shard.primary == *node && is_needed)
+                .then(|| format!("node {node} is the primary of shard {} now", shard.id));
+        }
+        (ActionKind::Join { replica_of, .. }, Direction::Forward) => replica_of.iter().filter_map(primary_of).collect(),
+        (ActionKind::SetReplicaOf { node, shard }, _) => primary_of(shard).into_iter().chain([node]).collect(),
+        (ActionKind::RepairSlot { owner, .. }, _) => primary_of(owner).into_iter().collect(),
+        _ => kind.target().and_then(primary_of).into_iter().chain(kind.nodes()).collect::<Vec<_>>(),
+    };
+    let unjoined = needed.into_iter().find(|node| cluster.unjoined.contains_key(*node))?;
+    Some(format!("node {unjoined} has not joined"))
 }

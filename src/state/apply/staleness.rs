@@ -3,8 +3,8 @@
 //! The reasons why a plan is stale are computed on demand and never stored.
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, Fingerprint, Instant, NodeRepair, NodeState, Plan, PlanId, PlanState, Rejection,
-    ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
+    Action, ActionKind, Address, CheckLevel, Fingerprint, Instant, NodeId, NodeRepair, Plan, PlanId, PlanNode,
+    PlanState, Rejection, ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
 };
 
 use super::policy::check_policy;
@@ -20,7 +20,7 @@ impl Cluster {
     #[must_use]
     pub fn stale_reasons(&self, plan: &Plan) -> Vec<String> {
         let mut changes = self.base_changes(plan);
-        let reviewed = self.plans.get(&plan.id).filter(|_| changes.is_empty() && !plan.body.is_repair());
+        let reviewed = self.plans.get(&plan.id).filter(|_| changes.is_empty() && plan.body.owns_pending_changes());
         if reviewed.is_some_and(|record| *record.changes != self.pending_changes()) {
             changes.push("a node or shard was changed after the proposal".to_owned());
         }
@@ -42,6 +42,11 @@ impl Cluster {
         let mut changes = if same { Vec::new() } else { self.shard_changes(plan) };
         changes.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
         changes.extend(self.action_conflicts(plan));
+        changes.extend(self.changed_addresses(plan));
+        changes.extend(self.check_removals(plan.body.removed_nodes()).err().map(|rejection| rejection.to_string()));
+        if plan.driver != self.driver {
+            changes.push(format!("the driver changed from {} to {}", plan.driver.as_str(), self.driver.as_str()));
+        }
         if !same && changes.is_empty() {
             changes.push("a shard's primary or the set of shards has changed".to_owned());
         }
@@ -94,6 +99,17 @@ impl Cluster {
             .map(|(name, old, new)| format!("{name} of shard {id} changed from {} to {}", shown(old), shown(new)))
     }
 
+    /// Describes the new nodes whose address is not the one that the plan shows. The other nodes can move only if the
+    /// driver verifies that, or an admin requests it.
+    fn changed_addresses<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = String> {
+        let is_new = |id: &NodeId| self.undo.added.contains_key(id) || self.unjoined.contains_key(id);
+        let new_nodes = plan.nodes.values().flatten().filter(move |node| is_new(&node.id));
+        new_nodes.filter_map(|PlanNode { id, address }| {
+            let current = Address::from(&self.nodes[id].value);
+            (current != *address).then(|| format!("the address of node {id} changed from {address} to {current}"))
+        })
+    }
+
     /// Simulates the role changes among `kinds` in order and describes the first one that is impossible.
     #[must_use]
     pub fn role_conflict<'a>(&'a self, kinds: impl IntoIterator<Item = &'a ActionKind>) -> Option<String> {
@@ -126,6 +142,10 @@ impl Cluster {
     fn action_conflict<'a>(&'a self, action: &'a Action, roles: Option<&mut RoleSimulator<'a>>) -> Option<String> {
         let id = action.id;
         match &action.kind {
+            ActionKind::Join { node, replica_of } => self.join_conflict(node, replica_of.as_ref()),
+            ActionKind::Remove { node } => {
+                self.unjoined.contains_key(node).then(|| format!("node {node} has not joined"))
+            }
             ActionKind::MoveSlots { from, to, ranges } => self
                 .target_conflict(to)
                 .or_else(|| self.owner_conflict(ranges, Some(from)))
@@ -149,6 +169,17 @@ impl Cluster {
             ActionKind::RepairSlot { slot, owner } => self.owner_conflict(&[SlotRange::single(*slot)], Some(owner)),
         }
         .map(|reason| format!("{id}: {reason}"))
+    }
+
+    fn join_conflict(&self, node: &NodeId, replica_of: Option<&ShardId>) -> Option<String> {
+        let Some(shard) = self.shard_of(node).map(|shard| &shard.value) else {
+            return Some(format!("node {node} does not exist"));
+        };
+        if self.has_joined(node) {
+            return Some(format!("node {node} has already joined"));
+        }
+        let has_role = replica_of == (shard.primary != *node).then_some(&shard.id);
+        (!has_role).then(|| format!("node {node} has another role, in shard {}", shard.id))
     }
 
     fn target_conflict(&self, to: &ShardId) -> Option<String> {
@@ -182,7 +213,7 @@ impl Cluster {
     /// shard's slots must not be reassigned without migrating their keys.
     fn loss_conflict(&self, from: &ShardId) -> Option<String> {
         let shard = &self.shards.get(from)?.value;
-        let survivor = shard.nodes().find(|node| self.nodes[*node].value.state != NodeState::Lost)?;
+        let survivor = shard.nodes().find(|node| self.may_hold_data(node))?;
         let role = if *survivor == shard.primary { "primary" } else { "replica" };
         Some(format!("the {role} {survivor} of shard {from} is not lost"))
     }

@@ -177,11 +177,11 @@ fn withdrawal_keeps_an_empty_shard_that_the_plan_did_not_add() {
     fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(plan)) });
     fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1") });
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
-    assert_eq!((cluster.shards.len(), cluster.leaving.len()), (3, 0));
+    assert_eq!(cluster.shards.len(), 3);
 }
 
 #[test]
-fn import_adopts_a_leaving_node() {
+fn import_adopts_an_unjoined_node() {
     let mut fixture = Fixture::new();
     fixture.accept(create("main", DriverKind::Redis));
     fixture.accept(import("main", &[("a", "0-16383")]));
@@ -189,17 +189,15 @@ fn import_adopts_a_leaving_node() {
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("node-c"), host, port: 7002, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::NewShard { shard: id("c"), weight: Weight::ONE } }];
-    let plan = plan(&cluster(&fixture).with_changes(&changes).unwrap(), "p-1", &[("a", "c", "0-9")]);
-    fixture.accept(Op::Change { cluster: id("main"), changes, plan: Some(Arc::new(plan)) });
-    fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1") });
-    assert_eq!(cluster(&fixture).leaving.len(), 1);
+    fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
+    assert_eq!((cluster(&fixture).topology().shards.len(), cluster(&fixture).planned_topology().shards.len()), (1, 2));
 
     let mut op = import("main", &[("a", "0-16383"), ("c", "")]);
     let Op::Change { changes, .. } = &mut op else { unreachable!("an import is a change") };
     let Change::Import { replaces, .. } = &mut changes[0] else { unreachable!("expected an import") };
     *replaces = Some(cluster(&fixture).version());
     fixture.accept(op);
-    assert!(cluster(&fixture).leaving.is_empty() && cluster(&fixture).undo.is_empty());
+    assert!(cluster(&fixture).topology().shards.len() == 2 && cluster(&fixture).undo.is_empty());
 }
 
 #[test]

@@ -36,8 +36,6 @@ pub enum AuditEvent {
     NodeFlushed { node: NodeId },
     NodeRecovered { node: NodeId },
     NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
-    JoinCancelled { node: NodeId, address: Address },
-    NodeLeft { node: NodeId, address: Address },
 
     ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },
     ShardDraining { shard: ShardId, slots: usize },

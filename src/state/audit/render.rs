@@ -53,8 +53,6 @@ impl Display for AuditEvent {
                 write!(f, "node {node} and its empty shard {shard} removed")
             }
             Self::NodeRemoved { node, shard, .. } => write!(f, "replica {node} removed from shard {shard}"),
-            Self::JoinCancelled { node, address } => write!(f, "join of node {node} at {address} cancelled"),
-            Self::NodeLeft { node, address } => write!(f, "node {node} at {address} left the Redis cluster"),
 
             Self::ShardConfigured { shard, changes } if changes.is_empty() => write!(f, "shard {shard}: unchanged"),
             Self::ShardConfigured { shard, changes } => write!(f, "shard {shard}: {}", join(changes, ", ")),

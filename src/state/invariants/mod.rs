@@ -75,6 +75,7 @@ pub(super) fn assert_cluster(cluster: &Cluster) {
     assert_shards(cluster);
     assert_plans(cluster);
     assert_undo_log(cluster);
+    assert_unjoined(cluster);
     assert_moving(cluster);
     if let Some(record) = cluster.active_plan() {
         assert_actions(cluster, record);
@@ -146,6 +147,17 @@ fn assert_undo_log(cluster: &Cluster) {
     let has_nodes = undo.added.keys().chain(undo.states.keys()).all(|node| cluster.nodes.contains_key(node));
     let has_shards = undo.settings.keys().all(|shard| cluster.shards.contains_key(shard));
     assert!(has_nodes && has_shards, "a pending change of {} refers to a removed node or shard", cluster.name);
+}
+
+/// Checks that no slot and no joined replica depends on a node that has not joined.
+fn assert_unjoined(cluster: &Cluster) {
+    let name = &cluster.name;
+    for node in cluster.unjoined.keys() {
+        let Some(shard) = cluster.shard_of(node) else { panic!("the unjoined node {node} of {name} does not exist") };
+        let shard = &shard.value;
+        let is_unused = || cluster.table.count_of(&shard.id) == 0 && !shard.nodes().any(|id| cluster.has_joined(id));
+        assert!(shard.primary != *node || is_unused(), "shard {} of {name} depends on an unjoined node", shard.id);
+    }
 }
 
 fn assert_plans(cluster: &Cluster) {

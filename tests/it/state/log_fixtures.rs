@@ -198,8 +198,6 @@ kinds!(
         Change,
         Settle,
         Authenticate,
-        CancelJoin,
-        NodeLeft,
         Approve,
         Reject,
         Withdraw,

@@ -73,10 +73,7 @@ pub fn principal(name: &str, role: Role) -> Principal {
 /// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
-    let system = matches!(
-        words.word(0),
-        "block" | "complete" | "observe" | "expire" | "left" | "cancel-join" | "health" | "eject" | "readmit"
-    );
+    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "health" | "eject" | "readmit");
     let by = words.get::<String>("by").map_or_else(
         || if system { Principal::system("executor") } else { principal("root", Role::Admin) },
         |by| {
@@ -126,13 +123,6 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
         "change" | "plan" | "settle" => change(state, words, by, at),
-        "cancel-join" => {
-            let (node, host) = (id(words.word(2)), Host::new(words.word(2)).unwrap());
-            let nodes =
-                vec![Node { id: node, host, port: 6379, zone: None, state: NodeState::Active, announced: None }];
-            Op::CancelJoin { cluster: name(), nodes }
-        }
-        "left" => Op::NodeLeft { cluster: name(), node: id(words.word(2)) },
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {
                 let cluster = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
@@ -392,6 +382,9 @@ fn action(cluster: &Cluster, word: &str) -> ActionKind {
     let parts: Vec<_> = word.split(':').collect();
     match parts.as_slice() {
         ["promote", shard, from, to] => ActionKind::Promote { shard: id(shard), from: id(from), to: id(to) },
+        ["join", node] => ActionKind::Join { node: id(node), replica_of: None },
+        ["join", node, shard] => ActionKind::Join { node: id(node), replica_of: Some(id(shard)) },
+        ["remove", node] => ActionKind::Remove { node: id(node) },
         ["replica", node, shard] => ActionKind::SetReplicaOf { node: id(node), shard: id(shard) },
         ["repair", slot, owner] => {
             ActionKind::RepairSlot { slot: slotkeeper_core::domain::Slot::new(id(slot)).unwrap(), owner: id(owner) }
@@ -429,6 +422,8 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
     Plan {
         id: id(name),
         supersedes: None,
+        driver: cluster.driver,
+        nodes: cluster.plan_nodes(),
         reverts: None,
         intent: Intent {
             goal,

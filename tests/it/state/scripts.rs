@@ -155,8 +155,8 @@ fn show(cluster: &Cluster) -> String {
         let removed: Vec<&str> = cluster.removed.iter().map(slotkeeper_core::domain::NodeId::as_str).collect();
         writeln!(text, "  removed {}", removed.join(" ")).unwrap();
     }
-    for node in &cluster.leaving {
-        writeln!(text, "  leaving {}", node.id).unwrap();
+    for node in cluster.unjoined.keys() {
+        writeln!(text, "  unjoined {node}").unwrap();
     }
     for (plan, record) in &cluster.plans {
         show_plan(&mut text, cluster, plan, record);

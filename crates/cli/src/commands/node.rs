@@ -3,8 +3,10 @@
 use std::num::NonZeroU16;
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{Condition, Host, NodeState};
-use slotkeeper_core::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeStatusView, NodeView, ServerView};
+use slotkeeper_core::domain::{Host, NodeState};
+use slotkeeper_core::wire::{
+    DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeStatusView, NodeView, PlanSummary, ServerView,
+};
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 
@@ -20,7 +22,7 @@ use crate::term::table::{left, notes, render};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeCommand {
-    /// Add a node and propose a plan to rebalance
+    /// Add a node and propose a plan that joins it and rebalances
     Add(AddArgs),
     /// Mark a node as draining and propose a plan to empty it
     Drain(DrainArgs),
@@ -33,7 +35,7 @@ pub enum NodeCommand {
     Show(NodeArgs),
     /// Change a node's address or zone
     Set(SetArgs),
-    /// Remove a node that owns no slots
+    /// Remove a node that owns no slots; with the redis driver, propose a plan to do so
     #[command(aliases = ["rm", "delete"])]
     Remove(RemoveArgs),
 }
@@ -156,7 +158,10 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             let handle = because.as_ref().unwrap_or(cluster);
             let removed = api.call(handle.remove_node(&node.id, node.revision))?;
             if settings.output.is_human_readable() {
-                let text = format!("Node {} removed; epoch {}.\n", removed.removed, removed.epoch);
+                let text = match &removed.plan {
+                    None => format!("Node {} removed; epoch {}.\n", removed.node, removed.epoch),
+                    Some(plan) => describe_removal(&node, plan, settings),
+                };
                 settings.output.prose(&(text + &notes(&removed.notes)))
             } else {
                 settings.output.json(&removed)
@@ -165,10 +170,19 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
+fn describe_removal(node: &NodeView, plan: &PlanSummary, settings: &Settings) -> String {
+    let superseded = plan.supersedes.as_ref().map(|old| {
+        format!("The plan supersedes {old} and includes its removals. Its other changes wait for the next plan.\n")
+    });
+    let summary = proposal::summary(Some(&PlanSummary { supersedes: None, ..plan.clone() }), None, settings);
+    format!("Node {} is removed when its plan runs.\n{}{summary}", prompt_label(node), superseded.unwrap_or_default())
+}
+
 fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let mut body = add_request(args)?;
     body.replica_of = args.replica_of.as_deref().map(|text| api.shard(text).map(Into::into)).transpose()?;
-    print_response(&api.call(api.cluster.add_node(&body))?, "added", settings)
+    let response = api.call(api.cluster.add_node(&body))?;
+    print_response(&response, if response.node.unjoined { "joins when its plan runs" } else { "added" }, settings)
 }
 
 fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
@@ -221,8 +235,9 @@ fn prompt_label(node: &NodeView) -> String {
     format!("{} ({})", node.id, node.address())
 }
 
-const fn state_name(state: NodeState) -> &'static str {
-    match state {
+const fn state_name(node: &NodeView) -> &'static str {
+    match node.state {
+        _ if node.unjoined => "unjoined",
         NodeState::Active => "active",
         NodeState::Draining => "draining",
         NodeState::Lost => "lost",
@@ -248,13 +263,13 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
             node.address().to_string(),
             names.show(node.shard.as_str()).to_owned(),
             node.role.as_str().to_owned(),
-            state_name(node.state).to_owned(),
+            state_name(node).to_owned(),
             zone_name(node),
         ];
         cells.extend(has_health.then(|| node.health.as_ref().map_or("-", |health| health.status.as_str()).to_owned()));
         if has_status {
             let status = node.status.as_ref();
-            cells.push(status.map_or(Condition::Unknown, |status| status.condition).as_str().to_owned());
+            cells.push(status.map_or("-", |status| status.condition.as_str()).to_owned());
             cells.extend(load::cells(status.and_then(NodeStatusView::current_load)));
             let server = status.and_then(|status| status.server.as_ref());
             cells.extend(is_wide.then(|| server.map_or_else(|| "-".to_owned(), describe_server)));
@@ -282,7 +297,7 @@ fn show(node: &NodeView, settings: &Settings) -> Result<(), CliError> {
         ("address", node.address().to_string()),
         ("shard", node.shard.to_string()),
         ("role", node.role.as_str().to_owned()),
-        ("state", state_name(node.state).to_owned()),
+        ("state", state_name(node).to_owned()),
         ("zone", zone_name(node)),
     ];
     let explain =

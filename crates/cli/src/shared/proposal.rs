@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::CheckLevel;
 use slotkeeper_core::wire::PlanSummary;
 use slotkeeper_core::wire::plan::CheckView;
+use slotkeeper_render::format::describe_keys;
 
 use crate::settings::Settings;
 use crate::term::output::{Format, WIDTH, escape, plural, wrap};
@@ -16,7 +17,7 @@ pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, setting
         (Some(plan), _) => format!(
             "Plan {} is proposed: {}.\n{}{}Review: {}\nNext: slotkeeper{} plan show {}\n",
             plan.id,
-            moves(plan.slots),
+            moves(plan),
             plan.supersedes.as_ref().map_or_else(String::new, |old| {
                 format!("It supersedes {old} and includes its changes. Approvals do not carry over.\n")
             }),
@@ -36,8 +37,10 @@ pub fn review_url(plan: &PlanSummary, settings: &Settings) -> String {
     escape(&format!("{}{}", endpoint.map_or("", |url| url.trim_end_matches('/')), plan.review_url))
 }
 
-fn moves(slots: u32) -> String {
-    format!("{} {}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
+fn moves(plan: &PlanSummary) -> String {
+    let slots = plan.slots;
+    let keys = if slots > 0 { format!("; {}", describe_keys(plan.driver)) } else { String::new() };
+    format!("{} {}{keys}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
 }
 
 fn failing(checks: &[CheckView], format: Format) -> String {

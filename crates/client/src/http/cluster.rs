@@ -6,7 +6,7 @@ use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Invalid, NodeId, ShardId, Slot, Topology, Version};
 use slotkeeper_core::wire::{
     ClusterPatch, ClusterResponse, ClusterView, DrainRequest, DriftView, ExplainView, ImportRequest, ImportResponse,
-    KeySlotView, LiveStatisticsView, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeView, PlanItem, PlanRequest,
+    KeySlotView, LiveStatisticsView, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeView, PlanItem, PlanRequest,
     PlanResponse, Receipt, Revision, ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SlotView, Text,
     TopologyBody, TopologyDelta,
 };
@@ -164,7 +164,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn remove_node(&self, id: &NodeId, revision: Revision) -> Result<NodeRemoved, ClientError> {
+    pub async fn remove_node(&self, id: &NodeId, revision: Revision) -> Result<NodeRemoval, ClientError> {
         self.client.call(self.delete_request(&format!("/nodes/{id}")).if_match(revision).with_nodes_timeout()).await
     }
 

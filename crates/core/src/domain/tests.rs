@@ -246,6 +246,12 @@ fn golden_plan() -> Plan {
     Plan {
         id: PlanId::new("p-golden").unwrap(),
         supersedes: None,
+        driver: DriverKind::Cache,
+        nodes: [(
+            ShardId::new("shard-a").unwrap(),
+            vec![PlanNode { id: NodeId::new("n1").unwrap(), address: "10.0.0.1:6379".parse().unwrap() }],
+        )]
+        .into(),
         reverts: Some(PlanId::new("p-before").unwrap()),
         intent: Intent {
             goal: Goal::Balance { tolerance: Tolerance(5000) },

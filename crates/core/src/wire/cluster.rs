@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{CauseView, ClusterHealthView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp};
-use crate::domain::{Address, ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
+use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
 /// A cluster: a named slot table with its shards and nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,11 +44,6 @@ pub struct ClusterView {
     /// complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_changes: Vec<String>,
-    /// Servers, as `host:port`, that the controller must still detach from the Redis cluster. They joined it for a plan
-    /// or request that was then abandoned.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
-    pub leaving_nodes: Vec<Address>,
     /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutBrief>,

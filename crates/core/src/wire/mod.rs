@@ -49,10 +49,10 @@ pub use live_statistics::{LiveSlotView, LiveStatisticsView};
 pub use member::{
     DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
 };
-pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
+pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
 pub use node_ref::{NodeRef, ShardRef};
 pub use node_status::{LoadHistoryView, LoadSample, NodeStatusView, ServerView, ShardStatusView};
-pub use plan::{PlanDiff, PlanView, ShardCount};
+pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
 pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};

@@ -54,6 +54,11 @@ pub struct NodeView {
     /// Desired state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_state))]
     pub state: NodeState,
+    /// Whether the server is still outside the Redis cluster. It joins when a plan runs, and is not in the published
+    /// topology until then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub unjoined: bool,
     /// Shard that the node belongs to.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub shard: ShardId,
@@ -196,18 +201,20 @@ pub struct NodeResponse {
     pub notes: Vec<String>,
 }
 
-/// The result of removing a node.
+/// The result of a request to remove a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct NodeRemoved {
+pub struct NodeRemoval {
     /// Cluster generation after the request.
     pub generation: u64,
     /// Cluster epoch after the request.
     pub epoch: u64,
-    /// ID of the removed node.
+    /// ID of the node.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
-    pub removed: NodeId,
-    /// Remaining cleanup steps for the operator.
+    pub node: NodeId,
+    /// The plan that removes the node, or `null` if the node was removed at once.
+    pub plan: Option<PlanSummary>,
+    /// What happened to the open plan, if it included the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }

@@ -6,7 +6,7 @@ use super::Timestamp;
 use super::plan::{ApprovalView, CheckView, EndedView, LimitsView, SummaryView};
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Ack, Digest, PlanId, PlanState, Rollback};
+use crate::domain::{Ack, Digest, DriverKind, PlanId, PlanState, Rollback};
 
 /// A plan without its shards, moves and actions. `href` leads to the complete document.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +27,11 @@ pub struct PlanSummary {
     pub review_url: String,
     /// Number of slots that change owner.
     pub slots: u32,
+    /// Driver that executes the plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    pub driver: DriverKind,
+    /// Whether keys move with their slots. If `false`, the new owner of a slot starts without its keys.
+    pub migrates_keys: bool,
     /// Lifecycle state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
     pub state: PlanState,

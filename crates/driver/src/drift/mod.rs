@@ -38,9 +38,18 @@ pub struct ExpectedChanges {
     /// Nodes whose role a rollout action is changing, or whose recorded role changed while the nodes were being
     /// queried.
     pub roles: BTreeSet<NodeId>,
+    /// Nodes that a rollout action is joining or removing.
+    pub membership: BTreeSet<NodeId>,
 }
 
 impl ExpectedChanges {
+    /// Returns whether the item only shows that a node without slots has partly joined or left.
+    fn explains_membership(&self, drift: &Drift) -> bool {
+        matches!(drift.kind, DriftKind::UnknownNode | DriftKind::MissingNode | DriftKind::OtherNode)
+            && drift.slots.is_empty()
+            && drift.node.as_ref().is_some_and(|node| self.membership.contains(node))
+    }
+
     /// Returns whether the controller itself requested this failover.
     fn promotes(&self, failover: &Failover) -> bool {
         [&failover.from, &failover.to].into_iter().all(|node| self.roles.contains(node))
@@ -86,6 +95,7 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
     found.extend(membership(&index, expected_changes));
     found.extend(owners::disagreement(&index, expected_changes));
     found.extend(down(&index, &found));
+    found.retain(|drift| !expected_changes.explains_membership(drift));
     for drift in &mut found {
         if let Some(node) = drift.node.as_ref().filter(|_| drift.hint.contains(hints::NODE)) {
             drift.hint = drift.hint.replace(hints::NODE, &index.name(node)).into();

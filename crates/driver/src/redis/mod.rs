@@ -42,7 +42,7 @@ use self::actions::classic::{ClassicMigration, RetryState};
 use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
-use self::actions::{arrivals, roles};
+use self::actions::{arrivals, membership, roles};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls,
 };
@@ -55,7 +55,6 @@ use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_primaries, probe_primary};
 use self::throttle::ByteRateLimiter;
-use crate::nodes::{LeaseGuard, NodesError};
 use crate::{
     Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
 };
@@ -110,8 +109,17 @@ impl Redis {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
                 self.move_slots(job, find_shard(from)?, find_shard(to)?, &slots_of(ranges)).await
             }
-            // A repair does not change the slot table, so there is nothing to roll back.
-            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } if is_rollback => Ok(()),
+            // Repairs and removals are final.
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } | ActionKind::Remove { .. }
+                if is_rollback =>
+            {
+                Ok(())
+            }
+            ActionKind::Join { node, .. } if is_rollback => membership::undo_join(&self.servers, job, node).await,
+            ActionKind::Join { node, replica_of } => {
+                membership::join(&self.pool, &self.servers, job, node, replica_of.as_ref()).await
+            }
+            ActionKind::Remove { node } => membership::remove(&self.servers, job, node).await,
             ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
                 "cannot roll back a slot assignment: the previous owner no longer exists",
@@ -141,21 +149,17 @@ impl Redis {
     }
 
     async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
-        let guard = LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() };
-        let result = match repair {
-            NodeRepair::Meet => self.servers.reconnect(&guard, &job.topology, node).await,
-            NodeRepair::Forget => self.servers.forget_ghost(&guard, &job.topology, node).await,
+        let guard = membership::guard(job);
+        match repair {
+            NodeRepair::Meet => Ok(self.servers.reconnect(&guard, &job.topology, node).await?),
+            NodeRepair::Forget => Ok(self.servers.forget_ghost(&guard, &job.topology, node).await?),
             NodeRepair::Reattach => {
                 let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(node));
                 let shard =
                     shard.ok_or_else(|| DriverError::Failed(format!("the cluster has no node {node}").into()))?;
-                return roles::set_replica_of(&self.pool, job, node, shard).await;
+                roles::set_replica_of(&self.pool, job, node, shard).await
             }
-        };
-        result.map_err(|error| match error {
-            NodesError::Refused(reason) | NodesError::Denied(reason) => DriverError::Failed(reason.into()),
-            other => DriverError::Retry(other.to_string().into()),
-        })
+        }
     }
 
     /// Moves slots between two shards and confirms the move.

@@ -20,6 +20,8 @@ pub struct Facts {
     pub methods: RouteMethods,
     /// The reasons why the plan's repairs cannot run.
     pub repair_errors: Vec<String>,
+    /// The reasons why servers cannot join or leave as the plan requires.
+    pub membership_errors: Vec<String>,
     /// Slots whose most recent move was abandoned and rolled back to the source.
     pub aborted_slots: SlotSet,
 }

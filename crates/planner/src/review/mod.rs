@@ -215,6 +215,7 @@ fn emptied(review: &ReviewInput<'_>) -> Option<Check> {
 fn not_emptied(review: &ReviewInput<'_>) -> Option<Check> {
     let pins = |change: &ShardChange| change.bounds.pinned.iter().map(|range| range.count()).sum::<usize>();
     let drained = review.body.shards.iter().filter(|c| c.state == ShardState::Draining && c.after > 0);
+    let drained = drained.filter(|_| !review.body.is_removal());
     let (pinned, remaining): (Vec<_>, Vec<_>) = drained.partition(|change| change.after as usize == pins(change));
     let names = |changes: Vec<&ShardChange>| format_list(changes.iter().map(|change| change.id.as_str()));
     let pinned = (!pinned.is_empty())
@@ -322,12 +323,14 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Check> {
             _ => {}
         }
     }
+    let removed = review.body.removed_nodes().count();
     let parts = [(assigned, "assigned without a move"), (repaired, "repaired")];
     let parts: Vec<String> = parts
         .iter()
         .filter(|(slots, _)| *slots > 0)
         .map(|(slots, how)| format!("{} {how}", inflect(slots, "slot is", "slots are")))
         .chain((nodes > 0).then(|| format!("{} repaired", inflect(nodes, "node is", "nodes are"))))
+        .chain((removed > 0).then(|| format!("{} reset and removed", inflect(removed, "node is", "nodes are"))))
         .collect();
     let text = format!("{}: a rollback does not undo that", parts.join(", and "));
     (!parts.is_empty()).then(|| Check::warn(CheckName::OneWay, text))

@@ -39,9 +39,13 @@ pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &B
 
 /// Runs all preflight checks.
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
+    if body.changes_only_membership() {
+        return membership(body, facts).into_iter().collect();
+    }
     let participants = Participants::of(body, shards, facts);
     let mut findings =
         vec![reachable(&participants, shards, facts), agreement(body, shards, facts), permissions(&participants)];
+    findings.extend(membership(body, facts));
     findings.extend(writable(&participants, body, facts));
     findings.extend(less_durable(&participants, body, facts));
     findings.extend(server_settings(&participants, body, facts));
@@ -59,6 +63,18 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(unsampled(facts));
     findings.extend(abort(body));
     findings
+}
+
+/// Fails if a server cannot join or leave.
+fn membership(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let applies = body.actions.iter().any(|action| action.kind.changes_membership());
+    applies.then(|| match facts.membership_errors.as_slice() {
+        [] if body.is_removal() => {
+            Check::ok(CheckName::Membership, "no slot or replica depends on the nodes to remove")
+        }
+        [] => Check::ok(CheckName::Membership, "every new server is unused and compatible with the cluster"),
+        errors => Check::fail(CheckName::Membership, summarize(errors)),
+    })
 }
 
 /// Returns an informational check that tells the reviewer what an abort would do, if the plan moves slots.
@@ -93,6 +109,7 @@ impl<'a> Participants<'a> {
                     targets.extend(shards.keys().filter_map(|&id| Some((id, primary(id)?))));
                     continue;
                 }
+                ActionKind::Join { .. } | ActionKind::Remove { .. } => continue,
                 ActionKind::RepairSlot { owner, .. } => (None, Some(owner)),
                 ActionKind::Promote { shard, .. } | ActionKind::SetReplicaOf { shard, .. } => (None, Some(shard)),
             };
@@ -182,6 +199,14 @@ fn promotions(body: &PlanBody) -> impl Iterator<Item = (&NodeId, &NodeId)> {
     })
 }
 
+fn joining_nodes(body: &PlanBody) -> BTreeSet<&NodeId> {
+    let nodes = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Join { node, .. } => Some(node),
+        _ => None,
+    });
+    nodes.collect()
+}
+
 /// Requires an acknowledgement to promote a replica that missed writes of its lost primary.
 fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let messages = promotions(body).filter_map(|(from, to)| {
@@ -213,7 +238,8 @@ pub(super) fn summarize(messages: &[String]) -> String {
 
 /// Fails if a replica to promote is unreachable or is not replicating its running primary.
 fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
-    let messages = promotions(body).filter_map(|(from, to)| {
+    let joining = joining_nodes(body);
+    let messages = promotions(body).filter(|(_, to)| !joining.contains(to)).filter_map(|(from, to)| {
         // Skip replicas that the plan first moves from another shard.
         shards.iter().find(|shard| shard.primary == *from && shard.replicas.contains(to))?;
         let from = facts.nodes.get(from)?;

@@ -66,6 +66,7 @@ fn active<'a>(review: &ReviewInput<'a>, shard: &'a Shard) -> Vec<&'a NodeId> {
     let moved: BTreeMap<&NodeId, &ShardId> = moved.collect();
     let mut nodes: Vec<&NodeId> = shard.nodes().filter(|node| !moved.contains_key(*node)).collect();
     nodes.extend(moved.into_iter().filter(|(_, to)| **to == shard.id).map(|(node, _)| node));
+    nodes.retain(|node| review.body.removed_nodes().all(|removed| removed != *node));
     nodes.retain(|node| review.nodes.get(*node).is_none_or(|node| node.state == NodeState::Active));
     nodes
 }

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ActionKind, DriverKind, Limits, PlanBody};
+use slotkeeper_core::domain::{ActionId, ActionKind, DriverKind, Limits, PlanBody};
 
 /// The assumed maximum overhead of committing one wave of actions. Added per wave to the upper duration estimate.
 const WAVE_MS_MAX: u64 = 100;
+/// The assumed maximum duration of one wave of joins. A new primary rejects clients for up to 5 s, and a primary
+/// waits as long before it sends its data to a new replica.
+const JOIN_MS_MAX: u64 = 7_000;
 
 /// How long one server takes to send or receive data.
 struct Speed {
@@ -28,11 +31,11 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
         return Some((0, 1));
     }
     let has_estimate = |kind: &ActionKind| match kind {
-        ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => false,
+        ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => false,
         ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
         _ => true,
     };
-    if !body.actions.iter().all(|action| has_estimate(&action.kind)) {
+    if body.copied_slots() > 0 || !body.actions.iter().all(|action| has_estimate(&action.kind)) {
         return None;
     }
     // In a cache cluster, `AssignSlots` actions complete as soon as the rollout starts, so they add no time.
@@ -46,7 +49,10 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));
     let by_speed = |speed| migration_seconds(body, speed).filter(|_| driver.capabilities().counts_bytes);
     let shortest = by_slots.max(by_bytes).max(by_speed(&FAST))?;
-    let more_ms = limits.overlap_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
+    let joins =
+        |wave: &&Vec<ActionId>| wave.iter().any(|id| body.action(*id).is_some_and(|a| a.kind.changes_membership()));
+    let join_ms = JOIN_MS_MAX * body.waves.iter().take_while(joins).count() as u64;
+    let more_ms = limits.overlap_ms + join_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
     Some((shortest, shortest.max(by_speed(&SLOW).unwrap_or(0)) + more_ms.div_ceil(1000)))
 }
 

@@ -26,6 +26,8 @@ fn plan_of(cluster: &Cluster, body: PlanBody) -> Plan {
     Plan {
         id: PlanId::new("p-1").unwrap(),
         supersedes: None,
+        driver: slotkeeper_core::domain::DriverKind::Redis,
+        nodes: std::collections::BTreeMap::new(),
         reverts: None,
         intent: Intent {
             goal: BALANCE,

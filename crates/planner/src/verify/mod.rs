@@ -97,8 +97,8 @@ pub fn check_revert(
     violations.into_result()
 }
 
-/// Verifies a plan from [`repair`](super::repair). It may contain only repairs, at most one per slot, and must
-/// preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
+/// Verifies a plan from [`repair`](super::repair). It may contain only node removals and repairs, at most one per
+/// slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
 ///
 /// # Errors
 /// Returns one message per violation.
@@ -123,6 +123,12 @@ pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Resu
                 };
                 if !is_valid {
                     violations.add(format_args!("{}: cannot {} node {node} in its role", action.id, repair.as_str()));
+                }
+            }
+            ActionKind::Remove { node } => {
+                let shard = input.shards.iter().find(|shard| shard.nodes().any(|id| id == node));
+                if shard.is_none_or(|shard| shard.primary == *node && input.table.count_of(&shard.id) > 0) {
+                    violations.add(format_args!("{}: node {node} is unknown or serves slots", action.id));
                 }
             }
             _ => violations.add(format_args!("{} is not a repair", action.id)),

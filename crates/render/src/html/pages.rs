@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use askama::Template;
+use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::domain::{Ack, CauseCode, Permission};
 use slotkeeper_core::wire::{
     AuditView, CauseView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount, Timestamp, TokenCreated,
@@ -13,6 +14,7 @@ use super::form::{Button, Buttons};
 use super::hint::hint;
 use super::text::{Number, ToHtml, Words};
 use super::{Form, Review, Shards};
+use crate::short_ids::ShortIds;
 
 /// The rendered content of a page.
 pub struct Page {
@@ -112,15 +114,30 @@ impl NewPlan<'_> {
 #[template(path = "diff.html")]
 pub struct Diff<'a> {
     pub diff: PlanDiff,
-    pub shards: Shards<'a>,
+    /// The names that each plan recorded.
+    pub first: Shards<'a>,
+    pub second: Shards<'a>,
 }
 
 impl Diff<'_> {
+    /// Returns the names of the second plan, unless only the first has the shard.
+    fn names(&self, shard: &ShardId) -> &Shards<'_> {
+        if self.second.contains(shard) { &self.second } else { &self.first }
+    }
+
+    /// Abbreviates the Redis IDs and hashes in a field's name or value.
+    fn shorten(text: &str) -> String {
+        ShortIds::within([text]).shorten(text)
+    }
+
     /// Returns each shard's slot count under the two compared plans, starting with the shard that differs most.
     fn counts(&self) -> Vec<&ShardCount> {
         let mut counts: Vec<_> = self.diff.shards.iter().collect();
         counts.sort_by_cached_key(|count| {
-            (Reverse(count.first.unwrap_or(0).abs_diff(count.second.unwrap_or(0))), self.shards.order(&count.shard))
+            (
+                Reverse(count.first.unwrap_or(0).abs_diff(count.second.unwrap_or(0))),
+                self.names(&count.shard).order(&count.shard),
+            )
         });
         counts
     }

@@ -15,7 +15,7 @@ use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
 use super::text::{Markup, Number, ToHtml, Words, escape};
 use super::{Form, Shards, plan_title, review_path};
-use crate::format::{duration, span};
+use crate::format::{describe_keys, duration, span};
 
 /// The signed-in user who views a stored plan.
 #[derive(Clone, Copy)]
@@ -78,7 +78,13 @@ impl<'a> Review<'a> {
     #[must_use]
     pub fn title(&self) -> String {
         let PlanView { intent, reverts, actions, .. } = self.plan;
-        plan_title(intent, reverts.as_ref(), actions, |id| self.shards.name(id).to_owned())
+        plan_title(
+            intent,
+            reverts.as_ref(),
+            actions,
+            |id| self.shards.name(id).to_owned(),
+            |id| self.shards.node_name(id).to_owned(),
+        )
     }
 
     /// Returns each slot's owner for the slot map. A slot that the plan moves belongs to its target shard if
@@ -180,10 +186,14 @@ impl<'a> Review<'a> {
             _ if self.plan.state.is_final() => ("Closed", "The plan has ended"),
             Rollback::Full => ("Possible", "Until the rollout ends"),
             Rollback::StaleCache => ("Possible", "May expose stale cache values"),
-            Rollback::Partial => ("Partial", "Assignments and repairs are final"),
-            Rollback::Ineffective => ("Not possible", "Assignments and repairs are final"),
+            Rollback::Partial => ("Partial", "Assignments, repairs and removals are final"),
+            Rollback::Ineffective => ("Not possible", "Assignments, repairs and removals are final"),
             Rollback::Refused => ("Not possible", "The slots cannot move back"),
         }
+    }
+
+    fn keys(&self) -> String {
+        describe_keys(self.plan.driver).sentence()
     }
 
     fn eta(&self) -> String {
@@ -251,7 +261,9 @@ impl<'a> Review<'a> {
 
     const fn guidance(&self) -> &'static str {
         match self.plan.state {
-            PlanState::Proposed => "An approval applies to this exact plan. No slot moves until an operator starts it.",
+            PlanState::Proposed => {
+                "An approval applies to this exact plan. No server changes until an operator starts it."
+            }
             PlanState::Approved => "The plan is approved. An operator can start the rollout.",
             PlanState::Running => "The rollout has started.",
             PlanState::Superseded => "A newer plan has replaced this one and needs its own review.",

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ShardId, ShardState, Topology};
+use slotkeeper_core::domain::{NodeId, ShardId, ShardState, Topology};
 use slotkeeper_core::wire::PlanView;
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
 
@@ -81,6 +81,15 @@ impl<'a> Shards<'a> {
     /// Returns the primary's `host:port`, or the shard ID if the address is unknown.
     pub(super) fn name<'b>(&'b self, id: &'b ShardId) -> &'b str {
         address(&self.primaries, id.as_str())
+    }
+
+    /// Returns the node's `host:port`, or its ID if the address is unknown.
+    pub(super) fn node_name<'b>(&'b self, id: &'b NodeId) -> &'b str {
+        address(&self.nodes, id.as_str())
+    }
+
+    pub(super) fn contains(&self, id: &ShardId) -> bool {
+        self.classes.contains_key(id.as_str())
     }
 
     /// Returns a sort key that puts `10.0.0.9` before `10.0.0.10`, by padding each number.
@@ -174,8 +183,13 @@ impl<'a> Shards<'a> {
     }
 
     pub(super) fn action(&self, action: &ActionView) -> String {
-        let node = |id: &slotkeeper_core::domain::NodeId| address(&self.nodes, id.as_str()).to_owned();
+        let node = |id: &NodeId| self.node_name(id).to_owned();
         match &action.kind {
+            ActionKindView::Join { node: id, replica_of: None } => format!("Join {} to the cluster", node(id)),
+            ActionKindView::Join { node: id, replica_of: Some(shard) } => {
+                format!("Join {} as a replica of {}, which copies its data", node(id), self.name(shard))
+            }
+            ActionKindView::Remove { node: id } => format!("Reset {} and remove it from the cluster", node(id)),
             ActionKindView::MoveSlots { from, to, ranges } => {
                 let slots: usize = ranges.iter().map(|range| range.count()).sum();
                 format!("Move {} from {} to {}", slots.counted("slot"), self.name(from), self.name(to))

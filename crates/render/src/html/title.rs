@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{PlanId, ShardId};
+use slotkeeper_core::domain::{NodeId, PlanId, ShardId};
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView, GoalView, IntentView};
 
 use super::text::{Number, Words};
+use crate::format::membership_changes;
 
 /// Describes a plan in one sentence. `actions` may leave out those that move or assign slots.
 pub fn plan_title(
@@ -13,6 +14,7 @@ pub fn plan_title(
     reverts: Option<&PlanId>,
     actions: &[ActionView],
     name: impl Fn(&ShardId) -> String,
+    node_name: impl Fn(&NodeId) -> String,
 ) -> String {
     let mut parts: Vec<_> = reverts.iter().map(|plan| format!("revert {plan}")).collect();
     let groups: [(&str, Vec<&ShardId>); 3] = [
@@ -25,6 +27,13 @@ pub fn plan_title(
             [] => {}
             [id] => parts.push(format!("{verb} {}", name(id))),
             _ => parts.push(format!("{verb} {}", ids.len().counted("shard"))),
+        }
+    }
+    for (verb, noun, nodes) in membership_changes(intent, actions) {
+        match nodes.as_slice() {
+            [] => {}
+            [node] => parts.push(format!("{verb} {noun} {}", node_name(node))),
+            _ => parts.push(format!("{verb} {}", nodes.len().counted(noun))),
         }
     }
     let mut others = BTreeMap::<_, usize>::new();

@@ -122,6 +122,9 @@ impl Screen<'_> {
                 let _ = writeln!(text, "{label} {id}");
             }
         }
+        if let Some(old) = plan.supersedes.as_ref().filter(|_| self.stored && self.file.is_none()) {
+            let _ = writeln!(text, "  to compare: slotkeeper{} plan diff {old} {}", self.global_flags, plan.id);
+        }
         for change in freshness.changes.iter().filter(|_| !freshness.fresh) {
             let message = format!("changed since: {}", escape(change));
             let _ = writeln!(text, "  {}", wrap(&message, WIDTH - 4).join("\n    "));

@@ -13,7 +13,9 @@ use slotkeeper_core::wire::timestamp::Timestamp;
 
 use super::labels::Labels;
 use super::{Screen, WIDTH, fit};
-use crate::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span, used_memory};
+use crate::format::{
+    describe_keys, duration, first_ranges, iec, join_ranges, membership_changes, percent, si, signed, span, used_memory,
+};
 use crate::short_ids::ShortIds;
 use crate::text::{Style, escape, plural};
 
@@ -53,6 +55,8 @@ impl Screen<'_> {
             summary.ranges_after,
             summary.lower_bound,
         );
+        let keys = format!("{} (driver {})", describe_keys(self.plan.driver), self.plan.driver.as_str());
+        let _ = writeln!(text, "  {}", if self.plan.migrates_keys { keys } else { self.paint(Style::Warn, &keys) });
         if summary.assigned > 0 {
             let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);
         }
@@ -258,6 +262,12 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
         ActionKindView::MoveSlots { .. } | ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } => {
             return None;
         }
+        // The address is what a reviewer approves here, so it is never left out.
+        ActionKindView::Join { node, replica_of: None } => format!("join {}", labels.node(node, usize::MAX)),
+        ActionKindView::Join { node, replica_of: Some(shard) } => {
+            format!("join {} as a replica of {}", labels.node(node, usize::MAX), labels.shard(shard, max_width))
+        }
+        ActionKindView::Remove { node } => format!("reset and remove {}", labels.node(node, usize::MAX)),
         ActionKindView::Promote { shard, from, to } => {
             let from = labels.node(from, max_width);
             let to = labels.node(to, max_width);
@@ -294,15 +304,10 @@ fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String
 }
 
 /// Returns whether `plan create --revert` has at least one action to undo. Unlike a rollback, a revert skips
-/// `AssignSlots` with every driver. It also skips repairs.
+/// joins, and skips `AssignSlots` with every driver.
 fn can_be_reverted(plan: &PlanView) -> bool {
-    let is_final = |kind: &ActionKindView| {
-        matches!(
-            kind,
-            ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } | ActionKindView::RepairNode { .. }
-        )
-    };
-    plan.actions.iter().any(|action| !is_final(&action.kind))
+    use ActionKindView::{MoveSlots, Promote, SetReplicaOf};
+    plan.actions.iter().any(|action| matches!(action.kind, MoveSlots { .. } | Promote { .. } | SetReplicaOf { .. }))
 }
 
 pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
@@ -329,6 +334,11 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     for (verb, ids) in groups {
         if !ids.is_empty() {
             words.push(format!("{verb} {}", list(ids.iter().map(String::as_str).collect())));
+        }
+    }
+    for (verb, noun, nodes) in membership_changes(&plan.intent, &plan.actions) {
+        if !nodes.is_empty() {
+            words.push(format!("{verb} {}", plural(nodes.len() as u64, noun)));
         }
     }
     let promoted = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::Promote { .. })).count();

@@ -186,9 +186,6 @@ impl Controller {
             migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
         }
         migration::probe_repairs(inspector.nodes(), &after, &observations.repairs, &mut observations.facts).await;
-        // Do not report the nodes that this request adds as missing: in a dry run, they have not joined the cluster.
-        let is_new = |fact: &Drift| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
-        observations.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode || !is_new(fact));
         Some(observations)
     }
 }
@@ -207,17 +204,28 @@ async fn collect_observations(
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Query the nodes' state and sample the keys concurrently, because each may wait for unreachable nodes.
     let ((survey, drift), sample) = join(survey(inspector, &topology, &expected_changes), sampled).await;
+    let unjoined = survey_unjoined(inspector, cluster).await;
     let cluster = cluster.clone();
     let (nodes, repairs, node_repairs) = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);
         let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
         let node_repairs = if repairs { drift::node_repairs(&topology, &survey) } else { BTreeSet::new() };
         let repairs = if repairs { drift::repairs(&topology, &survey, &expected_changes) } else { BTreeMap::new() };
-        (survey.nodes.iter().map(facts).collect(), repairs, node_repairs)
+        (survey.nodes.iter().chain(&unjoined).map(facts).collect(), repairs, node_repairs)
     })
     .await;
     let big_key_bytes = inspector.nodes().big_key_bytes();
     Observations { facts: Facts { nodes, drift, sample, big_key_bytes, ..Facts::default() }, repairs, node_repairs }
+}
+
+/// Queries the new servers that the next plan joins.
+async fn survey_unjoined(inspector: &NodeInspector, cluster: &Cluster) -> BTreeMap<NodeId, NodeSurvey> {
+    if cluster.unjoined.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut nodes = inspector.nodes().survey(&cluster.planned_topology(), Depth::Full).await.nodes;
+    nodes.retain(|node, _| !cluster.has_joined(node) && draft::will_join(cluster, node));
+    nodes
 }
 
 /// Queries all nodes and returns their replies and the drift found. Retries for up to [`GOSSIP_TIMEOUT`] while any of
@@ -261,7 +269,13 @@ fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
         busy: busy(cluster),
         removed: cluster.removed.iter().cloned().collect(),
         roles: in_flight(cluster).flat_map(|action| action.kind.nodes()).cloned().collect(),
+        membership: changing_members(cluster).cloned().collect(),
     }
+}
+
+/// Returns the nodes that are joining or leaving now.
+fn changing_members(cluster: &Cluster) -> impl Iterator<Item = &NodeId> {
+    in_flight(cluster).filter(|action| action.kind.changes_membership()).flat_map(|action| action.kind.nodes())
 }
 
 /// Like [`expected_changes`], but also tolerates the slot owners and node roles that changed between `before` and
@@ -276,6 +290,7 @@ pub(in crate::controller) fn expected_changes_between(before: &Cluster, after: &
         expected_changes.busy.entry(slot).or_default().extend(owners);
     }
     expected_changes.roles.extend(in_flight(before).flat_map(|action| action.kind.nodes()).cloned());
+    expected_changes.membership.extend(changing_members(before).cloned());
     let previous = node_roles(before);
     let changed = node_roles(after)
         .into_iter()

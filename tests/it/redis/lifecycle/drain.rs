@@ -47,7 +47,7 @@ async fn drain_promotes_replica_without_moving_slots() {
     fixture.cluster.assert_clean();
 
     // The old primary now owns no slots and can be removed.
-    member.cli_ok(&["node", "remove", &primary, "--reason", "it is empty", "--yes"]);
+    fixture.apply(&["node", "remove", &primary, "--reason", "it is empty", "--yes"]).await;
     let gone = member.get(&format!("{CLUSTER}/nodes/{primary}")).await;
     assert_eq!(gone.status, 404);
     until("the node is forgotten", || {

@@ -2,19 +2,20 @@
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::CLUSTER;
+use crate::e2e::cli_json;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::event_stream::EventStream;
 use crate::support::harness::{Group, GroupConfig, Member, eventually};
 
-/// How long the leader is paused. This exceeds the time that it spends trying to forward a request to a new leader.
-const PAUSE: Duration = Duration::from_secs(3);
+/// A `CLUSTER MEET` would take effect within this time.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
 /// Starts three controllers and imports the cluster. Each waits once at the failpoint until its hold file is removed.
 async fn group(dir: &Path, cluster: &Cluster, failpoint: Option<&str>) -> Group {
@@ -26,6 +27,7 @@ async fn group(dir: &Path, cluster: &Cluster, failpoint: Option<&str>) -> Group 
     let group = Group::start_with(dir, &[0, 1, 2], &setting).await;
     let seed = cluster.servers[0].address().to_string();
     group.members[0].post(&format!("{CLUSTER}/import"), json!({"seed": seed})).await.expect(200);
+    group.members[0].cli_ok(&["cluster", "configure", "--approvals", "0"]);
     group
 }
 
@@ -39,17 +41,16 @@ async fn release(dir: &Path) -> Infallible {
     }
 }
 
-async fn post(member: &Member, cluster: &Cluster, server: usize) -> u16 {
-    // Do not retry: the next leader would also wait at the failpoint.
-    let body = Some(node_spec(cluster, server));
-    member.request(reqwest::Method::POST, &format!("{CLUSTER}/nodes"), body).await.unwrap().status.as_u16()
+/// Runs a command that proposes a plan, and starts the plan. Returns the path of its rollout.
+async fn start(member: &Member, command: &[&str]) -> String {
+    let path = format!("{CLUSTER}/plans/{}/rollout", cli_json(member, command)["plan"]["id"].as_str().unwrap());
+    member.post(&path, json!({})).await.expect(201);
+    path
 }
 
-async fn remove(member: &Member, id: &str) -> u16 {
-    let path = format!("{CLUSTER}/nodes/{id}");
-    let etag = member.get(&path).await.headers["etag"].to_str().unwrap().to_owned();
-    let removed = member.request_with(reqwest::Method::DELETE, &path, None, &[("if-match", &etag)]).await;
-    removed.unwrap().status.as_u16()
+async fn wait_for_success(member: &Member, rollout: &str) {
+    let state = || async { member.get(rollout).await.body["state"].clone() };
+    eventually("the rollout succeeds", || async { (state().await == "succeeded").then_some(()) }).await;
 }
 
 fn hold_file(dir: &Path, member: &str) -> PathBuf {
@@ -60,22 +61,17 @@ fn knows(server: &Server, id: &str) -> bool {
     server.query(&["CLUSTER", "NODES"]).text().contains(id)
 }
 
-fn node_spec(cluster: &Cluster, server: usize) -> Value {
-    json!({"host": "127.0.0.1", "port": cluster.servers[server].port, "propose": false})
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn follower_forwards_node_changes_to_leader() {
+async fn follower_checks_and_proposes_node_changes() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, 0, &Options::default());
     let group = group(dir.path(), &cluster, None).await;
     let leader = group.leader().await;
     let follower = &group.members[(leader + 1) % 3];
     let server = cluster.add_server();
-    let id = cluster.servers[server].id();
-    follower.post(&format!("{CLUSTER}/nodes"), node_spec(&cluster, server)).await.expect(201);
+    let (id, address) = (cluster.servers[server].id(), cluster.servers[server].address().to_string());
+    wait_for_success(follower, &start(follower, &["node", "add", &address, "--weight", "0"]).await).await;
     assert!(cluster.servers.iter().all(|server| knows(server, &id)));
-    // The follower relays the leader's errors.
     let owner = cluster.servers[0].id();
     let refused = follower.cli(&["node", "remove", &owner, "--yes"]);
     assert_eq!(refused.status.code(), Some(3), "{refused:?}");
@@ -85,7 +81,7 @@ async fn follower_forwards_node_changes_to_leader() {
     assert!(output.contains("could not forget") && !refused.status.success(), "{output}");
     cluster.servers[1].restart();
     cluster.wait_for_agreement();
-    follower.cli_ok(&["node", "remove", &id, "--yes"]);
+    wait_for_success(follower, &start(follower, &["node", "remove", &id, "--yes"]).await).await;
     assert!(cluster.servers[..3].iter().all(|server| !knows(server, &id)));
 }
 
@@ -96,53 +92,34 @@ async fn deposed_leader_sends_no_meet_or_forget() {
         let mut cluster = Cluster::start(dir.path(), 3, 0, &Options::default());
         let group = group(dir.path(), &cluster, Some(failpoint)).await;
         let server = cluster.add_server();
-        let id = cluster.servers[server].id();
+        let (id, address) = (cluster.servers[server].id(), cluster.servers[server].address().to_string());
+        let mut rollout = start(&group.members[0], &["node", "add", &address, "--weight", "0"]).await;
         if failpoint == "before-forget" {
-            group.members[0].post(&format!("{CLUSTER}/nodes"), node_spec(&cluster, server)).await.expect(201);
+            wait_for_success(&group.members[0], &rollout).await;
+            rollout = start(&group.members[0], &["node", "remove", &id, "--yes"]).await;
         }
         let leader = group.leader().await;
         let old = &group.members[leader];
-        let file = hold_file(dir.path(), &(leader + 1).to_string());
-        let request = async {
-            if failpoint == "before-meet" { post(old, &cluster, server).await } else { remove(old, &id).await }
-        };
-        let depose = async {
-            eventually("the leader reaches the failpoint", || async { file.exists().then_some(()) }).await;
-            old.signal("STOP");
-            let stopped = Instant::now();
-            let others = [(leader + 1) % 3, (leader + 2) % 3];
-            eventually("a new leader is elected", || async {
-                for other in others {
-                    let status = group.members[other].get("/v1/status").await.body;
-                    if status["role"] == "leader" {
-                        return Some(());
-                    }
-                }
-                None
-            })
-            .await;
-            sleep(PAUSE.saturating_sub(stopped.elapsed())).await;
-            // Release the failpoint first so that the old leader continues as soon as it resumes.
-            std::fs::remove_file(&file).unwrap();
-            old.signal("CONT");
-        };
-        let (status, ()) = tokio::join!(request, depose);
-        assert!([409, 503].contains(&status), "{failpoint}: {status}");
+        let is_held = |member: usize| hold_file(dir.path(), &(member + 1).to_string()).exists();
+        eventually("the leader reaches the failpoint", || async { is_held(leader).then_some(()) }).await;
+        old.signal("STOP");
+        let is_resumed = || is_held((leader + 1) % 3) || is_held((leader + 2) % 3);
+        eventually("a new leader reaches the failpoint", || async { is_resumed().then_some(()) }).await;
+        // Release the failpoint first so that the old leader continues as soon as it resumes.
+        std::fs::remove_file(hold_file(dir.path(), &(leader + 1).to_string())).unwrap();
+        old.signal("CONT");
+        let role = || async { old.get("/v1/status").await.body["role"].clone() };
+        eventually("the old leader steps down", || async { (role().await == "follower").then_some(()) }).await;
+        sleep(HANDSHAKE_TIME).await;
         // The old leader sent neither `CLUSTER MEET` nor `CLUSTER FORGET`.
         for server in &cluster.servers[..3] {
             assert_eq!(knows(server, &id), failpoint == "before-forget", "{failpoint}: {}", server.address());
         }
-        // The new leader completes the operation.
-        let next = group.leader().await;
-        let next = &group.members[next];
-        let retry = async {
-            if failpoint == "before-meet" { post(next, &cluster, server).await } else { remove(next, &id).await }
-        };
-        let status = tokio::select! {
-            status = retry => status,
+        // The new leader completes the action.
+        tokio::select! {
+            () = wait_for_success(old, &rollout) => {}
             never = release(dir.path()) => match never {},
-        };
-        assert!([200, 201].contains(&status), "{failpoint}: {status}");
+        }
         for server in &cluster.servers[..3] {
             assert_eq!(knows(server, &id), failpoint == "before-meet", "{failpoint}: {}", server.address());
         }

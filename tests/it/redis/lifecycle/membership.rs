@@ -6,13 +6,14 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use slotkeeper_test_support::{Flavor, test_on, until};
 
-use super::{CLUSTER, Fixture, controller};
+use super::{CLUSTER, Fixture, check, controller};
+use crate::e2e::{approve_and_execute, cli_json};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
-/// Removes a node by its id.
-async fn remove(fixture: &Fixture, id: &str) -> crate::support::harness::Response {
+/// Requests the removal of a node by its id.
+async fn request_removal(fixture: &Fixture, id: &str) -> crate::support::harness::Response {
     let path = format!("{CLUSTER}/nodes/{id}");
     let found = fixture.member.get(&path).await;
     let etag = found.headers["etag"].to_str().unwrap().to_owned();
@@ -29,15 +30,14 @@ async fn primary_and_replica_can_be_added_and_removed() {
     let mut fixture = Fixture::new(dir.path(), 3, 0).await;
     let shard = fixture.cluster.servers[0].id();
     let primary = fixture.cluster.add_server();
-    let output = fixture.member.cli_ok(&["node", "add", &fixture.cluster.servers[primary].address().to_string()]);
     let id = fixture.cluster.servers[primary].id();
-    assert!(output.contains("4096 slots move"), "{output}");
+    fixture.join(&fixture.cluster.servers[primary]).await;
     let node = fixture.member.get(&format!("{CLUSTER}/nodes/{id}")).await.expect(200);
     assert_eq!(node["shard"], id, "the shard is named after the node id: {node}");
     for server in &fixture.cluster.servers {
         assert!(knows(server, &id), "{}", server.address());
     }
-    // A new primary reports the cluster as down for a few seconds. `node add` must wait, or preflight would fail.
+    // A new primary reports the cluster as down for a few seconds. The join must wait, or a move would fail.
     let info = fixture.cluster.servers[primary].query(&["CLUSTER", "INFO"]).text();
     assert!(info.contains("cluster_state:ok"), "{info}");
     let replica = fixture.cluster.add_server();
@@ -49,6 +49,13 @@ async fn primary_and_replica_can_be_added_and_removed() {
     let response: Value = serde_json::from_str(&response).unwrap();
     let new_replica = fixture.cluster.servers[replica].id();
     assert_eq!((&response["node"]["id"], &response["shard"]), (&json!(new_replica), &json!(shard)));
+    assert_eq!(response["node"]["unjoined"], true);
+    let plan = cli_json(&fixture.member, &["plan", "show", response["plan"]["id"].as_str().unwrap()]);
+    assert_eq!(plan["actions"], json!([{"id": "a-1", "kind": "join", "node": new_replica, "replica_of": shard}]));
+    fixture.verify_plan(dir.path(), &plan).await;
+    fixture.execute(&plan).await;
+    let info = fixture.cluster.servers[replica].query(&["INFO", "replication"]).text();
+    assert!(info.contains("master_link_status:up"), "{info}");
     for server in &fixture.cluster.servers {
         let text = server.query(&["CLUSTER", "NODES"]).text();
         let line = text.lines().find(|line| line.starts_with(&new_replica)).unwrap();
@@ -58,19 +65,24 @@ async fn primary_and_replica_can_be_added_and_removed() {
     let twice = fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(409);
     assert_eq!(twice["code"], "already-exists", "{twice}");
 
-    let removed = remove(&fixture, &new_replica).await.expect(200);
-    assert_eq!(removed["removed"], new_replica);
+    let removal = request_removal(&fixture, &new_replica).await.expect(202);
+    let repeated = request_removal(&fixture, &new_replica).await.expect(202);
+    assert_eq!(repeated["plan"]["id"], removal["plan"]["id"], "the open plan keeps its approvals");
+    let plan = cli_json(&fixture.member, &["plan", "show", removal["plan"]["id"].as_str().unwrap()]);
+    assert_eq!(plan["actions"], json!([{"id": "a-1", "kind": "remove", "node": new_replica}]));
+    assert_eq!(check(&plan, "single-node-shard")["level"], "warn");
+    fixture.verify_plan(dir.path(), &plan).await;
+    fixture.execute(&plan).await;
     // Removing the target of an open slot would make the migrated keys unreachable.
     let (old, new) = (&fixture.cluster.servers[0], &fixture.cluster.servers[primary]);
     new.query(&["CLUSTER", "SETSLOT", "5", "IMPORTING", &shard]);
     old.query(&["CLUSTER", "SETSLOT", "5", "MIGRATING", &id]);
     for half_open in [new, old] {
-        let open = remove(&fixture, &id).await.expect(409);
+        let open = request_removal(&fixture, &id).await.expect(409);
         assert!(open["detail"].as_str().unwrap().contains("slot 5 is open"), "{open}");
         half_open.query(&["CLUSTER", "SETSLOT", "5", "STABLE"]);
     }
-    let removed = remove(&fixture, &id).await.expect(200);
-    assert_eq!(removed["removed"], id);
+    fixture.remove(&id).await;
     for server in &fixture.cluster.servers[..3] {
         assert!(!knows(server, &id) && !knows(server, &new_replica), "{}", server.address());
     }
@@ -78,7 +90,7 @@ async fn primary_and_replica_can_be_added_and_removed() {
         assert_eq!(server.query(&["CLUSTER", "NODES"]).text().lines().count(), 1, "the server was reset");
     }
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
-    let owner = remove(&fixture, &shard).await.expect(409);
+    let owner = request_removal(&fixture, &shard).await.expect(409);
     assert!(owner["detail"].as_str().unwrap().contains("5462 slots"), "{owner}");
     assert!(knows(&fixture.cluster.servers[1], &shard), "a refused removal must not send FORGET");
 
@@ -97,7 +109,7 @@ async fn primary_and_replica_can_be_added_and_removed() {
         drift.iter().any(|item| item["kind"] == "unknown-node" && item["node"] == new.as_str()).then_some(())
     })
     .await;
-    fixture.member.cli_ok(&["node", "add", &rejoined.address().to_string(), "--no-propose"]);
+    fixture.join(rejoined).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
 }
 
@@ -116,11 +128,9 @@ async fn removed_server_can_rejoin_immediately(flavor: Flavor) {
     let mut fixture = Fixture { member: controller(dir.path(), "").await, cluster };
     fixture.import(0).await;
     let added = fixture.cluster.add_server();
-    let address = fixture.cluster.servers[added].address().to_string();
-    let add = ["node", "add", &address, "--no-propose"];
-    fixture.member.cli_ok(&add);
-    remove(&fixture, &fixture.cluster.servers[added].id()).await.expect(200);
-    fixture.member.cli_ok(&add);
+    fixture.join(&fixture.cluster.servers[added]).await;
+    fixture.remove(&fixture.cluster.servers[added].id()).await;
+    fixture.join(&fixture.cluster.servers[added]).await;
     // Each server pings one other node per second.
     let later = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(3);
     let later_ms = u64::try_from(later.as_millis()).unwrap();
@@ -172,14 +182,15 @@ async fn unsuitable_server_is_rejected_before_meet() {
     let body = json!({"add": [{"host": "127.0.0.1", "port": other.port}]});
     let plan = fixture.member.post(&format!("{CLUSTER}/plans"), body).await.expect(201);
     assert_eq!(plan["plan"]["summary"]["slots"], 4096);
-    assert_eq!(fixture.cluster.view(0).len(), 4, "a plan that adds a node makes it a member");
+    fixture.execute(&plan["plan"]).await;
+    assert_eq!(fixture.cluster.view(0).len(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn interrupted_add_and_remove_can_be_retried() {
+async fn partly_joined_and_partly_forgotten_servers_are_completed() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(dir.path(), 3, 0).await;
-    // Simulate an attempt that joined a replica but stopped before recording it.
+    // Another tool has joined a replica.
     let added = fixture.cluster.add_server();
     fixture.cluster.meet_last();
     let (shard, id) = (fixture.cluster.servers[1].id(), fixture.cluster.servers[added].id());
@@ -188,35 +199,33 @@ async fn interrupted_add_and_remove_can_be_retried() {
     assert_eq!(drift[0]["node"], id);
     let port = fixture.cluster.servers[added].port;
     let body = json!({"host": "127.0.0.1", "port": port, "replica_of": shard});
-    fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(201);
+    fixture.execute(&fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(201)["plan"]).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
     // Simulate an interrupted removal of a dead node: one server has already forgotten it.
     fixture.cluster.servers[added].kill_9();
     fixture.cluster.servers[0].query(&["CLUSTER", "FORGET", &id]);
-    let removed = remove(&fixture, &id).await.expect(200);
-    assert!(removed["notes"][0].as_str().unwrap().contains("was not reset"), "{removed}");
+    let removed = fixture.remove(&id).await;
+    assert!(removed["warnings"].to_string().contains("was not reset"), "{removed}");
     for server in &fixture.cluster.servers[..3] {
         assert!(!knows(server, &id), "{}", server.address());
     }
     // Removal is refused while a server is down, because that server would later reintroduce the node.
     let other = fixture.cluster.add_server();
-    let address = fixture.cluster.servers[other].address();
-    let body = json!({"host": "127.0.0.1", "port": address.port(), "propose": false});
-    fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(201);
+    fixture.join(&fixture.cluster.servers[other]).await;
     let id = fixture.cluster.servers[other].id();
     fixture.cluster.servers[2].kill_9();
-    let refused = remove(&fixture, &id).await.expect(409);
+    let refused = request_removal(&fixture, &id).await.expect(409);
     let dead = fixture.cluster.servers[2].address().to_string();
     assert!(refused["detail"].as_str().unwrap().contains(&format!("{dead} could not forget")), "{refused}");
     assert!(knows(&fixture.cluster.servers[0], &id));
     fixture.cluster.servers[2].restart();
     fixture.cluster.wait_for_agreement();
-    remove(&fixture, &id).await.expect(200);
+    fixture.remove(&id).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plan_adds_servers_joined_by_an_interrupted_attempt() {
+async fn plan_adds_servers_that_have_already_met_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(dir.path(), 3, 0).await;
     let mut add = Vec::new();
@@ -228,6 +237,7 @@ async fn plan_adds_servers_joined_by_an_interrupted_attempt() {
     fixture.wait_for_drift(&["unknown-node", "unknown-node"]).await;
     let plan = fixture.propose(json!({"add": add})).await;
     assert_eq!(plan["intent"]["add"].as_array().unwrap().len(), 2, "{}", plan["intent"]);
+    fixture.execute(&plan).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
 }
 
@@ -239,7 +249,7 @@ async fn server_joins_while_a_replica_is_down() {
     fixture.cluster.servers[3].kill_9();
     let new = fixture.cluster.add_server();
     let address = fixture.cluster.servers[new].address().to_string();
-    fixture.member.cli_ok(&["node", "add", &address, "--no-propose"]);
+    fixture.join(&fixture.cluster.servers[new]).await;
     // Gossip informs the new server of the dead replica, but not of its primary.
     eventually("the new server marks the replica as failed", || async {
         let text = fixture.cluster.servers[new].query(&["CLUSTER", "NODES"]).text();
@@ -279,13 +289,13 @@ async fn add_ignores_foreign_server_at_replica_address() {
         if knows(foreign, &foreign_peer_id) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let new = fixture.cluster.add_server();
-    fixture.member.cli_ok(&["node", "add", &fixture.cluster.servers[new].address().to_string(), "--no-propose"]);
+    fixture.join(&fixture.cluster.servers[new]).await;
     let id = fixture.cluster.servers[new].id();
     assert!(knows(&fixture.cluster.servers[0], &id));
     let text = fixture.cluster.servers[new].query(&["CLUSTER", "NODES"]).text();
     assert!(!text.contains(&foreign_peer_id) && !knows(&foreign_peer, &id), "{text}");
     // The foreign server cannot forget the node on behalf of the dead replica, which could still reintroduce it.
-    let refused = remove(&fixture, &id).await.expect(409);
+    let refused = request_removal(&fixture, &id).await.expect(409);
     assert!(refused["detail"].as_str().unwrap().contains("another node is at that address"), "{refused}");
     assert!(knows(&fixture.cluster.servers[0], &id));
 }
@@ -311,15 +321,15 @@ async fn replica_moved_to_another_cluster_is_left_untouched() {
     });
     let moved = fixture.cluster.servers.len() - 1;
     let new = fixture.cluster.add_server();
-    fixture.member.cli_ok(&["node", "add", &fixture.cluster.servers[new].address().to_string(), "--no-propose"]);
+    fixture.join(&fixture.cluster.servers[new]).await;
     let id = fixture.cluster.servers[new].id();
     assert!(knows(&fixture.cluster.servers[0], &id));
     for server in [&other, &fixture.cluster.servers[moved]] {
         assert!(!knows(server, &id), "{}", server.address());
     }
     assert!(!knows(&fixture.cluster.servers[new], &moved_id));
-    let removed = remove(&fixture, &moved_id).await.expect(200);
-    assert!(removed["notes"][0].as_str().unwrap().contains("left unchanged"), "{removed}");
+    let removed = fixture.remove(&moved_id).await;
+    assert!(removed["warnings"].to_string().contains("left unchanged"), "{removed}");
     assert!(knows(&fixture.cluster.servers[moved], &other_id), "the server must not be reset");
 }
 
@@ -327,20 +337,47 @@ async fn replica_moved_to_another_cluster_is_left_untouched() {
 async fn one_plan_joins_the_first_servers_of_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let member = controller(dir.path(), "").await;
-    member.post("/v1/clusters", json!({"name": "new", "driver": "redis"})).await.expect(201);
-    let servers: Vec<Server> = (0..3).map(|_| Server::start(dir.path(), &Options::default())).collect();
-    let add = json!([
-        {"host": "127.0.0.1", "port": servers[0].port, "shard": "one"},
-        {"host": "127.0.0.1", "port": servers[1].port},
-        {"host": "127.0.0.1", "port": servers[2].port, "replica_of": "one"},
-    ]);
-    let planned = member.post("/v1/clusters/new/plans", json!({"add": add})).await;
-    assert!(planned.status.is_success(), "{}", planned.body);
+    member.cli_ok(&["cluster", "configure", "--driver", "redis"]);
+    let servers: Vec<Server> = (0..6).map(|_| Server::start(dir.path(), &Options::default())).collect();
     let ids: Vec<String> = servers.iter().map(Server::id).collect();
+    let node = |index: usize| json!({"host": "127.0.0.1", "port": servers[index].port, "replica_of": index.checked_sub(3).map(|of| &ids[of])});
+    let plan = member.propose(CLUSTER, json!({"add": (0..6).map(node).collect::<Vec<_>>()})).await;
+    assert!(servers.iter().all(|server| ids.iter().filter(|id| knows(server, id)).count() == 1));
+    approve_and_execute(&member, &plan);
     for server in &servers {
         let text = server.query(&["CLUSTER", "NODES"]).text();
         assert!(ids.iter().all(|id| text.contains(id)), "{text}");
-        let new_replica = text.lines().find(|line| line.starts_with(&ids[2])).unwrap();
-        assert!(new_replica.contains(&format!("slave {}", ids[0])), "{text}");
     }
+    for (replica, primary) in servers[3..].iter().zip(&ids) {
+        let text = replica.query(&["CLUSTER", "NODES"]).text();
+        assert!(text.contains(&format!("myself,slave {primary}")), "{text}");
+    }
+    assert_eq!(member.get(&format!("{CLUSTER}/drift")).await.expect(200)["drift"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_plan_replaces_a_primary_and_one_removes_a_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let (member, old) = (&fixture.member, &fixture.cluster.servers[1]);
+    // The key is in slot 7365, on the second primary.
+    old.query(&["SET", "c", "kept"]);
+    let new = Server::start(dir.path(), &Options::default());
+    let add = json!([{"host": "127.0.0.1", "port": new.port, "replica_of": old.id()}]);
+    let plan = fixture.propose(json!({"add": add, "drain": [old.id()]})).await;
+    let kinds: Vec<&Value> = plan["actions"].as_array().unwrap().iter().map(|action| &action["kind"]).collect();
+    assert_eq!(kinds, ["join", "promote"]);
+    fixture.execute(&plan).await;
+    assert_eq!(new.query(&["GET", "c"]).text(), "kept");
+
+    // The second removal includes the first, which it depends on.
+    let ids = [old.id(), new.id()];
+    fixture.apply(&["shard", "drain", &ids[0], "--yes"]).await;
+    member.cli_ok(&["node", "remove", &ids[0], "--yes", "--reason", "the hosts retire"]);
+    let plan = cli_json(member, &["node", "remove", &ids[1], "--yes"])["plan"].clone();
+    fixture.execute(&plan).await;
+    assert_eq!(fixture.cluster.view(0).len(), 2);
+    let shown = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);
+    assert!(shown.contains("reason: the hosts retire") && shown.contains(&new.address().to_string()), "{shown}");
+    fixture.wait_for_drift(&[]).await;
 }

@@ -15,6 +15,7 @@ mod membership;
 mod moved_keys;
 mod pacing;
 mod pending_changes;
+mod proposals;
 mod scoped_tokens;
 mod stats;
 mod tls;
@@ -25,8 +26,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use crate::e2e::cli_json;
 use crate::redis::cluster::Cluster;
-use crate::redis::server::Options;
+use crate::redis::server::{Options, Server};
 use crate::support::harness::{Member, eventually};
 
 pub const CLUSTER: &str = "/v1/clusters/default";
@@ -80,12 +82,42 @@ impl Fixture {
         self.member.cli_ok(&["plan", "check", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()])
     }
 
-    /// Approves the plan with all acknowledgements, starts it and waits until it succeeds.
-    async fn execute(&self, plan: &Value) {
+    /// Approves the plan with all acknowledgements, starts it and returns the path of its rollout.
+    async fn start(&self, plan: &Value) -> String {
         self.approve(plan).await;
         let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
         self.member.post(&path, json!({})).await.expect(201);
+        path
+    }
+
+    /// Starts the plan and returns its rollout once that has succeeded.
+    async fn execute(&self, plan: &Value) -> Value {
+        let path = self.start(plan).await;
         self.wait_for_success(&path).await;
+        self.member.get(&path).await.expect(200)
+    }
+
+    /// Runs a command that proposes a plan, executes the plan and returns its rollout.
+    async fn apply(&self, command: &[&str]) -> Value {
+        self.execute(&cli_json(&self.member, command)["plan"]).await
+    }
+
+    /// Joins a server as a primary that gets no slots.
+    async fn join(&self, server: &Server) {
+        self.apply(&["node", "add", &server.address().to_string(), "--weight", "0"]).await;
+    }
+
+    /// Removes a node and returns the rollout.
+    async fn remove(&self, node: &str) -> Value {
+        self.apply(&["node", "remove", node, "--yes"]).await
+    }
+
+    /// Waits until the rollout at `path` is in this state, and returns it.
+    async fn wait_for_state(&self, path: &str, state: &str) -> Value {
+        eventually(&format!("the rollout is {state}"), || async {
+            Some(self.member.get(path).await.expect(200)).filter(|rollout| rollout["state"] == state)
+        })
+        .await
     }
 
     /// Waits until the rollout at `path` succeeds. Panics if it blocks.

@@ -1,4 +1,4 @@
-//! Servers leave again when their plan is discarded, and address changes are verified.
+//! What an abort or a rollback does to new servers, and how address changes are verified.
 
 use serde_json::{Value, json};
 
@@ -8,110 +8,105 @@ use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
-/// Adds a server and returns the id of the plan.
-fn add(fixture: &Fixture, server: &Server, flags: &[&str]) -> String {
-    let added = cli_json(&fixture.member, &[&["node", "add", &server.address().to_string()], flags].concat());
-    added["plan"]["id"].as_str().unwrap().to_owned()
-}
-
 fn known_nodes(server: &Server) -> usize {
     server.query(&["CLUSTER", "NODES"]).text().lines().count()
 }
 
-async fn leaving(fixture: &Fixture) -> Value {
-    fixture.member.get(CLUSTER).await.expect(200)["leaving_nodes"].clone()
-}
-
-async fn assert_servers_leave(fixture: &Fixture, servers: &[&Server]) {
-    eventually("the servers leave", || async { leaving(fixture).await.is_null().then_some(()) }).await;
+async fn assert_servers_left(fixture: &Fixture, servers: &[&Server]) {
     assert!(servers.iter().all(|server| known_nodes(server) == 1), "the servers were reset");
     assert_eq!(fixture.cluster.servers.iter().map(known_nodes).collect::<Vec<_>>(), [3; 3]);
     assert_eq!(fixture.topology().await["shards"].as_array().unwrap().len(), 3);
     fixture.wait_for_drift(&[]).await;
 }
 
+/// Starts a slow rollout that adds `nodes`, and returns its path once slots have moved.
+async fn start_scale_out(fixture: &Fixture, nodes: Value) -> String {
+    let plan = fixture.propose(json!({"add": nodes, "limits": {"slots_per_second": 16, "slots_per_move": 16}})).await;
+    let path = fixture.start(&plan).await;
+    let slots_done = || async { fixture.member.get(&path).await.expect(200)["progress"]["slots_done"].clone() };
+    eventually("slots have moved", || async { (slots_done().await != 0).then_some(()) }).await;
+    path
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_of_a_rejected_plan_leave_the_cluster() {
+async fn servers_leave_during_a_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), 3, 0).await;
     let [primary, replica] = [(); 2].map(|()| Server::start(dir.path(), &Options::default()));
-    fixture.member.cli_ok(&["plan", "withdraw", &add(&fixture, &primary, &[])]);
-    // The same server can be added again at once.
-    add(&fixture, &primary, &[]);
-    let plan = add(&fixture, &replica, &["--replica-of", &primary.id()]);
-    assert_eq!(known_nodes(&fixture.cluster.servers[0]), 5);
-    fixture.member.cli_ok(&["plan", "reject", &plan]);
-    assert_servers_leave(&fixture, &[&primary, &replica]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn server_does_not_stay_joined_if_its_plan_is_invalid() {
-    let dir = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(dir.path(), 3, 0).await;
-    let (server, peer) = (Server::start(dir.path(), &Options::default()), &fixture.cluster.servers[0]);
-    let (path, id) = (format!("{CLUSTER}/plans"), server.id());
-    let request = json!({"add": [{"host": "127.0.0.1", "port": server.port}], "limits": {"slots_per_second": 100}});
-    let set_policy = |rate| fixture.member.cli_ok(&["cluster", "configure", "--slots-per-second", rate]);
-    set_policy("10");
-    fixture.member.post(&path, request.clone()).await.expect(422);
-    assert_eq!((known_nodes(&server), server.id()), (1, id), "the server never joined");
-
-    // A join waits for all handshakes, so an unanswered one delays it until the policy has changed.
-    set_policy("100");
-    peer.query(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
-    peer.query(&["CLUSTER", "MEET", "127.0.0.1", "1", "1"]);
-    let nodes = peer.query(&["CLUSTER", "NODES"]).text();
-    let handshake = &nodes.lines().find(|line| line.contains("127.0.0.1:1@")).unwrap()[..40];
-    let (response, ()) = tokio::join!(fixture.member.post(&path, request), async {
-        eventually("the server joins", || async { (known_nodes(&server) > 1).then_some(()) }).await;
-        set_policy("10");
-        peer.query(&["CLUSTER", "FORGET", handshake]);
-    });
-    response.expect(422);
-    assert_servers_leave(&fixture, &[&server]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn server_leaves_after_a_rollback() {
-    let dir = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(dir.path(), 3, 0).await;
-    let server = Server::start(dir.path(), &Options::default());
     // With this default of Redis, the server becomes a replica when it loses its last slot.
-    server.query(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
-    let request = json!({"add": [{"host": "127.0.0.1", "port": server.port}], "limits": {"slots_per_second": 16, "slots_per_move": 16}});
-    let plan = fixture.propose(request).await;
-    fixture.approve(&plan).await;
-    let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
-    fixture.member.post(&path, json!({})).await.expect(201);
-    let rollout = || async { fixture.member.get(&path).await.expect(200) };
-    eventually("slots have moved", || async { (rollout().await["progress"]["slots_done"] != 0).then_some(()) }).await;
+    primary.query(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
+    let nodes = json!([
+        {"host": "127.0.0.1", "port": primary.port},
+        {"host": "127.0.0.1", "port": replica.port, "replica_of": primary.id()},
+    ]);
+    let path = start_scale_out(&fixture, nodes).await;
     fixture.member.post(&format!("{path}/rollback"), json!({})).await.expect(200);
-    eventually("the rollback ends", || async { (rollout().await["state"] == "rolled_back").then_some(()) }).await;
-    assert_servers_leave(&fixture, &[&server]).await;
+    fixture.wait_for_state(&path, "rolled_back").await;
+    assert_servers_left(&fixture, &[&primary, &replica]).await;
+    assert_eq!(fixture.member.get(CLUSTER).await.expect(200)["nodes"], 3);
+    // The same server can be added again at once.
+    fixture.join(&primary).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_with_keys_stays_until_empty_across_a_restart() {
+async fn rollback_keeps_a_server_with_keys_until_it_is_empty_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(dir.path(), 3, 0).await;
     let server = Server::start(dir.path(), &Options::default());
-    let plan = add(&fixture, &server, &[]);
-    // Strand the key "hello" of slot 866 on the new server.
+    let path = start_scale_out(&fixture, json!([{"host": "127.0.0.1", "port": server.port}])).await;
+    fixture.member.post(&format!("{path}/pause"), json!({})).await.expect(200);
+    // Strand the key "hello" of slot 866, which the plan does not move, on the new server.
     let source = &fixture.cluster.servers[0];
     source.query(&["SET", "hello", "world"]);
     server.query(&["CLUSTER", "SETSLOT", "866", "IMPORTING", &source.id()]);
     source.query(&["MIGRATE", "127.0.0.1", &server.port.to_string(), "hello", "0", "30000"]);
     server.query(&["CLUSTER", "SETSLOT", "866", "STABLE"]);
 
-    fixture.member.cli_ok(&["plan", "reject", &plan]);
-    let is_refused = || async { fixture.member.log_text().contains("it holds 1 key;").then_some(()) };
-    eventually("the removal is refused", is_refused).await;
-    assert_eq!((leaving(&fixture).await, known_nodes(source)), (json!([server.address().to_string()]), 4));
+    fixture.member.post(&format!("{path}/rollback"), json!({})).await.expect(200);
+    let is_refused = || async { fixture.member.get(&path).await.body["cause"].to_string().contains("it holds 1 key") };
+    eventually("the removal is refused", || async { is_refused().await.then_some(()) }).await;
+    assert_eq!(known_nodes(source), 4);
     fixture.member.kill_9();
     server.query(&["FLUSHALL"]);
     fixture.member.start();
     fixture.member.ready().await;
-    assert_servers_leave(&fixture, &[&server]).await;
+    fixture.wait_for_state(&path, "rolled_back").await;
+    assert_servers_left(&fixture, &[&server]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn abort_removes_a_replica_that_cannot_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let (server, primary) = (Server::start(dir.path(), &Options::default()), &fixture.cluster.servers[0]);
+    let added =
+        cli_json(&fixture.member, &["node", "add", &server.address().to_string(), "--replica-of", &primary.id()]);
+    primary.query(&["CONFIG", "SET", "repl-diskless-sync", "yes", "repl-diskless-sync-delay", "3600"]);
+    primary.query(&["CONFIG", "SET", "repl-diskless-sync-max-replicas", "0"]);
+    let path = fixture.start(&added["plan"]).await;
+    let is_replica = || server.query(&["CLUSTER", "NODES"]).text().contains("myself,slave");
+    eventually("the server has met the cluster", || async { is_replica().then_some(()) }).await;
+    fixture.wait_for_drift(&[]).await;
+    fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
+    fixture.wait_for_state(&path, "aborted").await;
+    assert_servers_left(&fixture, &[&server]).await;
+    // The node has not joined, so its removal needs no plan.
+    let removed = cli_json(&fixture.member, &["node", "remove", &server.address().to_string(), "--yes"]);
+    assert_eq!(removed["plan"], Value::Null, "{removed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn approved_plan_does_not_join_another_server_at_the_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let server = Server::start(dir.path(), &Options::default());
+    let plan = cli_json(&fixture.member, &["node", "add", &server.address().to_string()])["plan"].clone();
+    fixture.approve(&plan).await;
+    server.query(&["CLUSTER", "RESET", "HARD"]);
+    let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
+    let refused = fixture.member.post(&path, json!({})).await.expect(409);
+    assert!(refused["detail"].as_str().unwrap().contains(&format!("it reports node ID {}", server.id())), "{refused}");
+    assert_eq!(known_nodes(&server), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

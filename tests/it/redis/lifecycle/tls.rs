@@ -58,8 +58,7 @@ async fn import_and_migration_work_with_tls_and_acl_user() {
         fixture.cluster.servers.iter().map(|server| server.query(&["DBSIZE"]).number()).collect();
     assert_eq!((key_counts[0], key_counts.iter().sum::<i64>()), (0, KEYS), "{key_counts:?}");
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
-    let removed = fixture.member.cli_ok(&["node", "remove", &drained, "--reason", "decommission the host", "--yes"]);
-    assert!(removed.contains(" removed; epoch"), "{removed}");
+    fixture.apply(&["node", "remove", &drained, "--reason", "decommission the host", "--yes"]).await;
     let (mut audit_log, mut after) = (String::new(), 0);
     loop {
         let page = fixture.member.get(&format!("/v1/audit?after={after}&limit=100")).await.expect(200);

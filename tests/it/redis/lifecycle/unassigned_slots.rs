@@ -107,6 +107,6 @@ async fn lost_node_is_drained_despite_new_server_at_its_address() {
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
-    fixture.member.cli_ok(&["node", "remove", &lost, "--reason", "it is gone", "--yes"]);
+    fixture.remove(&lost).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
 }

@@ -338,7 +338,6 @@ mod tests {
     fn cluster(name: &str, driver: DriverKind) -> ClusterView {
         ClusterView {
             pending_changes: Vec::new(),
-            leaving_nodes: Vec::new(),
             health: None,
             name: name.parse().unwrap(),
             id: "c-1".parse().unwrap(),

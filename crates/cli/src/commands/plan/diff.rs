@@ -1,11 +1,10 @@
-//! `plan diff`: compares the inputs, moves and final slot counts of two plans.
+//! `plan diff`: compares the properties, moves and final slot counts of two plans.
 
 use std::fmt::Write as _;
 
-use serde_json::Value;
-use slotkeeper_core::domain::{Plan, PlanId};
+use slotkeeper_core::domain::{NodeId, Plan, PlanId};
 use slotkeeper_core::wire::plan::MoveView;
-use slotkeeper_core::wire::{PlanDiff, PlanView, ShardCount};
+use slotkeeper_core::wire::{FieldDiff, PlanDiff, PlanView, ShardCount};
 use slotkeeper_render::short_ids::ShortIds;
 
 use super::args::{DiffArgs, is_file};
@@ -14,12 +13,8 @@ use crate::api::Api;
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::input;
-use crate::term::output::{Format, escape};
+use crate::term::output::{Format, WIDTH, escape, wrap};
 use crate::term::table::{left, render, right};
-
-/// Fields of a plan's `base` (the topology that it was computed from) that the diff omits, because they are opaque
-/// identifiers.
-const OMITTED_FIELDS: [&str; 2] = ["cluster_id", "fingerprint"];
 
 pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     input::ensure_single_stdin("the two plans", [Some(&args.plan), Some(&args.other)])?;
@@ -48,12 +43,17 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String {
-    let ids = [first, second].into_iter().flat_map(|plan| &plan.shards).map(|shard| shard.id.as_str());
+    let shards = [first, second].into_iter().flat_map(|plan| &plan.shards);
+    let ids = shards.flat_map(|shard| shard.nodes.iter().map(NodeId::as_str).chain([shard.id.as_str()]));
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let mut text = String::new();
-    let inputs = changed_inputs(first, second, &names);
-    if !inputs.is_empty() {
-        text += &render(&[left("INPUT"), left("FIRST"), left("SECOND")], &inputs);
+    for FieldDiff { field, first, second } in &diff.fields {
+        let _ = writeln!(text, "{}", names.shorten(field));
+        for (sign, value) in [('-', first), ('+', second)] {
+            let value = value.as_deref().map_or_else(|| "(none)".to_owned(), |value| names.shorten(&escape(value)));
+            let lines = if wide { vec![value] } else { wrap(&value, WIDTH - 4) };
+            let _ = writeln!(text, "  {sign} {}", lines.join("\n    "));
+        }
     }
     for (which, moves, sign) in [("first", &diff.only_in_first, '-'), ("second", &diff.only_in_second, '+')] {
         if !moves.is_empty() {
@@ -66,8 +66,8 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
         }
     }
     if diff.only_in_first.is_empty() && diff.only_in_second.is_empty() {
-        text += if inputs.is_empty() {
-            "The plans have identical inputs and moves.\n"
+        text += if diff.fields.is_empty() {
+            "The plans have identical properties and moves.\n"
         } else {
             "Both move the same slots.\n"
         };
@@ -87,51 +87,4 @@ fn line(entry: &MoveView, sign: char, names: &ShortIds) -> String {
     let from = entry.from.as_ref().map_or("(unassigned)", |from| names.show(from.as_str()));
     let ranges: Vec<String> = entry.ranges.iter().map(ToString::to_string).collect();
     format!("  {sign} {from} -> {}  {}  {}\n", names.show(entry.to.as_str()), entry.slots, ranges.join(","))
-}
-
-/// Compares the `intent`, `base`, `limits` and `reverts` of two plans. Returns a table row
-/// `[field, first value, second value]` for each field that differs.
-fn changed_inputs(first: &PlanView, second: &PlanView, names: &ShortIds) -> Vec<Vec<String>> {
-    let parts = |plan: &PlanView| {
-        [
-            ("", serde_json::to_value(&plan.intent)),
-            ("base ", serde_json::to_value(&plan.base)),
-            ("", serde_json::to_value(&plan.limits)),
-            ("", serde_json::to_value(std::collections::BTreeMap::from([("reverts", &plan.reverts)]))),
-        ]
-    };
-    let mut rows = Vec::new();
-    for ((prefix, first), (_, second)) in parts(first).into_iter().zip(parts(second)) {
-        let (Ok(Value::Object(first)), Ok(Value::Object(second))) = (first, second) else { continue };
-        let mut keys: Vec<&String> = first.keys().chain(second.keys()).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        for key in keys {
-            let a = first.get(key).unwrap_or(&Value::Null);
-            let b = second.get(key).unwrap_or(&Value::Null);
-            if a != b && !OMITTED_FIELDS.contains(&key.as_str()) {
-                rows.push(vec![
-                    format!("{prefix}{}", key.replace('_', " ")),
-                    names.shorten(&format_value(a)),
-                    names.shorten(&format_value(b)),
-                ]);
-            }
-        }
-    }
-    rows
-}
-
-fn format_value(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) if text.is_empty() => "-".to_owned(),
-        Value::String(text) => escape(text),
-        Value::Array(list) if list.is_empty() => "-".to_owned(),
-        Value::Array(list) => list.iter().map(format_value).collect::<Vec<_>>().join(","),
-        Value::Object(fields) if fields.contains_key("shard") && fields.contains_key("weight") => {
-            format!("{}={}", format_value(&fields["shard"]), fields["weight"])
-        }
-        Value::Object(fields) => fields.iter().map(|(_, value)| format_value(value)).collect::<Vec<_>>().join(" "),
-        Value::Bool(_) | Value::Number(_) => value.to_string(),
-    }
 }

@@ -43,17 +43,14 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
-    let offline::OfflinePlan { plan, table, members, addresses } = offline::create(file, args)?;
+    let offline::OfflinePlan { plan, table } = offline::create(file, args)?;
     if args.explain_slot.is_some() || args.explain_shard.is_some() {
         let explanation = explain::offline(&plan, &table, args.explain_slot, args.explain_shard.as_deref())?;
         explain::show(&explanation, settings.output)?;
         return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
     }
-    let mut view = PlanView::new(&plan, PlanStatus { members, ..PlanStatus::proposed(&plan) });
+    let view = PlanView::new(&plan, PlanStatus::proposed(&plan));
     if settings.output.format == Format::Html {
-        for shard in &mut view.shards {
-            shard.addresses = shard.nodes.iter().map_while(|node| addresses.get(node).cloned()).collect();
-        }
         export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
     } else if settings.output.is_human_readable() && args.curve {
         settings.output.text(&curve::draw(&view))?;

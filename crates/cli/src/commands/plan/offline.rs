@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionKind, Address, Base, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective,
-    PlacementGoal, Plan, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable, Statistics,
-    Tolerance, Weight,
+    PlacementGoal, Plan, PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable,
+    Statistics, Tolerance, Weight,
 };
 use slotkeeper_planner::{
     self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, PlacementError, PlanError, ReviewInput,
@@ -28,9 +28,6 @@ pub struct OfflinePlan {
     pub plan: Plan,
     /// The slot table before the plan.
     pub table: SlotTable,
-    /// The nodes of each shard, primary first.
-    pub members: BTreeMap<ShardId, Vec<NodeId>>,
-    pub addresses: BTreeMap<NodeId, Address>,
 }
 
 /// Reads the cluster in `file`, applies the shard additions, drains and weight changes in `args`, and computes a plan
@@ -42,9 +39,6 @@ pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
     input::ensure_single_stdin("--offline, --stats and --zones", files)?;
     let source = ClusterFile::read(file, &args.zones)?;
     let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
-    let members = |shard: &Shard| (shard.id.clone(), shard.nodes().cloned().collect());
-    let members = source.shards.iter().map(members).collect();
-    let addresses = source.nodes.iter().map(|node| (node.id.clone(), Address::from(node))).collect();
     let mut desired = DesiredCluster::new(source);
     desired.add(&args.add)?;
     desired.drain(args)?;
@@ -60,7 +54,7 @@ pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
     let table = desired.source.table.clone();
     let goals = Goals { goal, objective, placement: args.placement() };
     let plan = desired.plan(goals, statistics.as_ref(), driver, &limits, reason)?;
-    Ok(OfflinePlan { plan, table, members, addresses })
+    Ok(OfflinePlan { plan, table })
 }
 
 /// Infers the goal from the flags and checks that it agrees with `--goal`.
@@ -331,12 +325,19 @@ impl DesiredCluster {
         let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);
         let drain = drain.map(|shard| shard.id.clone()).collect();
         let now = super::now();
+        let addresses: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, Address::from(node))).collect();
+        let node = |id: &NodeId| Some(PlanNode { id: id.clone(), address: addresses.get(id)?.clone() });
+        // A new shard has only a placeholder for its primary.
+        let members = |shard: &Shard| Some((shard.id.clone(), shard.nodes().map(node).collect::<Option<_>>()?));
+        let nodes = shards.iter().filter_map(members).collect();
         Ok(Plan {
             id: PlanId::new("p-offline")?,
             supersedes: None,
             reverts: None,
             intent: Intent { goal, add: self.add, drain, reweight: self.reweight, reason, placement },
             base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },
+            driver,
+            nodes,
             body,
             checks,
             limits: limits.clone(),

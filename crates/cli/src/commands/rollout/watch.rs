@@ -273,6 +273,8 @@ pub(super) fn action_line(action: &RolloutAction) -> String {
             let from = from.as_ref().map_or("(unassigned)", |from| from.as_str());
             format!("{from} => {to} {}", ranges(slots))
         }
+        ActionKindView::Join { node, .. } => format!("join {node}"),
+        ActionKindView::Remove { node } => format!("remove {node}"),
         ActionKindView::Promote { shard, to, .. } => format!("promote {to} in {shard}"),
         ActionKindView::SetReplicaOf { node, shard } => format!("{node} replica of {shard}"),
         ActionKindView::RepairNode { node, repair } => format!("{} node {node}", repair.as_str()),

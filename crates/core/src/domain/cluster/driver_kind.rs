@@ -34,6 +34,9 @@ pub struct Capabilities {
     pub counts_bytes: bool,
     /// The driver supports [`ActionKind::RepairSlot`] and [`ActionKind::RepairNode`].
     pub repairs_slots: bool,
+    /// The servers form a cluster of their own, which they join and leave through [`ActionKind::Join`] and
+    /// [`ActionKind::Remove`].
+    pub changes_membership: bool,
 }
 
 impl DriverKind {
@@ -47,6 +50,7 @@ impl DriverKind {
                 observes_nodes: false,
                 counts_bytes: false,
                 repairs_slots: false,
+                changes_membership: false,
             },
             Self::Manual => Capabilities {
                 moves_data: true,
@@ -54,6 +58,7 @@ impl DriverKind {
                 observes_nodes: false,
                 counts_bytes: false,
                 repairs_slots: true,
+                changes_membership: false,
             },
             Self::Redis => Capabilities {
                 moves_data: true,
@@ -61,6 +66,7 @@ impl DriverKind {
                 observes_nodes: true,
                 counts_bytes: true,
                 repairs_slots: true,
+                changes_membership: true,
             },
         }
     }
@@ -68,7 +74,9 @@ impl DriverKind {
     /// Whether the driver can execute `action`.
     #[must_use]
     pub const fn can(self, action: &ActionKind) -> bool {
-        self.capabilities().repairs_slots || !action.is_repair()
+        let capabilities = self.capabilities();
+        (capabilities.repairs_slots || !action.is_repair())
+            && (capabilities.changes_membership || !action.changes_membership())
     }
 
     /// Returns the name used in the API.

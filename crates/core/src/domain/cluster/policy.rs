@@ -13,7 +13,7 @@ pub struct Policy {
     pub author_may_approve: bool,
     /// How long a proposal waits before it expires, 1 s ..= 30 days.
     pub ttl_ms: u64,
-    /// Plans that move or repair at most this many slots need no approval. See [`Policy::is_small`].
+    /// Plans that move, repair or copy at most this many slots need no approval. See [`Policy::is_small`].
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
@@ -36,7 +36,7 @@ impl Policy {
     pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
         let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
         (!promotes || driver.capabilities().observes_nodes)
-            && self.auto_approve_max_slots.is_some_and(|limit| body.touched() <= limit as usize)
+            && self.auto_approve_max_slots.is_some_and(|limit| body.touched() + body.copied_slots() <= limit as usize)
     }
 
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default

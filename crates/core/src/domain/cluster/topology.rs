@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ClusterId, Node, ShardId, ShardState, SlotRange, SlotTable, Version, Weight};
+use crate::domain::{ClusterId, Node, NodeId, ShardId, ShardState, SlotRange, SlotTable, Version, Weight};
 
 /// The shards, nodes and slot table that clients see. For a given version, it is identical on every Raft member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +23,18 @@ impl Topology {
     /// Returns all nodes, each shard's primary first.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas))
+    }
+
+    /// Removes the nodes for which `is_excluded` returns true. A shard is removed with its primary, unless it owns
+    /// slots.
+    #[must_use]
+    pub fn without(mut self, is_excluded: impl Fn(&NodeId) -> bool) -> Self {
+        let table = &mut self.table;
+        self.shards.retain(|shard| !is_excluded(&shard.primary.id) || table.remove_shard(&shard.id).is_err());
+        for shard in &mut self.shards {
+            shard.replicas.retain(|node| !is_excluded(&node.id));
+        }
+        self
     }
 }
 

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    Ack, ActionId, Check, CheckName, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, Placement,
-    PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
+    Ack, ActionId, Address, Check, CheckName, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId,
+    Placement, PlanId, PlanMetrics, Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet,
+    Version, Weight,
 };
 
 /// The cluster state from which a plan was computed.
@@ -34,6 +35,18 @@ pub struct Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKind {
+    /// Make a new server a member of the Redis cluster.
+    Join {
+        /// The node.
+        node: NodeId,
+        /// The shard whose data the node copies as a replica, or `None` for the primary of a new shard.
+        replica_of: Option<ShardId>,
+    },
+    /// Reset a server that serves no slots, make the other nodes forget it, and remove it from the topology.
+    Remove {
+        /// The node.
+        node: NodeId,
+    },
     /// Move slots with their data.
     MoveSlots {
         /// The source shard.
@@ -117,21 +130,27 @@ impl ActionKind {
         matches!(self, Self::RepairSlot { .. } | Self::RepairNode { .. })
     }
 
+    /// Whether the action makes a server join or leave the cluster.
+    #[must_use]
+    pub const fn changes_membership(&self) -> bool {
+        matches!(self, Self::Join { .. } | Self::Remove { .. })
+    }
+
     /// The slots whose owner changes; ascending and disjoint.
     #[must_use]
     pub fn ranges(&self) -> &[SlotRange] {
         match self {
             Self::MoveSlots { ranges, .. } | Self::AssignSlots { ranges, .. } => ranges,
-            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => &[],
+            _ => &[],
         }
     }
 
-    /// Returns the nodes whose role the action changes.
+    /// Returns the nodes whose role or membership the action changes.
     #[must_use]
     pub fn nodes(&self) -> Vec<&NodeId> {
         match self {
             Self::Promote { from, to, .. } => vec![from, to],
-            Self::SetReplicaOf { node, .. } => vec![node],
+            Self::SetReplicaOf { node, .. } | Self::Join { node, .. } | Self::Remove { node } => vec![node],
             Self::MoveSlots { .. } | Self::AssignSlots { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
                 Vec::new()
             }
@@ -163,9 +182,7 @@ impl ActionKind {
         match self {
             Self::MoveSlots { from, .. } => Some(from),
             Self::AssignSlots { from, .. } => from.as_ref(),
-            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
-                None
-            }
+            _ => None,
         }
     }
 
@@ -174,9 +191,26 @@ impl ActionKind {
     pub const fn target(&self) -> Option<&ShardId> {
         match self {
             Self::MoveSlots { to, .. } | Self::AssignSlots { to, .. } => Some(to),
-            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
-                None
-            }
+            _ => None,
+        }
+    }
+}
+
+/// Describes the action with the ids of its shards and nodes.
+impl std::fmt::Display for ActionKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let slots = self.ranges().iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        match self {
+            Self::Join { node, replica_of: None } => write!(f, "join {node}"),
+            Self::Join { node, replica_of: Some(shard) } => write!(f, "join {node} as a replica of {shard}"),
+            Self::Remove { node } => write!(f, "remove {node}"),
+            Self::MoveSlots { from, to, .. } => write!(f, "move {slots} from {from} to {to}"),
+            Self::AssignSlots { from: None, to, .. } => write!(f, "assign {slots} to {to}"),
+            Self::AssignSlots { from: Some(from), to, .. } => write!(f, "assign {slots} of {from} to {to}"),
+            Self::Promote { shard, from, to } => write!(f, "promote {to} in place of {from} in {shard}"),
+            Self::SetReplicaOf { node, shard } => write!(f, "make {node} a replica of {shard}"),
+            Self::RepairSlot { slot, owner } => write!(f, "repair slot {slot} at {owner}"),
+            Self::RepairNode { node, repair } => write!(f, "{} node {node}", repair.as_str()),
         }
     }
 }
@@ -343,6 +377,15 @@ pub struct PlanBody {
     pub placement: Option<Placement>,
 }
 
+/// A node as it was when a plan was proposed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanNode {
+    /// The id.
+    pub id: NodeId,
+    /// The address that the controller connects to.
+    pub address: Address,
+}
+
 /// An immutable plan. Its state, approvals and rollout are stored separately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
@@ -356,6 +399,10 @@ pub struct Plan {
     pub intent: Intent,
     /// The cluster state at planning time.
     pub base: Base,
+    /// The driver that executes the actions. It determines whether keys move with their slots.
+    pub driver: DriverKind,
+    /// The nodes of each shard at planning time, primary first.
+    pub nodes: BTreeMap<ShardId, Vec<PlanNode>>,
     /// The actions, and the proof of how many slots must move.
     pub body: PlanBody,
     /// Results of the review and preflight checks.
@@ -410,6 +457,43 @@ impl PlanBody {
     #[must_use]
     pub fn is_repair(&self) -> bool {
         self.actions.iter().any(|action| action.kind.is_repair())
+    }
+
+    /// Returns the nodes that the plan removes, in order.
+    pub fn removed_nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.actions.iter().filter_map(|action| match &action.kind {
+            ActionKind::Remove { node } => Some(node),
+            _ => None,
+        })
+    }
+
+    /// Whether the plan removes nodes instead of implementing the desired state.
+    #[must_use]
+    pub fn is_removal(&self) -> bool {
+        self.removed_nodes().next().is_some()
+    }
+
+    /// Whether the plan implements the cluster's pending changes. A repair or a removal leaves them for the next plan.
+    #[must_use]
+    pub fn owns_pending_changes(&self) -> bool {
+        !self.is_repair() && !self.is_removal()
+    }
+
+    /// Whether the plan only makes servers join or leave. Such a plan does not depend on the slots, so it can run in a
+    /// cluster that has drift.
+    #[must_use]
+    pub fn changes_only_membership(&self) -> bool {
+        !self.actions.is_empty() && self.actions.iter().all(|action| action.kind.changes_membership())
+    }
+
+    /// Returns the number of slots whose keys the plan copies to new replicas before it moves any slot.
+    #[must_use]
+    pub fn copied_slots(&self) -> usize {
+        let copied = |action: &Action| match &action.kind {
+            ActionKind::Join { replica_of: Some(shard), .. } => self.shards.iter().find(|change| change.id == *shard),
+            _ => None,
+        };
+        self.actions.iter().filter_map(copied).map(|change| change.before as usize).sum()
     }
 
     /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such

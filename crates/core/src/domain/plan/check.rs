@@ -45,6 +45,7 @@ check_names! {
     Emptied = "emptied",
     LessDurable = "less-durable",
     LostNodeRunning = "lost-node-running",
+    Membership = "membership",
     Memory = "memory",
     MigrationMethod = "migration-method",
     NoLoad = "no-load",

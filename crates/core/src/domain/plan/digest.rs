@@ -1,11 +1,13 @@
 //! The encoding of a plan from which its digest is computed.
 
+use std::collections::BTreeSet;
+
 use crate::domain::digest::Encoder;
 use crate::domain::{ActionKind, Digest, Goal, LoadMetric, Plan};
 
 impl Digest {
-    /// Hashes the plan's intent, base, actions, waves, required acknowledgements, limits and approval policy.
-    /// Estimates, author and timestamps are excluded.
+    /// Hashes the plan's intent, base, driver, node addresses, actions, waves, required acknowledgements, limits and
+    /// approval policy. Estimates, author and timestamps are excluded. `PlanDiff` must show every field that is hashed.
     #[must_use]
     pub fn of_plan(plan: &Plan) -> Self {
         let mut bytes = Encoder::new("slotkeeper.plan");
@@ -27,6 +29,16 @@ impl Digest {
         bytes.number(plan.base.version.generation.0);
         bytes.number(plan.base.version.epoch.0);
         bytes.raw(&plan.base.fingerprint.0);
+        bytes.text(plan.driver.as_str());
+        bytes.number(plan.nodes.len());
+        for (shard, nodes) in &plan.nodes {
+            bytes.text(shard.as_str());
+            bytes.number(nodes.len());
+            for node in nodes {
+                bytes.text(node.id.as_str());
+                bytes.text(&node.address.to_string());
+            }
+        }
         bytes.number(plan.body.actions.len());
         for action in &plan.body.actions {
             bytes.number(action.id.0);
@@ -39,10 +51,11 @@ impl Digest {
                 bytes.number(id.0);
             }
         }
-        let acks: Vec<_> = plan.checks.iter().filter(|check| check.needs_ack).collect();
+        let acks = plan.checks.iter().filter(|check| check.needs_ack);
+        let acks: BTreeSet<&str> = acks.map(|check| check.name.as_str()).collect();
         bytes.number(acks.len());
-        for check in acks {
-            bytes.text(check.name.as_str());
+        for name in acks {
+            bytes.text(name);
         }
         let limits = &plan.limits;
         bytes.number(limits.moves_per_source);
@@ -103,6 +116,8 @@ impl Encoder {
             ActionKind::SetReplicaOf { node, shard } => (4, node.as_str(), shard.as_str()),
             ActionKind::RepairSlot { owner, .. } => (5, "", owner.as_str()),
             ActionKind::RepairNode { node, repair } => (6, node.as_str(), repair.as_str()),
+            ActionKind::Join { node, replica_of } => (7, node.as_str(), replica_of.as_ref().map_or("", |s| s.as_str())),
+            ActionKind::Remove { node } => (8, node.as_str(), ""),
         };
         self.number(tag);
         self.text(from);

@@ -11,8 +11,8 @@ mod rollback;
 mod state;
 
 pub use body::{
-    Action, ActionKind, Band, Base, Certificate, NodeRepair, PairMove, Plan, PlanBody, Quota, ShardBounds, ShardChange,
-    ShardMemory, Summary,
+    Action, ActionKind, Band, Base, Certificate, NodeRepair, PairMove, Plan, PlanBody, PlanNode, Quota, ShardBounds,
+    ShardChange, ShardMemory, Summary,
 };
 pub use check::{Ack, Check, CheckLevel, CheckName};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};

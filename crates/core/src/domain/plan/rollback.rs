@@ -25,10 +25,13 @@ impl Plan {
     #[must_use]
     pub fn rollback(&self) -> Rollback {
         let is_final = |action: &Action| match action.kind {
-            ActionKind::MoveSlots { .. } | ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. } => false,
+            ActionKind::Join { .. }
+            | ActionKind::MoveSlots { .. }
+            | ActionKind::Promote { .. }
+            | ActionKind::SetReplicaOf { .. } => false,
             // The planner adds `one-way` only if the driver assigns slots on the servers, not just in the slot table.
             ActionKind::AssignSlots { .. } => self.has_check(CheckName::OneWay),
-            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => true,
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => true,
         };
         let actions = &self.body.actions;
         if self.has_check(CheckName::NoRollback) {

@@ -1,13 +1,29 @@
 //! Differences between two plans.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
 use super::MoveView;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{PairMove, Plan, PlanId, ShardId, SlotSet};
+use crate::domain::{
+    ActionKind, Base, CheckLevel, Goal, Intent, Limits, NodeId, PairMove, Plan, PlanBody, PlanId, ShardId, ShardState,
+    SlotSet, Weight, format_millis, plural,
+};
+
+/// A property in which two plans differ, other than their slot moves. The wording may change between versions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct FieldDiff {
+    /// The property, such as `windows` or `nodes of shard a`.
+    pub field: String,
+    /// Its value in the first plan, or `null` if it has none there.
+    pub first: Option<String>,
+    /// Its value in the second plan, or `null` if it has none there.
+    pub second: Option<String>,
+}
 
 /// A shard's final slot count under each plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +38,7 @@ pub struct ShardCount {
     pub second: Option<u32>,
 }
 
-/// The differences between two plans.
+/// The differences between two plans. They include everything that the digest covers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlanDiff {
@@ -32,6 +48,8 @@ pub struct PlanDiff {
     /// The second plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub second: PlanId,
+    /// Differences in addresses, limits, time windows, checks, actions on nodes and all other properties.
+    pub fields: Vec<FieldDiff>,
     /// Moves that only the first plan contains.
     pub only_in_first: Vec<MoveView>,
     /// Moves that only the second plan contains.
@@ -51,11 +69,18 @@ impl PlanDiff {
         for shard in &second.body.shards {
             counts.entry(&shard.id).or_default().1 = Some(shard.after);
         }
+        let only_in_first = only_in(first, second);
+        let only_in_second = only_in(second, first);
+        let mut fields = compare_fields(first, second);
+        if only_in_first.is_empty() && only_in_second.is_empty() {
+            fields.extend(compare_schedules(&first.body, &second.body));
+        }
         Self {
             first: first.id.clone(),
             second: second.id.clone(),
-            only_in_first: only_in(first, second),
-            only_in_second: only_in(second, first),
+            fields,
+            only_in_first,
+            only_in_second,
             shards: counts
                 .into_iter()
                 .filter(|(_, (first, second))| first != second)
@@ -78,4 +103,199 @@ fn only_in(plan: &Plan, other: &Plan) -> Vec<MoveView> {
         }
     }
     moves
+}
+
+/// The groups of fields, in the order in which a diff lists them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    Nodes,
+    Actions,
+    Intent,
+    Limits,
+    Checks,
+    Review,
+    Base,
+}
+
+/// The fields of one plan that have a value.
+#[derive(Default)]
+struct Fields(BTreeMap<(Group, String), Vec<String>>);
+
+impl Fields {
+    fn of(plan: &Plan) -> Self {
+        // The patterns list every field, so that the compiler asks about each new one.
+        let Plan {
+            id: _,
+            supersedes,
+            reverts,
+            intent,
+            base: Base { cluster_id, version, fingerprint },
+            driver,
+            nodes,
+            body,
+            checks,
+            limits,
+            approvals_required,
+            author_may_approve,
+            author: _,
+            created_at: _,
+            expires_at: _,
+        } = plan;
+        let mut fields = Self::default();
+        for (shard, nodes) in nodes {
+            let nodes = nodes.iter().map(|node| format!("{} at {}", node.id, node.address));
+            fields.add(Group::Nodes, format_args!("nodes of shard {shard}"), nodes);
+        }
+        fields.add_shards(body);
+        fields.add_actions(plan);
+        fields.add_intent(intent);
+        fields.add(Group::Intent, "reverts", reverts);
+        fields.add(Group::Intent, "driver", [driver.as_str()]);
+        fields.add_limits(limits);
+        for check in checks.iter().filter(|check| check.needs_ack || check.level != CheckLevel::Ok) {
+            let level = if check.level == CheckLevel::Fail { "fails" } else { "warns" };
+            let ack = if check.needs_ack { ", needs an acknowledgement" } else { "" };
+            fields.add(Group::Checks, format_args!("check {}", check.name), [format!("{level}{ack}: {}", check.text)]);
+        }
+        fields.add(Group::Review, "approvals required", [approvals_required]);
+        fields.add(Group::Review, "author may approve", [if *author_may_approve { "yes" } else { "no" }]);
+        fields.add(Group::Base, SUPERSEDES, supersedes);
+        fields.add(Group::Base, "base cluster", [cluster_id]);
+        fields.add(Group::Base, "base generation", [version.generation]);
+        fields.add(Group::Base, "base epoch", [version.epoch]);
+        fields.add(Group::Base, "base fingerprint", [fingerprint]);
+        fields
+    }
+
+    fn add(&mut self, group: Group, field: impl Display, values: impl IntoIterator<Item = impl Display>) {
+        let values = values.into_iter().map(|value| value.to_string());
+        self.0.entry((group, field.to_string())).or_default().extend(values);
+    }
+
+    fn get(&self, key: &(Group, String)) -> Option<String> {
+        self.0.get(key).filter(|values| !values.is_empty()).map(|values| values.join(", "))
+    }
+
+    /// Adds the shard settings that differ from their defaults.
+    fn add_shards(&mut self, body: &PlanBody) {
+        for shard in &body.shards {
+            let bounds = &shard.bounds;
+            let settings = [
+                (shard.weight != Weight::ONE).then(|| format!("weight {}", shard.weight.get())),
+                (shard.state == ShardState::Draining).then(|| "draining".to_owned()),
+                bounds.min_slots.map(|slots| format!("at least {}", plural(slots, "slot"))),
+                bounds.max_slots.map(|slots| format!("at most {}", plural(slots, "slot"))),
+            ];
+            let pinned = bounds.pinned.iter().map(|range| format!("pinned {range}"));
+            let settings = settings.into_iter().flatten().chain(pinned);
+            self.add(Group::Intent, format_args!("settings of shard {}", shard.id), settings);
+        }
+    }
+
+    /// Adds the actions other than slot moves.
+    fn add_actions(&mut self, plan: &Plan) {
+        let addresses: BTreeMap<_, _> = plan.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();
+        let name = |node: &NodeId| addresses.get(node).map_or_else(|| node.to_string(), ToString::to_string);
+        let mut assigned = SlotSet::new();
+        for action in &plan.body.actions {
+            let (field, value) = match &action.kind {
+                ActionKind::MoveSlots { .. } => continue,
+                ActionKind::AssignSlots { ranges, .. } => {
+                    for range in ranges {
+                        assigned.insert_range(*range);
+                    }
+                    continue;
+                }
+                ActionKind::Join { node, replica_of: None } => ("join", name(node)),
+                ActionKind::Join { node, replica_of: Some(shard) } => {
+                    ("join", format!("{} as a replica of shard {shard}", name(node)))
+                }
+                ActionKind::Remove { node } => ("remove", name(node)),
+                ActionKind::Promote { from, to, .. } => ("promote", format!("{} in place of {}", name(to), name(from))),
+                ActionKind::SetReplicaOf { node, shard } => {
+                    ("move replica", format!("{} to shard {shard}", name(node)))
+                }
+                ActionKind::RepairNode { node, repair } => (repair.as_str(), name(node)),
+                ActionKind::RepairSlot { slot, owner } => ("repair slot", format!("{slot} at shard {owner}")),
+            };
+            self.add(Group::Actions, field, [value]);
+        }
+        self.add(Group::Actions, "assign without keys", assigned.ranges());
+    }
+
+    fn add_intent(&mut self, Intent { goal, add, drain, reweight, reason, placement }: &Intent) {
+        let goal = match *goal {
+            Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
+            Goal::BalanceAbove { trigger } => format!("balance slots above a deviation of {}%", trigger.percent()),
+            Goal::DrainOnly => "only empty the draining shards".to_owned(),
+            Goal::Budget { max_moves } => format!("balance slots with {}", plural(max_moves, "move")),
+            Goal::BalanceLoad { metric, tolerance } => {
+                format!("balance {} within {}%", metric.as_str(), tolerance.percent())
+            }
+        };
+        let weighted = |(shard, weight): &(ShardId, Weight)| format!("{shard}={}", weight.get());
+        let placement = placement
+            .map(|goal| format!("{} per shard, spread by {}", plural(goal.replicas, "replica"), goal.spread.as_str()));
+        self.add(Group::Intent, "goal", [goal]);
+        self.add(Group::Intent, "add", add.iter().map(weighted));
+        self.add(Group::Intent, "drain", drain);
+        self.add(Group::Intent, "reweight", reweight.iter().map(weighted));
+        self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
+        self.add(Group::Intent, "placement", placement);
+    }
+
+    fn add_limits(&mut self, limits: &Limits) {
+        let Limits {
+            moves_per_source,
+            moves_per_target,
+            slots_per_move,
+            slots_per_second,
+            bytes_per_second,
+            overlap_ms,
+            windows,
+        } = limits;
+        self.add(Group::Limits, "moves per source", [moves_per_source]);
+        self.add(Group::Limits, "moves per target", [moves_per_target]);
+        self.add(Group::Limits, "slots per move", [slots_per_move]);
+        self.add(Group::Limits, "slots per second", slots_per_second);
+        self.add(Group::Limits, "bytes per second", bytes_per_second);
+        self.add(Group::Limits, "overlap", [format_millis(*overlap_ms)]);
+        self.add(Group::Limits, "windows", windows);
+    }
+}
+
+const SUPERSEDES: &str = "supersedes";
+
+fn compare_fields(first: &Plan, second: &Plan) -> Vec<FieldDiff> {
+    let [old, new] = [first, second].map(Fields::of);
+    let mut keys: BTreeSet<&(Group, String)> = old.0.keys().chain(new.0.keys()).collect();
+    // That is the usual reason to compare two plans, and not a difference between them.
+    if second.supersedes.as_ref() == Some(&first.id) {
+        keys.remove(&(Group::Base, SUPERSEDES.to_owned()));
+    }
+    let compare = |key: &(Group, String)| FieldDiff { field: key.1.clone(), first: old.get(key), second: new.get(key) };
+    keys.into_iter().map(compare).filter(|field| field.first != field.second).collect()
+}
+
+/// Returns the first action or wave in which two plans with the same moves differ.
+fn compare_schedules(first: &PlanBody, second: &PlanBody) -> Option<FieldDiff> {
+    let actions = find_difference(&first.actions, &second.actions).map(|index| {
+        let [first, second] = [first, second].map(|body| {
+            let action = body.actions.get(index)?;
+            Some(format!("{}: {}", action.id, action.kind))
+        });
+        FieldDiff { field: "first different action".to_owned(), first, second }
+    });
+    actions.or_else(|| {
+        let index = find_difference(&first.waves, &second.waves)?;
+        let [first, second] = [first, second].map(|body| {
+            let ids: Vec<String> = body.waves.get(index)?.iter().map(ToString::to_string).collect();
+            Some(format!("wave {}: {}", index + 1, ids.join(", ")))
+        });
+        Some(FieldDiff { field: "first different wave".to_owned(), first, second })
+    })
+}
+
+fn find_difference<T: PartialEq>(first: &[T], second: &[T]) -> Option<usize> {
+    (0..first.len().max(second.len())).find(|&index| first.get(index) != second.get(index))
 }

@@ -10,9 +10,7 @@ mod render;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
-pub use diff::{PlanDiff, ShardCount};
+pub use diff::{FieldDiff, PlanDiff, ShardCount};
 pub use metrics::{
     CostView, CostsView, CurvePointView, HotSlotView, LoadCostView, LoadCostsView, LoadView, ShardLoadView,
 };
@@ -30,7 +28,8 @@ use super::Revision;
 use super::schema;
 use super::timestamp::Timestamp;
 use crate::domain::{
-    Ack, CheckLevel, Digest, NodeId, Plan, PlanId, PlanState, PrincipalName, Role, Rollback, RolloutState, ShardId,
+    Ack, CheckLevel, Digest, DriverKind, Plan, PlanId, PlanState, PrincipalName, Role, Rollback, RolloutState,
+    ShardChange,
 };
 
 /// The only supported version of the plan format.
@@ -49,8 +48,8 @@ pub struct PlanView {
     /// Lifecycle state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
     pub state: PlanState,
-    /// SHA-256 of the plan's `intent`, `base`, `actions`, `waves`, `limits` and approval rules. An approval must
-    /// include this value.
+    /// SHA-256 of the plan's `intent`, `base`, `driver`, nodes and their addresses, `actions`, `waves`, required
+    /// acknowledgements, `limits` and approval rules. An approval must include this value.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub digest: Digest,
     /// The plan this one replaces.
@@ -68,6 +67,11 @@ pub struct PlanView {
     pub intent: IntentView,
     /// Cluster state that the plan was computed from.
     pub base: BaseView,
+    /// Driver that executes the plan.
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
+    pub driver: DriverKind,
+    /// Whether keys move with their slots. If `false`, the new owner of a slot starts without its keys.
+    pub migrates_keys: bool,
     /// Whether the plan is still valid.
     pub freshness: FreshnessView,
     /// Summary statistics of a plan.
@@ -186,8 +190,6 @@ pub struct PlanStatus {
     pub rollout_state: Option<RolloutState>,
     /// Revision of the plan's record.
     pub revision: Option<u64>,
-    /// Known nodes of each shard, primary first.
-    pub members: BTreeMap<ShardId, Vec<NodeId>>,
 }
 
 impl PlanStatus {
@@ -208,7 +210,6 @@ impl PlanStatus {
             superseded_by: None,
             rollout_state: None,
             revision: None,
-            members: BTreeMap::new(),
         }
     }
 }
@@ -230,10 +231,10 @@ impl PlanView {
     #[must_use]
     pub fn new(plan: &Plan, status: PlanStatus) -> Self {
         let base = &plan.base;
-        let mut members = status.members;
-        let shard = |change| {
-            let view = ShardChangeView::from(change);
-            ShardChangeView { nodes: members.remove(&view.id).unwrap_or_default(), ..view }
+        let shard = |change: &ShardChange| {
+            let nodes = plan.nodes.get(&change.id).into_iter().flatten();
+            let (nodes, addresses) = nodes.map(|node| (node.id.clone(), node.address.clone())).unzip();
+            ShardChangeView { nodes, addresses, ..ShardChangeView::from(change) }
         };
         Self {
             format_version: FORMAT_VERSION.to_owned(),
@@ -250,6 +251,8 @@ impl PlanView {
                 epoch: base.version.epoch.0,
                 fingerprint: base.fingerprint,
             },
+            driver: plan.driver,
+            migrates_keys: plan.driver.capabilities().moves_data,
             freshness: status.freshness,
             summary: SummaryView::from(&plan.body),
             certificate: CertificateView::from(&plan.body.certificate),

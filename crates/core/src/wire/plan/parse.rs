@@ -1,6 +1,8 @@
 //! Parses a plan document and validates its structure. Whether the plan is correct and minimal is checked separately,
 //! by `plan::verify`.
 
+use std::collections::BTreeMap;
+
 use super::metrics::parse_metrics;
 use super::parts::{
     ActionKindView, ActionName, ActionView, GoalView, IntentView, LimitsView, ShardMemoryView, ShardWeight,
@@ -8,8 +10,8 @@ use super::parts::{
 use super::{FORMAT_VERSION, PlanView};
 use crate::domain::{
     Action, ActionId, ActionKind, Band, Base, Certificate, Check, Epoch, Generation, Goal, Intent, Invalid, Limits,
-    Plan, PlanBody, Principal, Quota, ShardBounds, ShardChange, ShardId, ShardMemory, SlotRange, SlotSet, Summary,
-    Tolerance, Version, Weight,
+    Plan, PlanBody, PlanNode, Principal, Quota, ShardBounds, ShardChange, ShardId, ShardMemory, SlotRange, SlotSet,
+    Summary, Tolerance, Version, Weight,
 };
 
 /// An error from parsing a plan document.
@@ -120,7 +122,11 @@ impl TryFrom<PlanView> for Plan {
                 format!("must be between 0 and 2, got {}", view.approvals_required),
             ));
         }
+        if view.migrates_keys != view.driver.capabilities().moves_data {
+            return Err(Invalid::new("migrates_keys", "inconsistent with `driver`"));
+        }
         let body = parse_body(&view)?;
+        let nodes = parse_nodes(&view)?;
         let checks = view.checks.into_iter().map(|check| Check {
             name: check.name,
             level: check.level,
@@ -134,6 +140,8 @@ impl TryFrom<PlanView> for Plan {
             reverts: view.reverts,
             intent: view.intent.try_into()?,
             base: Base { cluster_id: view.base.cluster_id, version, fingerprint: view.base.fingerprint },
+            driver: view.driver,
+            nodes,
             body,
             checks: checks.collect(),
             limits: view.limits.try_into()?,
@@ -211,6 +219,20 @@ fn parse_body(view: &PlanView) -> Result<PlanBody, Invalid> {
     })
 }
 
+fn parse_nodes(view: &PlanView) -> Result<BTreeMap<ShardId, Vec<PlanNode>>, Invalid> {
+    let mut shards = BTreeMap::new();
+    for shard in &view.shards {
+        if shard.nodes.len() != shard.addresses.len() {
+            return Err(Invalid::new("addresses", format!("shard {} does not have one for each node", shard.id)));
+        }
+        if !shard.nodes.is_empty() {
+            let nodes = shard.nodes.iter().cloned().zip(shard.addresses.iter().cloned());
+            shards.insert(shard.id.clone(), nodes.map(|(id, address)| PlanNode { id, address }).collect());
+        }
+    }
+    Ok(shards)
+}
+
 fn parse_shard(view: &super::ShardChangeView) -> Result<ShardChange, Invalid> {
     let number = |text: &str| crate::domain::is_plain_number(text).then(|| text.parse::<u64>().ok()).flatten();
     let quota = match view.quota.split_once('/') {
@@ -250,6 +272,8 @@ fn parse_action(number: u32, view: &ActionView, listed: &mut SlotSet) -> Result<
         return Err(Invalid::new("actions", format!("expected ID a-{number}, got {id}")));
     }
     let kind = match view.kind.clone() {
+        ActionKindView::Join { node, replica_of } => ActionKind::Join { node, replica_of },
+        ActionKindView::Remove { node } => ActionKind::Remove { node },
         ActionKindView::MoveSlots { from, to, ranges } => ActionKind::MoveSlots { from, to, ranges },
         ActionKindView::AssignSlots { from, to, ranges } => ActionKind::AssignSlots { from, to, ranges },
         ActionKindView::Promote { shard, from, to } => ActionKind::Promote { shard, from, to },

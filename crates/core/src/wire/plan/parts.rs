@@ -217,12 +217,11 @@ pub struct ShardChangeView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<[u16; 2]>))]
     pub pinned: Vec<SlotRange>,
-    /// The shard's current nodes, primary first. `plan check` uses them to find the shard in `CLUSTER NODES` output.
-    /// Not covered by the digest.
+    /// The shard's nodes when the plan was proposed, primary first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub nodes: Vec<NodeId>,
-    /// `HOST:PORT` of each entry in `nodes`. Omitted if unknown.
+    /// The `HOST:PORT` that each entry of `nodes` had when the plan was proposed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<Address>,
@@ -278,6 +277,22 @@ pub struct ActionView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKindView {
+    /// Make a new server a member of the Redis cluster.
+    Join {
+        /// Node ID.
+        #[cfg_attr(feature = "openapi", schema(value_type = String))]
+        node: NodeId,
+        /// The shard whose data the node copies as a replica. Omitted for the primary of a new shard.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+        replica_of: Option<ShardId>,
+    },
+    /// Reset a server that serves no slots, make the other nodes forget it, and remove it from the topology.
+    Remove {
+        /// Node ID.
+        #[cfg_attr(feature = "openapi", schema(value_type = String))]
+        node: NodeId,
+    },
     /// Move slots with their data.
     MoveSlots {
         /// Source shard.

@@ -102,6 +102,8 @@ impl From<PairMove> for MoveView {
 impl From<&Action> for ActionView {
     fn from(action: &Action) -> Self {
         let kind = match action.kind.clone() {
+            ActionKind::Join { node, replica_of } => ActionKindView::Join { node, replica_of },
+            ActionKind::Remove { node } => ActionKindView::Remove { node },
             ActionKind::MoveSlots { from, to, ranges } => ActionKindView::MoveSlots { from, to, ranges },
             ActionKind::AssignSlots { from, to, ranges } => ActionKindView::AssignSlots { from, to, ranges },
             ActionKind::Promote { shard, from, to } => ActionKindView::Promote { shard, from, to },

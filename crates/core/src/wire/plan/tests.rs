@@ -1,12 +1,13 @@
 //! Serialization and validation of the plan document.
 
+use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::domain::{
     Action, ActionId, ActionKind, Band, Base, Certificate, Check, CheckName, ClusterId, Fingerprint, Goal, Instant,
-    Intent, Limits, PlanBody, PlanMetrics, Principal, Quota, Shard, ShardChange, ShardId, ShardState, SlotRange,
-    SlotSet, SlotTable, Summary, Tolerance, Version, Weight,
+    Intent, Limits, PlanBody, PlanMetrics, PlanNode, Principal, Quota, Shard, ShardChange, ShardId, ShardState,
+    SlotRange, SlotSet, SlotTable, Summary, Tolerance, Version, Weight,
 };
 
 fn shard(id: &str) -> ShardId {
@@ -41,6 +42,9 @@ fn example() -> Plan {
     Plan {
         id: PlanId::new("p-7q2m4xkz").unwrap(),
         supersedes: None,
+        driver: DriverKind::Cache,
+        nodes: [(shard("a"), vec![PlanNode { id: "n1".parse().unwrap(), address: "10.0.0.1:6379".parse().unwrap() }])]
+            .into(),
         reverts: None,
         intent: Intent {
             goal: Goal::Balance { tolerance: Tolerance(0) },
@@ -203,4 +207,94 @@ fn invalid_goals_are_rejected() {
         assert!(read(bad).is_err(), "{bad}");
     }
     assert!(Goal::try_from(GoalView::Balance { tolerance_ppm: 1_000_001 }).is_err());
+}
+
+/// Returns the JSON of a plan that has every kind of action and every optional field that the digest covers.
+fn complete_plan() -> Value {
+    let mut plan = serde_json::to_value(example()).unwrap();
+    let actions = [
+        json!({"id": 3, "kind": "join", "node": "n1", "replica_of": "a"}),
+        json!({"id": 4, "kind": "remove", "node": "n2"}),
+        json!({"id": 5, "kind": "assign_slots", "from": "c", "to": "b", "ranges": [[10, 200]]}),
+        json!({"id": 6, "kind": "promote", "shard": "a", "from": "n1", "to": "n3"}),
+        json!({"id": 7, "kind": "set_replica_of", "node": "n4", "shard": "b"}),
+        json!({"id": 8, "kind": "repair_slot", "slot": 7, "owner": "a"}),
+        json!({"id": 9, "kind": "repair_node", "node": "n5", "repair": "meet"}),
+    ];
+    plan["body"]["actions"].as_array_mut().unwrap().extend(actions);
+    plan["supersedes"] = json!("p-old");
+    plan["reverts"] = json!("p-older");
+    plan["intent"]["drain"] = json!(["c"]);
+    plan["intent"]["reweight"] = json!([["a", 2]]);
+    plan["intent"]["placement"] = json!({"replicas": 1, "spread": "zone"});
+    plan["limits"]["slots_per_second"] = json!(10);
+    plan["limits"]["bytes_per_second"] = json!(1000);
+    plan["limits"]["windows"] = json!(["sat 02:00-04:00"]);
+    plan
+}
+
+/// Returns the JSON pointer of every value below `path`.
+fn pointers(value: &Value, path: &str) -> Vec<String> {
+    let children: Vec<(String, &Value)> = match value {
+        Value::Object(fields) => fields.iter().map(|(name, child)| (format!("{path}/{name}"), child)).collect(),
+        Value::Array(items) => {
+            items.iter().enumerate().map(|(index, child)| (format!("{path}/{index}"), child)).collect()
+        }
+        _ => Vec::new(),
+    };
+    children.into_iter().flat_map(|(path, child)| pointers(child, &path).into_iter().chain([path])).collect()
+}
+
+/// Returns other values for a field. Most of them are invalid for any given field.
+fn alternatives(value: &Value, name: &str, step: u64) -> Vec<Value> {
+    let mut values = match value {
+        Value::Bool(value) => vec![json!(!value)],
+        Value::Number(number) => vec![json!(number.as_u64().unwrap() + step), json!(number.as_u64().unwrap() + 1)],
+        Value::Array(items) => vec![json!(items.get(1..)), json!(items.iter().rev().collect::<Vec<_>>())],
+        _ => Vec::new(),
+    };
+    let words = ["redis", "host", "forget", "memory", "drain_only", "move_slots", "assign_slots", "sun 01:00-02:00"];
+    values.extend(words.map(Value::from));
+    values.extend([json!(name), json!(format!("{name}:7000")), json!(format!("sha256:{step:064x}")), Value::Null]);
+    values
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    #[test]
+    fn diff_shows_each_field_that_the_digest_covers(name in "zz[a-z]{6}", step in 1..1000_u64) {
+        let json = complete_plan();
+        let plan: Plan = serde_json::from_value(json.clone()).unwrap();
+        let unchanged = PlanDiff::between(&plan, &plan);
+        prop_assert!(unchanged.fields.is_empty());
+        let mut covered = Vec::new();
+        for pointer in pointers(&json, "") {
+            for value in alternatives(json.pointer(&pointer).unwrap(), &name, step) {
+                let mut changed = json.clone();
+                *changed.pointer_mut(&pointer).unwrap() = value.clone();
+                let Ok(other) = serde_json::from_value::<Plan>(changed) else { continue };
+                if Digest::of_plan(&other) == Digest::of_plan(&plan) {
+                    continue;
+                }
+                let diff = PlanDiff::between(&plan, &other);
+                prop_assert_ne!(&diff, &unchanged, "{} = {}", pointer, value);
+                let text = serde_json::to_string(&diff).unwrap();
+                prop_assert!(!value.to_string().contains(&name) || text.contains(&name), "{pointer}: {text}");
+                covered.push(pointer.clone());
+            }
+        }
+        // The list is from the description of `digest` in the API.
+        let documented = "id supersedes reverts intent/goal/kind intent/goal/tolerance intent/add/0/0 intent/add/0/1 \
+            intent/drain/0 intent/reweight/0/1 intent/reason intent/placement/replicas intent/placement/spread \
+            base/cluster_id base/version/generation base/version/epoch base/fingerprint driver nodes/a/0/id \
+            nodes/a/0/address body/actions/0/kind body/actions/0/to body/actions/0/ranges/0/0 body/actions/2/replica_of \
+            body/actions/3/node body/actions/5/shard body/actions/7/slot body/actions/8/repair body/waves \
+            checks/0/name checks/0/needs_ack limits/moves_per_source limits/moves_per_target limits/slots_per_move \
+            limits/slots_per_second limits/bytes_per_second limits/overlap_ms limits/windows/0 approvals_required \
+            author_may_approve";
+        for field in documented.split_whitespace() {
+            prop_assert!(covered.iter().any(|pointer| pointer.starts_with(&format!("/{field}"))), "{field} was not changed");
+        }
+    }
 }

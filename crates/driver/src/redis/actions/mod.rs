@@ -8,4 +8,5 @@ pub(super) mod completion;
 pub(super) mod former_primary;
 pub(super) mod loss_check;
 pub(super) mod transit;
+pub(super) mod membership;
 pub(super) mod roles;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::super::method;
 use super::client::to_nodes_error;
 use super::endpoints::{bus_port, can_reach};
-use super::members::{check_last_copy, has_expected_id, live_shards, members};
+use super::members::{address_of, check_last_copy, has_expected_id, live_shards, members};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey};
 
@@ -43,20 +43,20 @@ pub(super) async fn inspect(
     let members: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
     let mut newcomers = BTreeSet::new();
     if view.nodes.iter().any(|node| !node.myself && !members.contains(&node.id)) {
-        // An earlier, interrupted join may have introduced the new servers to each other. Collect their IDs, so that
-        // they are not mistaken for nodes of another cluster.
+        // The new servers may already have been introduced to each other. Collect their IDs, so that they
+        // are not mistaken for nodes of another cluster.
         for other in together.iter().filter(|other| *other != address) {
             newcomers.extend(servers.client(other).view().await?.myself().map(|other| other.id.clone()));
         }
     }
     let (id, known) = check_candidate(address, &view, &facts, &members, &newcomers)?;
-    let bus_port = bus_port(&text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET);
+    let bus_port = custom_bus_port(&text, address);
     let mut notes = compare_with_cluster(servers, topology, address, &facts).await;
     if !facts.denied.is_empty() {
         notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
     }
     if known {
-        notes.push(format!("{address} already knows the cluster from an interrupted attempt"));
+        notes.push(format!("{address} already knows the cluster"));
     }
     Ok(Candidate { id, address: address.clone(), bus_port, notes })
 }
@@ -164,78 +164,149 @@ async fn compare_with_cluster(
     }
 }
 
-/// Refuses a server that cannot work with the cluster's nodes. Runs before `CLUSTER MEET`, which is hard to undo.
-async fn check_compatible(
+/// Checks that a node of `planned` can join now. `survey` is a full survey of `topology`. Changes nothing.
+pub(super) async fn check(
     servers: &Servers,
     topology: &Topology,
-    candidate: &Address,
-    replica_of: Option<&NodeId>,
-) -> Result<(), NodesError> {
-    let survey = servers.survey_cluster(topology, Depth::Full).await;
+    planned: &Topology,
+    survey: &Survey,
+    id: &NodeId,
+) -> Result<Candidate, NodesError> {
+    let address = address_of(planned, id)?;
+    let server = servers.client(&address);
+    let (text, facts) = server.status_after_handshakes().await?;
+    let view = server.parse_view(&text)?;
+    let known: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
+    let newcomers = nodes_of(planned).map(|(id, _)| id.clone()).collect();
+    let (found, _) = check_candidate(&address, &view, &facts, &known, &newcomers)?;
+    if found != *id {
+        return Err(NodesError::Refused(format!(
+            "{address} cannot join: it reports node ID {found}, but was added as {id}; run `node remove {address}` and \
+             add it again"
+        )));
+    }
+    let shard = planned.shards.iter().find(|shard| shard.replicas.iter().any(|replica| replica.id == *id));
+    if let (None, Some(Role::ReplicaOf(primary))) = (shard, view.myself().map(|me| &me.role)) {
+        let Address { host, port } = &address;
+        return Err(NodesError::Refused(format!(
+            "{address} cannot join as a primary: it replicates node {primary}; add it with --replica-of, or run \
+             `redis-cli -h {host} -p {port} CLUSTER RESET HARD` first"
+        )));
+    }
+    check_primaries(topology, survey)?;
     let mut by_version = BTreeMap::new();
-    for (id, NodeReport { facts, .. }) in members(topology, &survey) {
+    for (id, NodeReport { facts, .. }) in members(topology, survey) {
         by_version.insert((&facts.server, &facts.version), survey.nodes[id].address.clone());
     }
     let mut peers: Vec<Address> = by_version.into_values().collect();
     if peers.is_empty() {
-        // No cluster node replied, and the compatibility check would pass with an empty list of peers. Add a primary,
-        // so that the check fails with that node's connection error.
-        peers.extend(live_shards(topology).next().map(|shard| Address::from(&shard.primary)));
+        // The first servers of a cluster must be compatible with each other.
+        peers.extend(live_shards(planned).next().map(|shard| Address::from(&shard.primary)));
     }
-    let primary = replica_of.and_then(|id| survey.nodes.get(id)).map(|node| &node.address);
-    let result =
-        method::check_join(&servers.links, candidate, &peers, primary).await.map_err(|error| to_nodes_error(&error))?;
-    result.map_err(|reason| NodesError::Refused(format!("{candidate} cannot join: {reason}")))
+    let primary = shard.map(|shard| Address::from(&shard.primary));
+    let compatible = method::check_join(&servers.links, &address, &peers, primary.as_ref()).await;
+    let compatible = compatible.map_err(|error| to_nodes_error(&error))?;
+    compatible.map_err(|reason| NodesError::Refused(format!("{address} cannot join: {reason}")))?;
+    Ok(Candidate { id: found, bus_port: custom_bus_port(&text, &address), address, notes: Vec::new() })
 }
 
-/// Joins a server to the cluster, as a replica if `replica_of` is set.
-pub(super) async fn admit(
+/// Returns the cluster bus port from a server's `CLUSTER NODES` output, unless it is the default.
+fn custom_bus_port(text: &[u8], address: &Address) -> Option<u16> {
+    bus_port(text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET)
+}
+
+/// What the members of a cluster know about a node that is not in its topology.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::redis) enum Standing {
+    Unknown,
+    Known,
+    OwnsSlots,
+}
+
+impl Servers {
+    /// Joins a node of `planned` to the cluster, and waits until it accepts clients. Idempotent.
+    pub(in crate::redis) async fn join(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        planned: &Topology,
+        node: &NodeId,
+        replica_of: Option<&NodeId>,
+    ) -> Result<(), NodesError> {
+        let survey = self.survey_cluster(topology, Depth::Full).await;
+        let candidate = check(self, topology, planned, &survey, node).await?;
+        // The first node has no peers to meet.
+        if topology.shards.is_empty() {
+            return Ok(());
+        }
+        self.admit(guard, topology, planned, &candidate, replica_of).await?;
+        wait_until_serving(self, topology, &candidate.address).await
+    }
+
+    /// Returns the most that any reachable node of the topology knows about `node`.
+    pub(in crate::redis) async fn find_standing(&self, topology: &Topology, node: &NodeId) -> Standing {
+        let survey = survey(self, topology).await;
+        let entries = members(topology, &survey).into_iter().filter_map(|(_, report)| report.view.node(node));
+        let standings =
+            entries.map(|entry| if entry.ranges.is_empty() { Standing::Known } else { Standing::OwnsSlots });
+        standings.max().unwrap_or(Standing::Unknown)
+    }
+
+    /// Introduces a server to the cluster, and makes it a replica if `replica_of` is set. It also meets those nodes of
+    /// `planned` that are joining at the same time.
+    pub(in crate::redis) async fn admit(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        planned: &Topology,
+        candidate: &Candidate,
+        replica_of: Option<&NodeId>,
+    ) -> Result<(), NodesError> {
+        // Functions reach replicas through replication, but must be copied to a new primary.
+        if replica_of.is_none()
+            && let Some(shard) = live_shards(topology).next()
+            && let Some(functions) = self.client(&Address::from(&shard.primary)).functions().await?
+        {
+            self.client(&candidate.address).restore_functions(guard, &functions).await?;
+        }
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let mut last_meet = MeetTimes::new();
+        while let Some(PendingJoin { reason, peers }) = pending_join(self, topology, planned, candidate).await? {
+            if Instant::now() >= deadline {
+                return Err(NodesError::Refused(format!(
+                    "{} did not finish joining: {reason}; check that the nodes can reach each other's cluster bus ports",
+                    candidate.address
+                )));
+            }
+            // Try one node first, so that an error from a primary stops the join early. Then send MEET to all others,
+            // because gossip is slow in large clusters.
+            let first = last_meet.is_empty();
+            let peers: Vec<Address> = peers.into_iter().take(if first { 1 } else { usize::MAX }).collect();
+            let is_primary = |at: &Address| live_shards(topology).any(|shard| Address::from(&shard.primary) == *at);
+            let must_succeed = first && peers.first().is_some_and(is_primary);
+            let result = meet(self, guard, peers, candidate, &mut last_meet).await?;
+            if must_succeed {
+                result?;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        match replica_of {
+            Some(primary) => replicate(self, guard, topology, candidate, primary).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Makes a server that has met the cluster a replica of `primary`, and waits until every node knows that.
+async fn replicate(
     servers: &Servers,
     guard: &LeaseGuard,
     topology: &Topology,
     candidate: &Candidate,
-    replica_of: Option<&NodeId>,
+    primary: &NodeId,
 ) -> Result<(), NodesError> {
-    check_compatible(servers, topology, &candidate.address, replica_of).await?;
-    if replica_of.is_none() {
-        let view = servers.client(&candidate.address).view().await?;
-        if let Some(Role::ReplicaOf(primary)) = view.myself().map(|me| &me.role) {
-            let Address { host, port } = &candidate.address;
-            return Err(NodesError::Refused(format!(
-                "{host}:{port} replicates node {primary} after an interrupted attempt; retry with --replica-of, or \
-                 run `redis-cli -h {host} -p {port} CLUSTER RESET HARD` first"
-            )));
-        }
-        // Functions reach replicas through replication, but must be copied to a new primary.
-        if let Some(shard) = live_shards(topology).next()
-            && let Some(functions) = servers.client(&Address::from(&shard.primary)).functions().await?
-        {
-            servers.client(&candidate.address).restore_functions(guard, &functions).await?;
-        }
-    }
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_meet = MeetTimes::new();
-    while let Some(PendingJoin { reason, peers }) = pending_join(servers, topology, candidate).await? {
-        if Instant::now() >= deadline {
-            return Err(NodesError::Unavailable(format!(
-                "{} did not finish joining: {reason}; retry, or run CLUSTER FORGET {} on every node",
-                candidate.address, candidate.id
-            )));
-        }
-        // Try one node first, so that an error from a primary stops the join early. Then send MEET to all others,
-        // because gossip is slow in large clusters.
-        let first = last_meet.is_empty();
-        let peers: Vec<Address> = peers.into_iter().take(if first { 1 } else { usize::MAX }).collect();
-        let is_primary = |at: &Address| live_shards(topology).any(|shard| Address::from(&shard.primary) == *at);
-        let must_succeed = first && peers.first().is_some_and(is_primary);
-        let result = meet(servers, guard, peers, candidate, &mut last_meet).await?;
-        if must_succeed {
-            result?;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    let Some(primary) = replica_of else { return Ok(()) };
-    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
         let view = servers.client(&candidate.address).view().await?;
         let role = view.myself().map(|me| &me.role);
@@ -261,37 +332,29 @@ pub(super) async fn admit(
             last_meet.clear();
         }
         if Instant::now() >= deadline {
-            let reason =
-                format!("not every node sees {} as a replica of {primary} yet; retry the request", candidate.address);
+            let reason = format!("not every node sees {} as a replica of {primary} yet", candidate.address);
             return Err(NodesError::Unavailable(reason));
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits for `cluster_state:ok` on the candidates, because a new primary replies `CLUSTERDOWN` for a few seconds.
-/// Returns early if the rest of the cluster is empty or also down.
-pub(super) async fn wait_until_serving(
-    servers: &Servers,
-    topology: &Topology,
-    candidates: &[Candidate],
-) -> Result<(), NodesError> {
+/// Waits for `cluster_state:ok` on a new node, because a new primary replies `CLUSTERDOWN` for a few seconds. Returns
+/// early if the rest of the cluster is also down.
+async fn wait_until_serving(servers: &Servers, topology: &Topology, address: &Address) -> Result<(), NodesError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    for Candidate { address, .. } in candidates {
-        while servers.client(address).serves().await? == Some(false) {
-            let survey = survey(servers, topology).await;
-            let others = members(topology, &survey);
-            if others.is_empty() || others.iter().any(|(_, report)| report.facts.serves == Some(false)) {
-                return Ok(());
-            }
-            if Instant::now() >= deadline {
-                return Err(NodesError::Unavailable(format!(
-                    "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO \
-                     and log, then retry"
-                )));
-            }
-            sleep(POLL_INTERVAL).await;
+    while servers.client(address).serves().await? == Some(false) {
+        let survey = survey(servers, topology).await;
+        let others = members(topology, &survey);
+        if others.is_empty() || others.iter().any(|(_, report)| report.facts.serves == Some(false)) {
+            return Ok(());
         }
+        if Instant::now() >= deadline {
+            return Err(NodesError::Unavailable(format!(
+                "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO and log"
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -312,10 +375,11 @@ struct PendingJoin {
 async fn pending_join(
     servers: &Servers,
     topology: &Topology,
+    planned: &Topology,
     candidate: &Candidate,
 ) -> Result<Option<PendingJoin>, NodesError> {
     let (survey, candidate_view) =
-        futures::future::join(survey(servers, topology), async { servers.client(&candidate.address).view().await })
+        futures::future::join(survey(servers, planned), async { servers.client(&candidate.address).view().await })
             .await;
     // The candidate's `CLUSTER NODES` output can be invalid just after `CLUSTER MEET`, so poll again instead of
     // failing.
@@ -326,20 +390,9 @@ async fn pending_join(
         }
         Err(error) => return Err(error),
     };
-    let members = members(topology, &survey);
-    for shard in live_shards(topology) {
-        let id = &shard.primary.id;
-        let reason = match survey.nodes.get(id).map(|node| &node.report) {
-            Some(Err(error)) => error.to_string(),
-            Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
-            Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
-                "it does not know most of the other primaries: run `cluster check`".to_owned()
-            }
-            _ => continue,
-        };
-        let at = Address::from(&shard.primary);
-        return Err(NodesError::Unavailable(format!("cannot use the primary of shard {} at {at}: {reason}", shard.id)));
-    }
+    check_primaries(topology, &survey)?;
+    let mut members = members(topology, &survey);
+    members.retain(|(id, _)| **id != candidate.id);
     let is_member = |view: &View, node: &NodeId| {
         view.node(node).is_some_and(|entry| matches!(entry.role, Role::Master | Role::ReplicaOf(_)))
     };
@@ -374,6 +427,25 @@ async fn pending_join(
         }
     }
     Ok(None)
+}
+
+/// Fails if a primary that is not marked as lost could not learn of a new node.
+fn check_primaries(topology: &Topology, survey: &Survey) -> Result<(), NodesError> {
+    let members = members(topology, survey);
+    for shard in live_shards(topology) {
+        let id = &shard.primary.id;
+        let reason = match survey.nodes.get(id).map(|node| &node.report) {
+            Some(Err(error)) => error.to_string(),
+            Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
+            Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
+                "it does not know most of the other primaries: run `cluster check`".to_owned()
+            }
+            _ => continue,
+        };
+        let at = Address::from(&shard.primary);
+        return Err(NodesError::Unavailable(format!("cannot use the primary of shard {} at {at}: {reason}", shard.id)));
+    }
+    Ok(())
 }
 
 /// When each node was last sent `CLUSTER MEET`.

@@ -5,32 +5,30 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role};
-use slotkeeper_core::domain::{Address, NodeId, NodeRepair, NodeState, Topology, plural};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topology, plural};
 use tokio::time::{Instant, sleep};
 
-use super::members::{check_last_copy, has_expected_id, is_member};
+use super::members::{address_of, check_last_copy, has_expected_id, is_member};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::drift::node_repairs;
-use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Removal, Survey};
+use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
 
 /// The time limit for making all nodes forget a node. It must be well below 60 s, because `CLUSTER FORGET` stops gossip
 /// from adding the node back only for that long.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Removes a node that owns no slots.
-pub(super) async fn forget(
+/// Removes a node that owns no slots. Returns warnings for the operator.
+async fn forget(
     servers: &Servers,
     guard: &LeaseGuard,
     topology: &Topology,
     id: &NodeId,
-) -> Result<Removal, NodesError> {
-    let Some((_, address)) = nodes_of(topology).find(|(node, _)| *node == id) else {
-        return Err(NodesError::Refused(format!("node {id} is not in the topology")));
-    };
+) -> Result<Vec<String>, NodesError> {
+    let address = address_of(topology, id)?;
     let mut survey = servers.survey_cluster(topology, Depth::Views).await;
-    check(topology, &survey, id, &address)?;
-    let mut removal = Removal::default();
+    check(topology, &survey, id)?;
+    let mut warnings = Vec::new();
     if is_member(topology, &survey, id) {
         // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
         // for a minute, and Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is
@@ -40,8 +38,8 @@ pub(super) async fn forget(
             guard.confirm().await?;
             // The reset may have failed because the node was just promoted, so check again that it can be removed.
             survey = servers.survey_cluster(topology, Depth::Views).await;
-            check(topology, &survey, id, &address)?;
-            removal.notes.push(format!("the node was not reset: {error}"));
+            check(topology, &survey, id)?;
+            warnings.push(format!("{address} was not reset: {error}"));
         }
     } else {
         let reason = match &survey.nodes[id].report {
@@ -50,7 +48,7 @@ pub(super) async fn forget(
             Ok(_) => Some("another node is at that address".to_owned()),
             Err(error) => Some(error.to_string()),
         };
-        removal.notes.push(match reason {
+        warnings.push(match reason {
             Some(reason) => format!(
                 "{address} was not reset ({reason}); keep it from contacting the other nodes, and start it with an \
                  empty directory if you use it again"
@@ -63,10 +61,39 @@ pub(super) async fn forget(
         });
     }
     forget_everywhere(servers, guard, topology, &survey, id).await?;
-    Ok(removal)
+    Ok(warnings)
 }
 
 impl Servers {
+    /// Resets a node if it is reachable, and makes all other nodes forget it. Returns warnings for the operator.
+    /// Idempotent.
+    pub(in crate::redis) async fn forget(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        id: &NodeId,
+    ) -> Result<Vec<String>, NodesError> {
+        forget(self, guard, topology, id).await
+    }
+
+    /// Like [`Self::forget`], but refuses a primary that holds keys. A replica may hold keys, because they are copies.
+    pub(in crate::redis) async fn undo_join(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        node: &Node,
+    ) -> Result<Vec<String>, NodesError> {
+        if let Ok(report) = self.client(&node.into()).report(Depth::Status).await
+            && report.facts.id.as_ref() == Some(&node.id)
+            && report.facts.link_up.is_none()
+            && report.facts.keys > 0
+        {
+            let keys = plural(report.facts.keys, "key");
+            return Err(NodesError::Refused(format!("{node} cannot leave the cluster: it holds {keys}")));
+        }
+        forget(self, guard, topology, &node.id).await
+    }
+
     /// Sends `CLUSTER FORGET` for a dead node that the servers still list but the topology does not. Fails if the node
     /// is running again or still in use.
     pub(crate) async fn forget_ghost(
@@ -114,16 +141,27 @@ async fn forget_everywhere(
             return Ok(());
         };
         if Instant::now() >= deadline {
-            return Err(NodesError::Unavailable(format!("{at} still knows node {id}; retry the request")));
+            return Err(NodesError::Unavailable(format!("{at} still knows node {id}")));
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Checks that no slot or replica depends on the node, and that all other nodes are reachable or lost.
-pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: &Address) -> Result<(), NodesError> {
-    let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
-    for node in nodes.filter(|node| node.id != *id && node.state != NodeState::Lost) {
+pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId) -> Result<(), NodesError> {
+    check_after(topology, survey, id, &[])
+}
+
+/// Like [`check`], for a node that leaves after the nodes in `removed`.
+pub(super) fn check_after(
+    topology: &Topology,
+    survey: &Survey,
+    id: &NodeId,
+    removed: &[&NodeId],
+) -> Result<(), NodesError> {
+    let address = &address_of(topology, id)?;
+    let remaining = topology.nodes().filter(|node| node.id != *id && !removed.contains(&&node.id));
+    for node in remaining.filter(|node| node.state != NodeState::Lost) {
         let (reason, hint) = match survey.nodes.get(&node.id).map(|node| &node.report) {
             Some(Err(error)) => (error.to_string(), "start it"),
             // A server with another ID is at this address. That is harmless only if it knows no other node: it was then
@@ -139,8 +177,7 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
              {at}`"
         )));
     }
-    let mut all = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
-    let is_lost = all.any(|node| node.id == *id && node.state == NodeState::Lost);
+    let is_lost = topology.nodes().any(|node| node.id == *id && node.state == NodeState::Lost);
     // Ignore the node's own view if it has joined another cluster.
     let in_cluster = is_member(topology, survey, id);
     if let Some(report) = survey.report(id).filter(|_| in_cluster) {
@@ -176,9 +213,10 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
                 format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);
             return Err(NodesError::Refused(reason));
         }
-        // Ignore failed replicas that are no longer in the topology.
+        // Ignore the replicas that leave first, and failed ones that are no longer in the topology.
         let is_gone = |node: &NodeEntry| {
-            matches!(node.health, Health::Failed | Health::Addressless) && !survey.nodes.contains_key(&node.id)
+            let has_failed = matches!(node.health, Health::Failed | Health::Addressless);
+            has_failed && !survey.nodes.contains_key(&node.id) || removed.contains(&&node.id)
         };
         let is_its_replica =
             |node: &NodeEntry| matches!(&node.role, Role::ReplicaOf(primary) if primary == id) && !is_gone(node);

@@ -33,3 +33,9 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -
         plural(slots, "slot")
     )))
 }
+
+/// Returns the address of a node of the topology.
+pub(super) fn address_of(topology: &Topology, id: &NodeId) -> Result<Address, NodesError> {
+    let node = topology.nodes().find(|node| node.id == *id);
+    node.map(Address::from).ok_or_else(|| NodesError::Refused(format!("node {id} is not in the topology")))
+}

@@ -20,18 +20,21 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join};
 use futures::stream;
-use slotkeeper_core::domain::{Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology};
+use slotkeeper_core::domain::{
+    ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
+};
 use tokio::time::{Instant, timeout};
 
 use self::client::NodeClient;
 pub(super) use self::condition::diagnose_memory;
 pub(super) use self::facts::{databases, durability, link_lost_ms, modules};
+pub(super) use self::join::Standing;
 pub(super) use self::vitals::read_vitals;
 use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::keys::rehearsal;
 use super::{MethodSetting, method};
-use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Survey};
+use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Survey};
 
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -199,22 +202,32 @@ impl NodeAdmin for Servers {
         Box::pin(join::inspect(self, topology, address, together))
     }
 
-    fn admit<'a>(
-        &'a self,
-        guard: &'a LeaseGuard,
-        topology: &'a Topology,
-        candidate: &'a Candidate,
-        replica_of: Option<&'a NodeId>,
-    ) -> BoxFuture<'a, Result<(), NodesError>> {
-        Box::pin(join::admit(self, guard, topology, candidate, replica_of))
-    }
-
-    fn wait_until_serving<'a>(
+    fn check_membership<'a>(
         &'a self,
         topology: &'a Topology,
-        candidates: &'a [Candidate],
-    ) -> BoxFuture<'a, Result<(), NodesError>> {
-        Box::pin(join::wait_until_serving(self, topology, candidates))
+        planned: &'a Topology,
+        actions: &'a [ActionKind],
+    ) -> BoxFuture<'a, Vec<NodesError>> {
+        Box::pin(async move {
+            let survey = self.survey_cluster(topology, Depth::Full).await;
+            let mut joins = Vec::new();
+            let mut removed = Vec::new();
+            let mut errors = Vec::new();
+            for action in actions {
+                match action {
+                    ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, &survey, node)),
+                    ActionKind::Remove { node } => {
+                        errors.extend(leave::check_after(topology, &survey, node, &removed).err());
+                        removed.push(node);
+                    }
+                    _ => {}
+                }
+            }
+            let joins: Vec<_> = stream::iter(joins).buffered(CONCURRENCY).collect().await;
+            errors.extend(joins.into_iter().filter_map(Result::err));
+            errors.dedup();
+            errors
+        })
     }
 
     fn introduce<'a>(
@@ -225,15 +238,6 @@ impl NodeAdmin for Servers {
         peers: &'a [&'a NodeId],
     ) -> BoxFuture<'a, Result<(), NodesError>> {
         Box::pin(self.send_meet(guard, survey, node, peers))
-    }
-
-    fn forget<'a>(
-        &'a self,
-        guard: &'a LeaseGuard,
-        topology: &'a Topology,
-        node: &'a NodeId,
-    ) -> BoxFuture<'a, Result<Removal, NodesError>> {
-        Box::pin(leave::forget(self, guard, topology, node))
     }
 }
 

@@ -122,8 +122,7 @@ fn membership_is_determined_when_primaries_are_lost() {
 /// `one` holds a node ID and the output that this node returns instead.
 fn may_leave(id: &str, more: &str, one: (&str, &str)) -> Result<(), NodesError> {
     let (topology, id) = (topology(), NodeId::new(id).unwrap());
-    let address: Address = nodes_of(&topology).find(|(node, _)| **node == id).unwrap().1;
-    check(&topology, &survey(&topology, &text(more), one), &id, &address)
+    check(&topology, &survey(&topology, &text(more), one), &id)
 }
 
 #[test]
@@ -164,8 +163,7 @@ fn last_copy_of_slots_cannot_be_removed() {
         if !reachable {
             survey.nodes.get_mut(&lost).unwrap().report = Err(NodesError::Unavailable("connection refused".to_owned()));
         }
-        let address = nodes_of(&topology).find(|(node, _)| **node == id).unwrap().1;
-        check(&topology, &survey, &id, &address)
+        check(&topology, &survey, &id)
     };
     for id in [REPLICA, EMPTY] {
         let refused = check_removal(id, &owned, false);

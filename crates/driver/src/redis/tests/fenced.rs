@@ -54,7 +54,7 @@ async fn expired_lease_prevents_adding_and_removing_nodes() {
     let (driver, lease) = driver_with_lease_expiring_at("before-meet");
     let candidate: Candidate = driver.nodes().unwrap().inspect(&topology, &address(&new_node), &[]).await.unwrap();
     assert_lease_expired(
-        driver.nodes().unwrap().admit(&lease_guard(&cluster, lease), &topology, &candidate, None).await,
+        driver.servers.admit(&lease_guard(&cluster, lease), &topology, &topology, &candidate, None).await,
     );
     assert_eq!(
         (known_node_counts(&cluster.servers), known_node_counts(std::slice::from_ref(&new_node))),
@@ -63,14 +63,10 @@ async fn expired_lease_prevents_adding_and_removing_nodes() {
 
     let leaving = cluster.servers[3].id();
     let (driver, lease) = driver_with_lease_expiring_at("before-reset");
-    assert_lease_expired(
-        driver.nodes().unwrap().forget(&lease_guard(&cluster, lease), &topology, &leaving).await.map(drop),
-    );
+    assert_lease_expired(driver.servers.forget(&lease_guard(&cluster, lease), &topology, &leaving).await.map(drop));
     assert_eq!(known_node_counts(&cluster.servers), [4; 4]);
     let (driver, lease) = driver_with_lease_expiring_at("before-forget");
-    assert_lease_expired(
-        driver.nodes().unwrap().forget(&lease_guard(&cluster, lease), &topology, &leaving).await.map(drop),
-    );
+    assert_lease_expired(driver.servers.forget(&lease_guard(&cluster, lease), &topology, &leaving).await.map(drop));
     // The leaving node was reset, but the other nodes did not receive `CLUSTER FORGET`.
     assert_eq!(known_node_counts(&cluster.servers[..3]), [4; 3]);
     topology.shards.retain(|shard| shard.primary.id != leaving);
@@ -78,13 +74,13 @@ async fn expired_lease_prevents_adding_and_removing_nodes() {
     let (driver, lease) = driver_with_lease_expiring_at("before-replicate");
     let shard = &topology.shards[0].primary.id;
     assert_lease_expired(
-        driver.nodes().unwrap().admit(&lease_guard(&cluster, lease), &topology, &candidate, Some(shard)).await,
+        driver.servers.admit(&lease_guard(&cluster, lease), &topology, &topology, &candidate, Some(shard)).await,
     );
     assert!(new_node.is_primary(), "the new node must not have received CLUSTER REPLICATE");
     // The next leader completes the operation.
     let driver = super::fixture::driver(Settings::default());
     let lease_guard = lease_guard(&cluster, Lease::new(5, || true));
-    driver.nodes().unwrap().admit(&lease_guard, &topology, &candidate, Some(shard)).await.unwrap();
+    driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(shard)).await.unwrap();
     assert!(!new_node.is_primary());
     cluster.skip_final_check("a node was reset but not forgotten");
 }
@@ -104,9 +100,9 @@ async fn fence_prevents_adding_and_removing_nodes() {
     let (old_guard, new_guard) = (lease_guard(&cluster, lease), lease_guard(&cluster, next));
     for _ in 0..2 {
         // The first iteration uses an existing connection, the second a new one.
-        let admitted = old.nodes().unwrap().admit(&old_guard, &topology, &candidate, None).await;
+        let admitted = old.servers.admit(&old_guard, &topology, &topology, &candidate, None).await;
         assert!(matches!(admitted, Err(NodesError::Unavailable(_))), "{admitted:?}");
-        let forgotten = old.nodes().unwrap().forget(&old_guard, &topology, &leaving).await;
+        let forgotten = old.servers.forget(&old_guard, &topology, &leaving).await;
         assert!(matches!(forgotten, Err(NodesError::Unavailable(_))), "{forgotten:?}");
     }
     assert_eq!(
@@ -114,9 +110,9 @@ async fn fence_prevents_adding_and_removing_nodes() {
         (vec![4; 4], vec![1])
     );
 
-    new.nodes().unwrap().admit(&new_guard, &topology, &candidate, None).await.unwrap();
+    new.servers.admit(&new_guard, &topology, &topology, &candidate, None).await.unwrap();
     cluster.wait("all nodes know the new node", || known_node_counts(&cluster.servers) == [5; 4]);
-    new.nodes().unwrap().forget(&new_guard, &topology, &leaving).await.unwrap();
+    new.servers.forget(&new_guard, &topology, &leaving).await.unwrap();
     cluster.wait("the removed node is forgotten", || known_node_counts(&cluster.servers[..3]) == [4; 3]);
     // Fencing again in the same term keeps that term's connections.
     let before = leader_connections(&cluster.servers[0]);

@@ -92,7 +92,7 @@ async fn new_primary_receives_function_libraries() {
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
     // Adding a node is idempotent.
     for _ in 0..2 {
-        nodes.admit(&lease_guard, &topology, &candidate, None).await.unwrap();
+        driver.servers.admit(&lease_guard, &topology, &topology, &candidate, None).await.unwrap();
     }
     assert!(format!("{:?}", new_node.call(&["FUNCTION", "LIST"])).contains("greet"));
     cluster.assert_healthy();
@@ -106,8 +106,8 @@ async fn replica_from_earlier_attempt_is_not_added_as_primary() {
     let driver = driver(Settings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
-    nodes.admit(&lease_guard, &topology, &candidate, Some(&cluster.servers[0].id())).await.unwrap();
-    let result = nodes.admit(&lease_guard, &topology, &candidate, None).await;
+    driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(&cluster.servers[0].id())).await.unwrap();
+    let result = driver.servers.admit(&lease_guard, &topology, &topology, &candidate, None).await;
     assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("CLUSTER RESET")), "{result:?}");
 }
 
@@ -121,10 +121,10 @@ async fn replica_of_dead_primary_is_not_added_to_another_shard() {
     let driver = driver(Settings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
-    nodes.admit(&lease_guard, &topology, &candidate, Some(&dead)).await.unwrap();
+    driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(&dead)).await.unwrap();
     cluster.servers[0].kill_9();
     topology.shards.iter_mut().find(|shard| shard.primary.id == dead).unwrap().primary.state = NodeState::Lost;
-    let result = nodes.admit(&lease_guard, &topology, &candidate, Some(&other)).await;
+    let result = driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(&other)).await;
     assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("the last copy")), "{result:?}");
     cluster.skip_final_check("a primary is down and failover is disabled");
 }
@@ -152,7 +152,7 @@ async fn replica_promoted_during_removal_is_kept() {
         })
     });
     let driver = driver(Settings { failpoints, ..Settings::default() });
-    let forgotten = driver.nodes().unwrap().forget(&lease_guard(&cluster), &topology, &leaving).await;
+    let forgotten = driver.servers.forget(&lease_guard(&cluster), &topology, &leaving).await;
     assert!(matches!(forgotten, Err(NodesError::Refused(_))), "{forgotten:?}");
     assert!(cluster.servers.iter().all(|server| known_nodes(server).contains(leaving.as_str())));
     cluster.assert_owned(SLOT, 3);

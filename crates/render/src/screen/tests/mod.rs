@@ -50,6 +50,8 @@ fn plan() -> Plan {
     Plan {
         id: PlanId::new("p-7q2m4xkz").unwrap(),
         supersedes: None,
+        driver: slotkeeper_core::domain::DriverKind::Redis,
+        nodes: std::collections::BTreeMap::new(),
         reverts: None,
         intent: Intent {
             goal,

@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 use slotkeeper_core::domain::{
-    ActionKind, Digest, Fingerprint, NodeState, Plan, PlanBody, PlanId, SLOT_COUNT, Shard, ShardChange, ShardId,
-    ShardState, SlotSet, Spread, Statistics, plural,
+    ActionKind, Address, Digest, Fingerprint, Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanNode, SLOT_COUNT,
+    Shard, ShardChange, ShardId, ShardState, SlotSet, Spread, Statistics, plural,
 };
 use slotkeeper_core::wire::plan::{MoveView, PlanView};
 use slotkeeper_planner::{self as planner, Input, PlacementInput};
@@ -49,6 +49,7 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     let source = ClusterFile::read(&args.nodes, &args.zones)?;
     let (source, found) =
         if source.is_topology() { (source, None) } else { shard_matching::match_shards(&view, source)? };
+    let source = with_unjoined_nodes(&plan, source);
     let mut verified = vec![format!(
         "format {}: {} in {}, no duplicate slots, no self-moves",
         view.format_version,
@@ -80,7 +81,7 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     violations.extend(roles);
     let checked = match original(&plan, args)? {
         Some(original) => planner::check_revert(&input, &original, &plan.limits, &body),
-        None if body.is_repair() => planner::check_repair(&input, &plan.limits, &body),
+        None if !body.owns_pending_changes() => planner::check_repair(&input, &plan.limits, &body),
         None => planner::check(&input, plan.intent.goal, &plan.limits, &body),
     };
     match checked {
@@ -93,6 +94,40 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
         Vec::new()
     };
     report(&Report { ok: violations.is_empty(), plan: plan.id, verified, unchecked, violations, explanation }, output)
+}
+
+/// Adds the nodes that a topology does not list because they have not joined: those that the plan joins, and the
+/// primaries of empty draining shards.
+fn with_unjoined_nodes(plan: &Plan, mut source: ClusterFile) -> ClusterFile {
+    let joins = plan.body.actions.iter().filter(|action| matches!(action.kind, ActionKind::Join { .. }));
+    let joining: BTreeSet<&NodeId> = joins.flat_map(|action| action.kind.nodes()).collect();
+    for change in &plan.body.shards {
+        let is_unused = change.state == ShardState::Draining && change.before == 0;
+        for (rank, PlanNode { id, address }) in plan.nodes.get(&change.id).into_iter().flatten().enumerate() {
+            let is_unjoined = joining.contains(id) || rank == 0 && is_unused;
+            if !is_unjoined || source.nodes.iter().any(|node| node.id == *id) {
+                continue;
+            }
+            match source.shards.binary_search_by(|shard| shard.id.cmp(&change.id)) {
+                Ok(index) => {
+                    source.shards[index].replicas.push(id.clone());
+                    source.shards[index].replicas.sort();
+                }
+                Err(index) => {
+                    let shard = Shard::new(change.id.clone(), id.clone(), change.weight);
+                    source.shards.insert(index, Shard { state: change.state, ..shard });
+                    source.table.insert_shard(change.id.clone());
+                }
+            }
+            let mut hosts = plan.body.placement.iter().flat_map(|placement| &placement.hosts);
+            let zone = hosts.find(|placed| placed.host == address.host).and_then(|placed| placed.zone.clone());
+            let state = if joining.contains(id) { NodeState::Active } else { NodeState::Draining };
+            let Address { host, port } = address.clone();
+            source.nodes.push(Node { id: id.clone(), host, port, zone, state, announced: None });
+        }
+    }
+    source.nodes.sort_by(|a, b| a.id.cmp(&b.id));
+    source
 }
 
 fn require_zones(plan: &Plan, source: &ClusterFile) -> Result<(), CliError> {

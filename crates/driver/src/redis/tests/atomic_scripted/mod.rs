@@ -277,6 +277,7 @@ fn job(fake: &Shared) -> Job {
         plan: PlanId::new("p-1").unwrap(),
         action: Action { id: ActionId(1), kind },
         direction: Direction::Forward,
+        planned: Arc::new(topology.clone()),
         topology: Arc::new(topology),
         limits: DriverKind::Redis.default_limits(),
         acks: Arc::default(),

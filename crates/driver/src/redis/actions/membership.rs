@@ -1,0 +1,107 @@
+//! Executes `Join` and `Remove`.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{Ack, NodeId, NodeState, ShardId, Topology};
+
+use super::roles;
+use crate::nodes::{LeaseGuard, NodesError};
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::nodes::{Servers, Standing};
+use crate::redis::{probe_primary, shard};
+use crate::{DriverError, Job};
+
+/// Joins a new server to the cluster. A replica has joined once it has its primary's data.
+///
+/// A failed join leaves the server outside the cluster. While other nodes know it, the action stays in flight, and an
+/// abort or a rollback makes them forget it.
+pub(in crate::redis) async fn join(
+    pool: &ConnectionPool,
+    servers: &Servers,
+    job: &Job,
+    node: &NodeId,
+    replica_of: Option<&ShardId>,
+) -> Result<(), DriverError> {
+    let Err(error) = try_join(pool, servers, job, node, replica_of).await else { return Ok(()) };
+    let reason = error.reason().clone();
+    match servers.find_standing(&job.topology, node).await {
+        Standing::Unknown => Err(error),
+        // The primary failed after the first sync, and the new replica has replaced it.
+        Standing::OwnsSlots if replica_of.is_some() => Ok(()),
+        Standing::Known if job.is_ending() => {
+            let members = Topology::clone(&job.planned)
+                .without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
+            if let Err(error) = leave(servers, job, members, node).await {
+                job.warn(&format!("the other nodes still know node {node}: {error}; run `cluster check`"));
+            }
+            Err(DriverError::Failed(reason))
+        }
+        Standing::Known | Standing::OwnsSlots => Err(DriverError::Incomplete(reason)),
+    }
+}
+
+async fn try_join(
+    pool: &ConnectionPool,
+    servers: &Servers,
+    job: &Job,
+    node: &NodeId,
+    replica_of: Option<&ShardId>,
+) -> Result<(), DriverError> {
+    let Some(shard) = replica_of.map(|id| shard(&job.topology, id)).transpose()? else {
+        return Ok(servers.join(&guard(job), &job.topology, &job.planned, node, None).await?);
+    };
+    // The shard may have failed over since the topology was read.
+    let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
+    servers.join(&guard(job), &job.topology, &job.planned, node, Some(&primary.id)).await?;
+    let job = Job { topology: Arc::clone(&job.planned), ..job.clone() };
+    roles::set_replica_of(pool, &job, node, shard).await
+}
+
+/// Rolls back a join.
+pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
+    Ok(leave(servers, job, Topology::clone(&job.topology), node).await?)
+}
+
+async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) -> Result<(), NodesError> {
+    let topology = mark_lost_nodes(job, topology);
+    let node = topology.nodes().find(|node| node.id == *id);
+    let node = node.ok_or_else(|| NodesError::Refused(format!("the cluster has no node {id}")))?;
+    for warning in servers.undo_join(&guard(job), &topology, node).await? {
+        job.warn(&warning);
+    }
+    Ok(())
+}
+
+/// Resets a server and makes the other nodes forget it.
+pub(in crate::redis) async fn remove(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
+    let topology = mark_lost_nodes(job, Topology::clone(&job.topology));
+    for warning in servers.forget(&guard(job), &topology, node).await? {
+        job.warn(&warning);
+    }
+    Ok(())
+}
+
+/// Marks the nodes that an operator has declared lost during the rollout, so that a removal does not wait for them.
+fn mark_lost_nodes(job: &Job, mut topology: Topology) -> Topology {
+    for shard in &mut topology.shards {
+        for node in std::iter::once(&mut shard.primary).chain(&mut shard.replicas) {
+            if job.acks.contains(&Ack::LostNode(node.id.clone())) {
+                node.state = NodeState::Lost;
+            }
+        }
+    }
+    topology
+}
+
+pub(in crate::redis) fn guard(job: &Job) -> LeaseGuard {
+    LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() }
+}
+
+impl From<NodesError> for DriverError {
+    fn from(error: NodesError) -> Self {
+        match error {
+            NodesError::Refused(reason) | NodesError::Denied(reason) => Self::Failed(reason.into()),
+            other => Self::Retry(other.to_string().into()),
+        }
+    }
+}
