@@ -95,7 +95,7 @@ bench-python: python-client ## Compare key routing in the Python client with pym
 	$(PYTHON_CLIENT)/python benches/python_routing.py
 
 .PHONY: test-generated-clients
-test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with three generated clients
+test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with five generated clients
 	@scripts/install-deps generators
 	@scripts/install-tools $(TOOLS) generators
 	PATH="$(CURDIR)/$(TOOLS)/generators/bin:$$PATH" tests/generated_clients/run

@@ -1,6 +1,7 @@
 //! Rewrites derived schemas into the subset of `OpenAPI` that common client generators support.
 //! `tests/generated_clients/` checks the result.
 
+use heck::ToShoutySnakeCase as _;
 use serde_json::{Map, Value, json};
 
 const SCHEMAS: &str = "#/components/schemas/";
@@ -11,6 +12,7 @@ pub fn simplify(document: &mut Value) {
     let derived = schemas.clone();
     for (name, schema) in schemas.as_object_mut().expect("the document has schemas") {
         *schema = flatten(schema, &derived);
+        name_enum_values(name, schema);
         // Refer to the item schema by name. utoipa inlines the `T` of `Page<T>`, so client generators would create a
         // duplicate type for the items.
         if let Some(item) = name.strip_prefix("Page_") {
@@ -21,6 +23,14 @@ pub fn simplify(document: &mut Value) {
     remove(schemas, "ActionKindView");
     let mapping = json!({"full": format!("{SCHEMAS}TopologyBody"), "delta": format!("{SCHEMAS}TopologyDelta")});
     schemas["TopologyResponse"]["discriminator"] = json!({"propertyName": "kind", "mapping": mapping});
+}
+
+/// Names each value of an enum after the enum and the value, such as `DRIVER_REDIS`. A Go client declares the values of
+/// all named enums in one package, so it would not compile if two enums shared a value name.
+fn name_enum_values(name: &str, schema: &mut Value) {
+    let Some(values) = schema["enum"].as_array() else { return };
+    let names = values.iter().filter_map(Value::as_str).map(|value| format!("{name} {value}").to_shouty_snake_case());
+    schema["x-enum-varnames"] = names.collect();
 }
 
 fn simplify_unions(value: &mut Value) {
@@ -94,4 +104,27 @@ fn merge_variants(variants: &Value) -> Map<String, Value> {
 
 fn remove(object: &mut Value, key: &str) -> Option<Value> {
     object.as_object_mut()?.remove(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn enum_value_names_are_unique_in_the_document() {
+        let document = crate::server::openapi();
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        let mut declared: BTreeSet<&str> = schemas.keys().map(String::as_str).collect();
+        for (name, schema) in schemas {
+            let Some(values) = schema["enum"].as_array() else { continue };
+            let names = schema["x-enum-varnames"].as_array().unwrap();
+            assert_eq!(names.len(), values.len(), "{name}");
+            for constant in names {
+                assert!(declared.insert(constant.as_str().unwrap()), "{constant} is declared twice");
+            }
+        }
+        assert_eq!(schemas["NodeRole"]["x-enum-varnames"], json!(["NODE_ROLE_PRIMARY", "NODE_ROLE_REPLICA"]));
+    }
 }
