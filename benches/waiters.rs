@@ -42,7 +42,7 @@ impl Server {
         let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port").local_addr().expect("bound").port();
         let address = format!("127.0.0.1:{port}");
         let child = Command::new(env!("CARGO_BIN_EXE_slotkeeper"))
-            .args(["dev", "--listen", &address, "--data-dir"])
+            .args(["dev", "--driver", "cache", "--listen", &address, "--data-dir"])
             .arg(dir)
             .stdout(Stdio::null())
             .stderr(Stdio::null())

@@ -56,6 +56,12 @@ impl Group {
         let http = http_client().build().expect("an HTTP client");
         let group = Self { processes, addresses, token, http };
         let leader = group.leader().await;
+        // With the `redis` driver, the leader would poll the fictitious nodes.
+        eventually("driver", async || {
+            let request = group.request(leader, Method::PATCH, "/v1/clusters/default").header("if-match", "*");
+            succeeded(request.json(&json!({"driver": "cache"}))).await
+        })
+        .await;
         eventually("import", async || {
             let request = group.request(leader, Method::POST, "/v1/clusters/default/import");
             succeeded(request.header(CONTENT_TYPE, "text/plain").body(nodes_text())).await

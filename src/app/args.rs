@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Args};
+use slotkeeper_cli::Driver;
 use slotkeeper_core::domain::{MemberId, is_plain_number};
 
 use super::redis::RedisTable;
@@ -148,7 +149,10 @@ pub struct DevArgs {
     /// Listen address of the HTTP API; port 0 selects a free port
     #[arg(long, default_value = "127.0.0.1:7373", value_name = "HOST:PORT")]
     pub listen: SocketAddr,
-    /// Start with a sample cluster and a plan awaiting review, unless the default cluster already has nodes
+    /// Driver of the default cluster, unless it already has nodes [default: redis]
+    #[arg(long, value_enum, conflicts_with_all = ["sample", "with_redis"])]
+    pub driver: Option<Driver>,
+    /// Start with a sample cache fleet and a plan awaiting review, unless the default cluster already has nodes
     #[arg(long, conflicts_with = "with_redis")]
     pub sample: bool,
     /// Start a cluster of N redis-server processes and import it. The servers stop with the controller and store their

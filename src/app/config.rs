@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
-use slotkeeper_core::domain::{Address, MemberId, is_peer_address, is_plain_number};
+use slotkeeper_cli::Driver;
+use slotkeeper_core::domain::{Address, DriverKind, MemberId, is_peer_address, is_plain_number};
 use slotkeeper_driver::redis::Secret;
 
 use super::args::{DevArgs, LogFormat, LogLevel, ServeArgs};
@@ -54,6 +55,8 @@ pub struct Config {
     pub log_level: LogLevel,
     /// Format of the log.
     pub log_format: LogFormat,
+    /// Driver that `dev` selects for the `default` cluster.
+    pub driver: Option<DriverKind>,
     /// Redis node whose cluster `dev` imports as `default`.
     pub seed: Option<Address>,
     /// Create the sample cluster of `dev`.
@@ -131,6 +134,7 @@ impl Config {
             admin_token_file: args.admin_token_file,
             log_level: args.log_level,
             log_format: args.log_format,
+            driver: None,
             seed: None,
             sample: false,
             webhook,
@@ -143,13 +147,14 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] when the address is not on loopback.
     pub fn from_dev_args(args: DevArgs) -> Result<Self, ConfigError> {
+        let driver = if args.sample { Some(DriverKind::Cache) } else { args.driver.map(Driver::kind) };
         Self::from_serve_args(ServeArgs {
             data_dir: Some(args.data_dir),
             listen: Some(args.listen.to_string()),
             insecure_dev: true,
             ..ServeArgs::default()
         })
-        .map(|config| Self { sample: args.sample, ..config })
+        .map(|config| Self { driver, sample: args.sample, ..config })
     }
 }
 

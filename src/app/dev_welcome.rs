@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 
-use slotkeeper_core::domain::{Address, ClusterName};
+use slotkeeper_core::domain::{Address, ClusterName, DriverKind};
 
 use super::redis_servers::free_ports;
 use crate::controller::Controller;
@@ -15,7 +15,8 @@ pub fn print_banner(address: SocketAddr, data_dir: &str, started: &[u16], contro
     let ports = nodes.iter().map(|node| node.port).chain(started.iter().copied());
     // Suggest a port for a new node. Search above all known ports, because the port of a stopped node looks free.
     let free = ports.max().and_then(|last| free_ports(1, last.checked_add(1)?).ok()?.first().copied());
-    let text = text(address, data_dir, started, &nodes, free, open_plan(controller));
+    let driver = controller.cluster(&default_name()).map_or(DriverKind::Redis, |cluster| cluster.driver);
+    let text = text(address, data_dir, driver, started, &nodes, free, open_plan(controller));
     // A closed stdout must not stop the controller.
     drop(std::io::stdout().write_all(text.as_bytes()));
     drop(std::io::stdout().flush());
@@ -29,10 +30,13 @@ fn open_plan(controller: &Controller) -> Option<String> {
     })
 }
 
+fn default_name() -> ClusterName {
+    ClusterName::new("default").expect("`default` is a valid cluster name")
+}
+
 /// Sorted node addresses of the `default` cluster.
 fn nodes(controller: &Controller) -> Vec<Address> {
-    let name = ClusterName::new("default").expect("`default` is a valid cluster name");
-    let Ok(cluster) = controller.cluster(&name) else { return Vec::new() };
+    let Ok(cluster) = controller.cluster(&default_name()) else { return Vec::new() };
     let mut nodes: Vec<Address> = cluster.nodes.values().map(|node| Address::from(&node.value)).collect();
     nodes.sort();
     nodes
@@ -41,6 +45,7 @@ fn nodes(controller: &Controller) -> Vec<Address> {
 fn text(
     address: SocketAddr,
     data_dir: &str,
+    driver: DriverKind,
     started: &[u16],
     nodes: &[Address],
     free: Option<u16>,
@@ -56,8 +61,10 @@ fn text(
     }
     if plan.is_some() && started.is_empty() {
         next.push(format!("slotkeeper plan list{endpoint}"));
+    } else if driver != DriverKind::Redis {
+        next.push(format!("slotkeeper plan create --add 127.0.0.1:11211 --add 127.0.0.1:11212{endpoint}"));
     } else if started.is_empty() {
-        next.push(format!("redis-cli cluster nodes | slotkeeper cluster import -{endpoint}"));
+        next.push(format!("slotkeeper cluster import --seed 127.0.0.1:7000{endpoint}"));
         next.push(format!("slotkeeper plan create --add 127.0.0.1:7003 --reason 'scale out'{endpoint}"));
     } else if let Some(free) = free {
         next.push(format!(
@@ -91,16 +98,18 @@ mod tests {
     fn banner_lists_current_nodes_and_a_free_port() {
         let address = SocketAddr::from(([127, 0, 0, 1], 7373));
         let nodes: [Address; 3] = [7002, 7003, 7004].map(|port| format!("127.0.0.1:{port}").parse().unwrap());
-        let banner = text(address, "dir", &[7001, 7002, 7003], &nodes, Some(7005), None);
+        let banner = text(address, "dir", DriverKind::Redis, &[7001, 7002, 7003], &nodes, Some(7005), None);
         assert!(banner.contains("`default`: 127.0.0.1:7002, 127.0.0.1:7003, 127.0.0.1:7004.\n"), "{banner}");
         assert!(banner.contains("redis-cli -c -p 7002 set") && !banner.contains("7001"), "{banner}");
         assert!(
             banner.contains("redis-server --port 7005 ") && banner.contains("node add 127.0.0.1:7005 "),
             "{banner}"
         );
-        let banner = text(address, "dir", &[7001], &["10.0.0.9:7002".parse().unwrap()], None, None);
+        let banner = text(address, "dir", DriverKind::Redis, &[7001], &["10.0.0.9:7002".parse().unwrap()], None, None);
         assert!(banner.contains("redis-cli -c -h 10.0.0.9 -p 7002 set") && !banner.contains("node add"), "{banner}");
-        let banner = text(address, "dir", &[], &[], None, None);
-        assert!(banner.contains("cluster import -\n") && !banner.contains("Redis servers"), "{banner}");
+        let banner = text(address, "dir", DriverKind::Redis, &[], &[], None, None);
+        assert!(banner.contains("cluster import --seed ") && !banner.contains("Redis servers"), "{banner}");
+        let banner = text(address, "dir", DriverKind::Cache, &[], &[], None, None);
+        assert!(banner.contains("plan create --add ") && !banner.contains("import"), "{banner}");
     }
 }

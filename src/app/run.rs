@@ -11,6 +11,7 @@ use anyhow::Context;
 use futures::future::select_all;
 use slotkeeper_client::Client;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
+use slotkeeper_core::wire::ClusterPatch;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{ConnectionPool, Redis};
 use slotkeeper_driver::{Cache, Driver, Manual};
@@ -301,11 +302,18 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
         InitialToken::Supplied(token) => Some(token.clone()),
         _ => None,
     };
-    let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Cache };
+    // The `redis` driver checks the servers, so it fails visibly on a cache fleet. The `cache` driver would report
+    // success on a Redis cluster without moving a key.
+    let driver = config.driver.unwrap_or(DriverKind::Redis);
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { driver, policy, admin_token };
     if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
+    }
+    if let Some(driver) = config.driver
+        && let Err(error) = select_driver(address, driver).await
+    {
+        return error!(%error, "failed to set the driver of cluster default");
     }
     if let Some(seed) = &config.seed {
         import_dev_cluster(controller, seed).await;
@@ -315,6 +323,18 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
     {
         error!(%error, "failed to create the sample cluster");
     }
+}
+
+/// Sets the driver of the `default` cluster, which an earlier run of `dev` may have created with another driver.
+async fn select_driver(address: SocketAddr, driver: DriverKind) -> anyhow::Result<()> {
+    let cluster = Client::builder(vec![format!("http://{address}")]).build()?.cluster(&ClusterName::new("default")?);
+    let current = cluster.show().await?;
+    if current.driver == driver {
+        return Ok(());
+    }
+    anyhow::ensure!(current.nodes == 0, "it has nodes and uses the {} driver", current.driver.as_str());
+    cluster.configure(current.revision, &ClusterPatch { driver: Some(driver), ..ClusterPatch::default() }).await?;
+    Ok(())
 }
 
 /// Imports the servers of `dev` into the `default` cluster, unless it already has nodes.

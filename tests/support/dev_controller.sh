@@ -2,7 +2,8 @@
 # Sets `url`, `controller` (the process ID) and `work` (a temporary directory).
 
 work=$(mktemp -d)
-"${CARGO_TARGET_DIR:-target}/debug/slotkeeper" dev --data-dir "$work/dev" --listen 127.0.0.1:0 >"$work/out" 2>"$work/log" &
+"${CARGO_TARGET_DIR:-target}/debug/slotkeeper" dev --driver cache --data-dir "$work/dev" --listen 127.0.0.1:0 \
+  >"$work/out" 2>"$work/log" &
 controller=$!
 trap 'kill "$controller" 2>/dev/null || true; wait "$controller" 2>/dev/null || true; rm -rf "$work"' EXIT
 

@@ -38,7 +38,7 @@ class Fleet(Processes):
             self.members.append(self.processes[member])
             self.urls.append(f"{scheme}://{address}")
         eventually(lambda: self.cli("cluster", "show", "default"))
-        self.configure("--approvals=1", "--author-may-approve=true")
+        self.configure("--driver=cache", "--approvals=1", "--author-may-approve=true")
         self.client_token = self.cli("token", "create", "application", "--role=client")["secret"]
 
     def start_server(self, kind):

@@ -22,6 +22,7 @@ use self::commands::{
 use self::error::CliError;
 pub use self::settings::GlobalArgs;
 use self::settings::Settings;
+pub use self::shared::args::Driver;
 use self::term::output::{Format, report_error};
 
 /// Client and offline commands.

@@ -5,7 +5,7 @@ use slotkeeper_core::domain::{DriverKind, Topology};
 
 use super::{Driver, DriverError, Job};
 
-/// The driver of kind `cache`.
+/// The `cache` driver.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cache;
 

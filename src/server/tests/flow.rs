@@ -208,7 +208,10 @@ async fn idempotent_replay_returns_the_original_result() {
 #[tokio::test]
 async fn each_cluster_has_its_own_idempotency_keys() {
     let server = Server::start().await;
-    assert_eq!(201, server.as_role(Role::Admin, "POST", "/v1/clusters", r#"{"name":"eu"}"#).await.status);
+    assert_eq!(
+        201,
+        server.as_role(Role::Admin, "POST", "/v1/clusters", r#"{"name":"eu","driver":"cache"}"#).await.status
+    );
     let headers = ["content-type: application/json", "idempotency-key: ticket-42"];
     for _attempt in 0..2 {
         for path in ["/v1/clusters/default/nodes", "/v1/clusters/eu/nodes"] {

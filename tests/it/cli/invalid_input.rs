@@ -104,7 +104,7 @@ fn invalid_arguments_exit_with_2() {
         vec!["slot", "show", "-1"],
         vec!["token", "create", "x", "--role", "system"],
         vec!["shard", "set", "a"],
-        vec!["cluster", "create", "../x"],
+        vec!["cluster", "create", "../x", "--driver=cache"],
         vec!["--cluster", "a/b", "status"],
         vec!["--endpoint", "ftp://x", "status"],
         vec!["--timeout", "soon", "status"],

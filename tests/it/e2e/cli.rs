@@ -143,7 +143,7 @@ async fn cluster_member_token_and_config_commands_work() {
     assert_prints(m, &["member", "list"], &["PEER ADDRESS", "leader"]);
 
     assert_prints(m, &["cluster", "create", "other", "--driver", "manual", "--reason", "try"], &["other", "manual"]);
-    assert!(assert_exit(m, &["cluster", "create", "other"], 3).contains("other"));
+    assert!(assert_exit(m, &["cluster", "create", "other", "--driver=cache"], 3).contains("other"));
     let list = cli_json(m, &["cluster", "list"]);
     assert_eq!(names(&list, "name"), ["default", "other"]);
     let set = ["cluster", "configure", "other", "--approvals", "2", "--slots-per-second", "7"];
@@ -187,7 +187,7 @@ async fn cluster_member_token_and_config_commands_work() {
     std::fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let alice = ["--token-file", secret.to_str().unwrap()];
     assert_prints(m, &[&["status"][..], &alice].concat(), &["authenticated as alice (viewer)"]);
-    assert_exit(m, &[&["cluster", "create", "mine"][..], &alice].concat(), 4);
+    assert_exit(m, &[&["cluster", "create", "mine", "--driver=cache"][..], &alice].concat(), 4);
     assert!(names(&cli_json(m, &["token", "list"]), "name").contains(&"alice"));
     assert!(assert_exit(m, &["token", "revoke", id], 8).contains("--yes"));
     assert_prints(m, &["token", "revoke", id, "-y"], &[" revoked."]);

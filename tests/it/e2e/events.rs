@@ -99,7 +99,7 @@ async fn events_are_filtered_by_query_and_token_scope() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::dev(dir.path());
     member.ready().await;
-    member.post("/v1/clusters", json!({"name": "east"})).await.expect(201);
+    member.post("/v1/clusters", json!({"name": "east", "driver": "cache"})).await.expect(201);
     let token =
         member.post("/v1/tokens", json!({"name": "v", "role": "viewer", "clusters": ["east"]})).await.expect(201);
     let scoped = token["secret"].as_str().unwrap();

@@ -119,7 +119,11 @@ async fn member_without_quorum_reports_no_leader_and_serves_topology() {
     let stdout = survivor.cli_ok(&["status"]);
     assert!(stdout.contains("leader none") && stdout.contains("NOT READY") && stdout.contains("default"), "{stdout}");
     let dead = group.members[killed].url.clone();
-    for args in [&["cluster", "list"][..], &["cluster", "list", "--endpoint", &dead], &["cluster", "create", "x"]] {
+    for args in [
+        &["cluster", "list"][..],
+        &["cluster", "list", "--endpoint", &dead],
+        &["cluster", "create", "x", "--driver=cache"],
+    ] {
         let rejected = survivor.cli(args);
         let stderr = String::from_utf8_lossy(&rejected.stderr);
         assert!(

@@ -81,8 +81,8 @@ async fn cluster_defaults_match_the_command_line() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::dev(dir.path());
     member.ready().await;
-    let rest = member.post("/v1/clusters", json!({"name": "a"})).await.expect(201);
-    let cli = cli_json(&member, &["cluster", "create", "b"]);
+    let rest = member.post("/v1/clusters", json!({"name": "a", "driver": "cache"})).await.expect(201);
+    let cli = cli_json(&member, &["cluster", "create", "b", "--driver=cache"]);
     for field in ["driver", "policy"] {
         assert_eq!(rest["cluster"].get(field).unwrap(), &cli["cluster"][field]);
     }

@@ -42,16 +42,24 @@ use crate::support::harness::{Member, eventually, fixture};
 
 const CLUSTER: &str = "/v1/clusters/default";
 
-/// Imports a `CLUSTER NODES` fixture into the default cluster.
+/// Imports a `CLUSTER NODES` fixture into the default cluster. The fixture's servers do not exist, so the `cache`
+/// driver replaces the `redis` driver.
 async fn import(member: &Member, name: &str) -> Value {
+    if member.get(CLUSTER).await.body["driver"] == "redis" {
+        configure(member, json!({"driver": "cache"})).await;
+    }
     member.post(&format!("{CLUSTER}/import"), Value::String(fixture(name))).await.expect(200)
 }
 
 /// Sets the limits for future plans without changing the rest of the policy.
 async fn set_limits(member: &Member, limits: Value) {
+    configure(member, json!({"policy": {"limits": limits}})).await;
+}
+
+/// Patches the default cluster.
+async fn configure(member: &Member, body: Value) {
     let response = member.get(CLUSTER).await;
     let etag = response.headers["etag"].to_str().unwrap().to_owned();
-    let body = json!({"policy": {"limits": limits}});
     member.request_with(Method::PATCH, CLUSTER, Some(body), &[("if-match", &etag)]).await.unwrap().expect(200);
 }
 

@@ -151,7 +151,11 @@ async fn only_an_unscoped_token_chooses_servers_that_may_be_flushed() {
     let mut fixture = Fixture::start().await;
     fixture.swap_tokens();
     let policy = json!({"health": {"probe": "redis", "flush_on_return": true}});
-    fixture.member.post("/v1/clusters", json!({"name": "future", "policy": policy})).await.expect(201);
+    fixture
+        .member
+        .post("/v1/clusters", json!({"name": "future", "driver": "cache", "policy": policy}))
+        .await
+        .expect(201);
     let (nodes, host) = ("/v1/clusters/future/nodes", "127.0.0.1");
     fixture.member.post(nodes, json!({"name": "a", "host": host, "port": 1, "propose": false})).await.expect(201);
     for (added, changed) in [(403, 403), (201, 200)] {

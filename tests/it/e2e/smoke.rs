@@ -5,6 +5,35 @@ use serde_json::{Value, json};
 
 use super::*;
 
+/// The `cache` driver would report success on a Redis cluster without moving a key.
+#[tokio::test(flavor = "multi_thread")]
+async fn cache_driver_is_never_the_default() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let served = Member::serve(&temp_dir.path().join("served"), &[], Vec::new());
+    for member in [&served, &Member::dev_with(temp_dir.path(), &[])] {
+        member.ready().await;
+        assert_eq!(member.get(CLUSTER).await.expect(200)["driver"], "redis");
+    }
+    let problem = served.post("/v1/clusters", json!({"name": "eu"})).await.expect(422);
+    assert_eq!(problem["field"], "driver");
+    let output = served.cli(&["cluster", "create", "eu"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && error.contains("--driver <cache|manual|redis>"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_changes_the_driver_only_while_the_default_cluster_is_empty() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let runs = [(&["--driver", "manual"][..], "manual"), (&["--sample"], "cache"), (&["--driver", "redis"], "cache")];
+    for (index, (args, driver)) in runs.into_iter().enumerate() {
+        let member = Member::dev_with(temp_dir.path(), args);
+        let banners = || member.log_text().matches("Press Ctrl-C").count();
+        eventually("the banner", || async { (banners() > index).then_some(()) }).await;
+        assert_eq!(member.get(CLUSTER).await.expect(200)["driver"], driver, "{args:?}");
+        assert_eq!(member.log_text().contains("it has nodes and uses the cache driver"), args.contains(&"redis"));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_succeeds_and_publishes_incremental_topologies() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -73,7 +102,7 @@ async fn pause_resume_and_rollback_leave_no_slot_open() {
     member.post(&format!("{path}/resume"), json!({})).await.expect(200);
     wait_for_slots_done(&member, &plan, done + 100).await;
     let rejected = member.post(&format!("{path}/rollback"), json!({})).await.expect(409);
-    assert_eq!(rejected["code"], "acknowledgement-missing", "rolling back a cache move exposes stale values");
+    assert_eq!(rejected["code"], "acknowledgement-missing", "a rollback exposes stale cached values");
     member.post(&format!("{path}/rollback"), json!({"acks": ["stale-cache"]})).await.expect(200);
     wait_for_state(&member, &plan, "rolled_back").await;
     let end = topology(&member).await;

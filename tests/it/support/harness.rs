@@ -39,12 +39,13 @@ pub struct Member {
 }
 
 impl Member {
-    /// Starts `slotkeeper dev`, which requires no token.
+    /// Starts `slotkeeper dev`, which requires no token. The `default` cluster uses the `cache` driver, so its nodes do
+    /// not have to exist.
     pub fn dev(temp_dir: &Path) -> Self {
-        Self::dev_with(temp_dir, &[])
+        Self::dev_with(temp_dir, &["--driver", "cache"])
     }
 
-    /// Like [`Self::dev`], with extra arguments.
+    /// Starts `slotkeeper dev` with `extra_args`.
     pub fn dev_with(temp_dir: &Path, extra_args: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
         let dir = temp_dir.join("dev");

@@ -243,6 +243,7 @@ impl LimitArgs {
     }
 }
 
+/// A value of `--driver`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Driver {
     /// Change ownership without moving data (for caches)
@@ -250,11 +251,12 @@ pub enum Driver {
     /// An external mover executes actions through the REST API
     #[default]
     Manual,
-    /// Migrate slots between Redis or Valkey servers
+    /// Migrate slots and their keys between the servers of a Redis or Valkey cluster
     Redis,
 }
 
 impl Driver {
+    /// Returns the driver that this value names.
     #[must_use]
     pub const fn kind(self) -> DriverKind {
         match self {

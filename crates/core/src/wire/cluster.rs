@@ -80,8 +80,7 @@ pub struct ClusterCreate {
     /// Cluster name.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub name: ClusterName,
-    /// Driver that executes slot moves. Defaults to `cache`.
-    #[serde(default = "default_driver")]
+    /// Driver that executes slot moves.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
     pub driver: DriverKind,
     /// Overrides for the driver's default policy.
@@ -90,10 +89,6 @@ pub struct ClusterCreate {
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
-}
-
-const fn default_driver() -> DriverKind {
-    DriverKind::Cache
 }
 
 /// Updates a cluster. Omitted fields are unchanged.

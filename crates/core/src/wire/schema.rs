@@ -164,7 +164,8 @@ pub struct SlotPair(#[expect(dead_code, reason = "only used to generate the sche
 #[schema(minimum = 0, maximum = 10000, example = 1)]
 pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the schema")] u32);
 
-/// The driver that executes slot moves.
+/// The driver that executes slot moves: `redis` migrates the keys between Redis or Valkey servers, `cache` changes the
+/// owner and moves no data, and `manual` leaves each move to an external program.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 pub enum Driver {

@@ -25,6 +25,7 @@ async fn import_discovers_cluster_from_a_replica() {
     let zones = format!("host,zone\n{seed},eu-2\n127.0.0.1,eu-1\n10.9.9.9,eu-3\n");
     let file = dir.path().join("zones.csv");
     std::fs::write(&file, zones).unwrap();
+    fixture.member.cli_ok(&["cluster", "configure", "--driver", "cache"]);
     let output = fixture.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
     assert!(output.contains("6 nodes in 3 shards, 0 slots unassigned"), "{output}");
     assert!(output.contains("zones specified for unknown nodes: 10.9.9.9"), "{output}");

@@ -57,8 +57,8 @@ pub struct CreateArgs {
     /// Cluster name
     #[arg(value_name = "NAME")]
     pub name: ClusterName,
-    /// Driver that migrates the slots
-    #[arg(long, value_enum, default_value_t = Driver::Cache)]
+    /// How slots move: redis migrates their keys, cache moves no data, and manual waits for an external mover
+    #[arg(long, value_enum, value_name = "cache|manual|redis")]
     pub driver: Driver,
     #[command(flatten)]
     pub reason: ReasonArgs,
@@ -71,7 +71,7 @@ pub struct ConfigureArgs {
     /// Cluster name [default: the value of --cluster]
     #[arg(value_name = "NAME")]
     pub name: Option<ClusterName>,
-    /// Driver that migrates the slots
+    /// How slots move: redis migrates their keys, cache moves no data, and manual waits for an external mover
     #[arg(long, value_enum)]
     pub driver: Option<Driver>,
     #[command(flatten)]
