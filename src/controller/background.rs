@@ -1,5 +1,5 @@
-//! Background tasks. Every member publishes new topologies to its clients. The leader also bootstraps a new group and
-//! expires old plans, tokens and idempotency records.
+//! Background tasks. Every member publishes new topologies to its clients and follows the group time. The leader also
+//! bootstraps a new group and expires old plans, tokens and idempotency records.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 use super::nodes::{departure, takeover};
 use super::tokens::{self, Bearer, FIRST_TOKEN};
-use super::{Caller, ControlError, Controller, Op, events, members};
+use super::{Caller, ControlError, Controller, Op, clock, events, members};
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
@@ -29,8 +29,10 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an expired token stays listed, and how many expired tokens are kept. They are purged because they count
 /// against the token limit.
-const EXPIRED_LISTED_MS: u64 = 7 * 24 * 3600 * 1000;
+const EXPIRED_LISTED: Duration = Duration::from_secs(7 * 24 * 3600);
 const EXPIRED_LISTED_MAX: usize = 256;
+/// How long nothing is deleted after the group time has jumped, so that an operator can correct wrong clocks.
+const JUMP_HOLD: Duration = Duration::from_secs(3600);
 const TOKEN_BATCH_SIZE: usize = 8;
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -46,16 +48,18 @@ pub struct BootstrapConfig {
 }
 
 impl Controller {
-    /// Publishes topologies, expires old records and finishes interrupted membership changes, until `stop` becomes
-    /// true or its sender is dropped.
+    /// Publishes topologies, follows the group time, expires old records and finishes interrupted membership changes,
+    /// until `stop` becomes true or its sender is dropped.
     #[must_use = "the handle is awaited at shutdown"]
     pub fn spawn_background(&self, stop: watch::Receiver<bool>) -> JoinHandle<()> {
         let controller = self.clone();
+        self.inner.clock.require_confirmation();
         tokio::spawn(async move {
             tokio::select! {
                 () = wait_for_stop(stop) => {}
                 () = publish_loop(&controller) => {}
                 () = events::leader_drift_loop(controller.group(), &controller.inner.leader_drift) => {}
+                () = clock::sync_loop(&controller) => {}
                 () = expiry_loop(&controller) => {}
                 () = departure::departure_loop(&controller) => {}
                 () = takeover::takeover_loop(&controller) => {}
@@ -213,8 +217,10 @@ async fn expiry_loop(controller: &Controller) {
             continue;
         }
         let now = controller.now();
+        let steady = controller.read(|state| controller.inner.clock.steady(state.now));
+        let Some(steady) = steady.filter(|steady| !steady.after_jump || steady.duration >= JUMP_HOLD) else { continue };
         let expire = controller.read(|state| is_due(state, now)).then_some(Op::Expire);
-        let tokens = controller.read(|state| tokens_to_purge(state, now));
+        let tokens = controller.read(|state| tokens_to_purge(state, now, steady.duration));
         let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
         for op in expire.into_iter().chain(revoke) {
             if let Err(error) = controller.submit(&caller, op).await {
@@ -227,15 +233,21 @@ async fn expiry_loop(controller: &Controller) {
 
 /// Returns the next batch of expired tokens to remove, oldest first. Skips the join token of a member that was added
 /// but has not joined yet, because that token is removed together with the pending member.
-fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant) -> Vec<TokenId> {
+///
+/// `steady` is how long this member has seen the group time advance without a jump. Only that period counts as time
+/// since a token expired, because the clocks may have been wrong since before this member started.
+fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant, steady: Duration) -> Vec<TokenId> {
+    if steady < JUMP_HOLD {
+        return Vec::new();
+    }
+    let is_old = |end| steady.min(Duration::from_millis(now.since_ms(end))) >= EXPIRED_LISTED;
     let is_join_token = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
     let expired =
         state.tokens.values().filter_map(|token| Some((token.expires_at.filter(|end| *end <= now)?, &token.id)));
     let mut expired: Vec<_> = expired.filter(|(_, id)| !is_join_token(id)).collect();
     expired.sort_unstable();
     let too_many = expired.len().saturating_sub(EXPIRED_LISTED_MAX);
-    let purgeable =
-        expired.iter().enumerate().filter(|(at, (end, _))| *at < too_many || end.plus_ms(EXPIRED_LISTED_MS) <= now);
+    let purgeable = expired.iter().enumerate().filter(|(at, (end, _))| *at < too_many || is_old(*end));
     purgeable.take(TOKEN_BATCH_SIZE).map(|(_, (_, id))| (*id).clone()).collect()
 }
 

@@ -6,8 +6,8 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::raft::{
-    Backup, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus, Raft, RaftError,
-    Status,
+    Backup, ClockFn, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus, Raft,
+    RaftError, Status, VoterClocks,
 };
 use crate::state::{AuditRecord, Command, State};
 
@@ -29,6 +29,10 @@ pub trait Group: Send + Sync {
     fn call_leader(&self, request: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
     /// Returns the leader's view of the members.
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>>;
+    /// Registers the wall clock that this member reports to `voter_clocks`.
+    fn set_clock(&self, clock: ClockFn);
+    /// Reads the wall clocks of the voters.
+    fn voter_clocks(&self) -> BoxFuture<'_, VoterClocks>;
     /// Transfers leadership, if this member is the leader and another member can take over.
     fn hand_over(&self) -> BoxFuture<'_, ()>;
     /// Watches the index of the last applied entry.
@@ -82,6 +86,14 @@ impl Group for Raft {
 
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>> {
         Box::pin(Self::group_members(self))
+    }
+
+    fn set_clock(&self, clock: ClockFn) {
+        Self::set_clock(self, clock);
+    }
+
+    fn voter_clocks(&self) -> BoxFuture<'_, VoterClocks> {
+        Box::pin(Self::voter_clocks(self))
     }
 
     fn hand_over(&self) -> BoxFuture<'_, ()> {

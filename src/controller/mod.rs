@@ -3,6 +3,7 @@
 
 mod background;
 mod change;
+mod clock;
 mod consensus;
 mod error;
 mod events;
@@ -61,7 +62,7 @@ pub struct Controller {
 struct Inner {
     group: Box<dyn Group>,
     publisher: Publisher,
-    clock: Box<dyn Fn() -> Instant + Send + Sync>,
+    clock: clock::Clock,
     random: Box<dyn Fn() -> ids::Bits + Send + Sync>,
     /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
@@ -147,7 +148,7 @@ pub struct Explanation {
     pub because: Vec<String>,
 }
 
-/// Reads the system clock for command timestamps.
+/// Reads the system clock.
 fn wall_clock() -> Instant {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Instant(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
@@ -168,7 +169,7 @@ impl Controller {
         random: impl Fn() -> [u8; 32] + Send + Sync + 'static,
     ) -> Self {
         let group = Box::new(group);
-        let clock = Box::new(clock);
+        let clock = clock::Clock::new(Arc::new(clock));
         let random = Box::new(random);
         let publisher = Publisher::default();
         let tokens = watch::Sender::default();
@@ -213,6 +214,7 @@ impl Controller {
     /// # Errors
     /// Returns [`ControlError::Unavailable`] if there is no leader for 2 s.
     pub async fn catch_up(&self, freshness: Freshness) -> Result<(), ControlError> {
+        self.inner.clock.wait_until_confirmed().await?;
         self.inner.group.catch_up(freshness).await.map_err(|error| match error {
             // Report `Unavailable`, because callers take `Timeout` to mean a write with an unknown outcome.
             RaftError::Timeout => ControlError::Unavailable("no leader confirmed the read".to_owned()),
@@ -341,6 +343,7 @@ impl Controller {
     /// # Errors
     /// Fails if the operation is rejected, the group is unavailable, or the commit times out.
     pub async fn submit(&self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
+        self.inner.clock.wait_until_confirmed().await?;
         Ok(self.inner.group.submit(self.stamp(caller, op)).await?.applied.outcome?)
     }
 
@@ -349,6 +352,7 @@ impl Controller {
     /// # Errors
     /// Fails like [`Self::submit`], and if the term has ended.
     pub async fn submit_in(&self, term: u64, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
+        self.inner.clock.wait_until_confirmed().await?;
         Ok(self.inner.group.submit_in(term, self.stamp(caller, op)).await?.applied.outcome?)
     }
 
@@ -361,7 +365,8 @@ impl Controller {
     fn stamp(&self, caller: &Caller, op: Op) -> Command {
         Command {
             version: COMMAND_VERSION,
-            at: self.now(),
+            // Not `self.now()`: a command that repeated the state's time could undo a concurrent `Op::SetTimeBack`.
+            at: self.inner.clock.now(),
             by: caller.principal.clone(),
             reason: caller.reason.clone(),
             idempotency: caller.idempotency.clone(),
@@ -389,10 +394,10 @@ impl Controller {
         ids::cluster_id(&self.random())
     }
 
-    /// Returns the timestamp for new commands. It never precedes an applied command, even if the clock goes back.
+    /// Returns the time at which a new command would take effect: the group time, or the state's time if that is later.
     #[must_use]
     pub fn now(&self) -> Instant {
-        self.read(|state| state.now).max((self.inner.clock)())
+        self.read(|state| state.now).max(self.inner.clock.now())
     }
 
     /// Returns a random number in `0.0..1.0`.

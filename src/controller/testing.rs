@@ -9,8 +9,8 @@ use tokio::sync::watch;
 
 use super::consensus::Group;
 use crate::raft::{
-    Backup, CommitLatency, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus,
-    RaftError, Status,
+    Backup, ClockFn, CommitLatency, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus,
+    MemberStatus, RaftError, Status, VoterClocks,
 };
 use crate::state::{AuditRecord, Command, State};
 
@@ -27,6 +27,7 @@ struct Inner {
     recovered: AtomicBool,
     stale_ms: AtomicU64,
     leader_call_handler: OnceLock<LeaderCallFn>,
+    clock: OnceLock<ClockFn>,
 }
 
 #[derive(Default)]
@@ -76,6 +77,7 @@ impl InMemoryGroup {
                 recovered,
                 stale_ms,
                 leader_call_handler: OnceLock::new(),
+                clock: OnceLock::new(),
             }),
         }
     }
@@ -168,6 +170,15 @@ impl Group for InMemoryGroup {
         let member =
             MemberStatus { id: 1, address, voter: true, leader, matched: None, lag: None, last_contact_ms: None };
         Box::pin(std::future::ready(vec![member]))
+    }
+
+    fn set_clock(&self, clock: ClockFn) {
+        drop(self.inner.clock.set(clock));
+    }
+
+    fn voter_clocks(&self) -> BoxFuture<'_, VoterClocks> {
+        let readings = self.inner.clock.get().map(|clock| clock()).into_iter().collect();
+        Box::pin(std::future::ready(VoterClocks { voters: 1, readings }))
     }
 
     fn hand_over(&self) -> BoxFuture<'_, ()> {

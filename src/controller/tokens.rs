@@ -62,7 +62,7 @@ impl Controller {
             let token = state.tokens.get(&bearer.id);
             let known = token.map_or("", |token| &token.secret_sha256);
             let same = bool::from(bearer.secret_sha256.as_bytes().ct_eq(known.as_bytes()));
-            let now = || state.now.max((self.inner.clock)());
+            let now = || state.now.max(self.inner.clock.now());
             let token = token.filter(|token| same && token.expires_at.is_none_or(|end| now() < end))?;
             Some(Principal { name: token.name.clone(), role: token.role, token: Some(token.id.clone()) })
         })
@@ -75,10 +75,11 @@ impl Controller {
         self.read(|state| state.tokens.get(id).map_or_else(|| ClusterScope::only([]), |token| token.clusters.clone()))
     }
 
-    /// Returns whether the token's id exists locally. Does not check the secret.
+    /// Returns whether this member can judge the token: its id exists locally, and the group time is known. Does not
+    /// check the secret.
     #[must_use]
     pub fn has_token(&self, bearer: &Bearer) -> bool {
-        self.read(|state| state.tokens.contains_key(&bearer.id))
+        !self.inner.clock.is_unconfirmed() && self.read(|state| state.tokens.contains_key(&bearer.id))
     }
 
     /// Waits until this member has every token that was created before the call.
@@ -90,7 +91,7 @@ impl Controller {
         if self.standing().leader.is_none() {
             return Err(RaftError::NoLeader.into());
         }
-        let remaining_ms = TOKEN_SYNC_INTERVAL_MS - (self.inner.clock)().0 % TOKEN_SYNC_INTERVAL_MS;
+        let remaining_ms = TOKEN_SYNC_INTERVAL_MS - self.inner.clock.now().0 % TOKEN_SYNC_INTERVAL_MS;
         tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
         self.linearize().await
     }

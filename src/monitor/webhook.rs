@@ -117,6 +117,8 @@ impl Webhook {
     async fn deliver(&self, controller: &Controller, notification: &Notification, created: Instant) {
         let counters = controller.counters();
         let id = notification.id.as_str();
+        // `created` is in the future if the group time was set back.
+        let created = created.min(controller.now());
         let mut delay = RETRY_DELAY_MIN;
         loop {
             let status = self.send(notification, controller.now()).await.map(|response| response.status());

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::clocks::OwnClock;
 use super::config::RETRY_DELAY;
 use super::leader::call::{LeaderCallHandler, LeaderCallResult};
 use super::leader::membership::{
@@ -53,6 +54,7 @@ pub(crate) struct Inner {
     contact: Arc<LeaderContact>,
     pub(crate) change_lock: ChangeLock,
     pub(crate) leader_calls: LeaderCallHandler,
+    pub(crate) clock: OwnClock,
     leader_term: LeaderTerm,
     recovered: watch::Sender<bool>,
     /// One batcher of read index requests for each [`Freshness`] variant, indexed by its discriminant.
@@ -68,6 +70,7 @@ impl Inner {
             core: rpc_state.core,
             change_lock: rpc_state.change_lock,
             leader_calls: rpc_state.leader_calls,
+            clock: rpc_state.clock,
             store,
             applied_state: rpc_state.applied_state,
             peers: rpc_state.peers,

@@ -1,5 +1,6 @@
 //! Raft replication of the controller state. Only this module uses openraft; other modules use [`Raft`].
 
+mod clocks;
 mod compaction;
 mod config;
 mod election;
@@ -28,6 +29,7 @@ use std::fmt;
 use std::io::Write as _;
 use std::sync::Arc;
 
+pub use clocks::{ClockFn, VoterClocks};
 pub use config::{Config, Join, Tuning};
 pub use error::OpenError;
 use futures::future::BoxFuture;

@@ -207,6 +207,7 @@ impl Raft {
             applied_state,
             change_lock: ChangeLock::default(),
             leader_calls: LeaderCallHandler::default(),
+            clock: Arc::default(),
         };
         let compaction = compaction::run(core, Arc::clone(&network.outgoing), store.clone(), config.tuning);
         let raft = Self::start(Inner::new(store, rpc_state.clone()), bootstrap, config.on_fatal);

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use slotkeeper_core::domain::MemberId;
 
 use super::COMMAND_MAX_BYTES;
+use super::clocks::OwnClock;
 use super::config::ENTRIES_MAX_BYTES;
 use super::feature_level::{self, LEVEL_HEADER};
 use super::leader::call::LeaderCallHandler;
@@ -50,6 +51,7 @@ pub(crate) struct RpcState {
     pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) change_lock: ChangeLock,
     pub(crate) leader_calls: LeaderCallHandler,
+    pub(crate) clock: OwnClock,
 }
 
 /// The routes of the peer listener.
@@ -59,6 +61,7 @@ pub(crate) fn router(member: RpcState) -> Router {
     Router::new()
         .route(&at("append"), post(append).layer(limit(ENTRIES_MAX_BYTES)))
         .route(&at("hello"), post(hello).layer(limit(SMALL_MAX_BYTES)))
+        .route(&at("clock"), post(clock).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("vote"), post(vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("pre-vote"), post(pre_vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("transfer-leader"), post(transfer_leader).layer(limit(SMALL_MAX_BYTES)))
@@ -326,6 +329,12 @@ async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>
 async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
     reply(Ok::<_, io::Error>(()))
+}
+
+/// Replies with this member's wall clock in Unix milliseconds, or with `null` while it starts.
+async fn clock(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    member.admit(target, &headers).await?;
+    reply(Ok::<_, io::Error>(member.clock.get().map(|clock| clock())))
 }
 
 async fn snapshot(

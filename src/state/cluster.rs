@@ -35,7 +35,7 @@ pub const IDEMPOTENCY_TTL_MS: u64 = 24 * 3600 * 1000;
 /// The state replicated through Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// The state machine's clock: the highest timestamp of any command applied so far.
+    /// The state machine's clock: the highest timestamp of any command since the last `Op::SetTimeBack`.
     pub now: Instant,
     /// Clusters by name. Readers share each `Arc`, so a command modifies a copy and then replaces the entry.
     pub clusters: BTreeMap<ClusterName, Arc<Cluster>>,

@@ -21,8 +21,8 @@ pub const COMMAND_VERSION: u16 = 1;
 pub struct Command {
     /// The [`COMMAND_VERSION`] of the member that wrote the command.
     pub version: u16,
-    /// When the command was submitted. Applying the command advances `State::now` to this time, but never moves it
-    /// backward.
+    /// When the command was submitted. Applying the command advances `State::now` to this time. An earlier time does
+    /// not move it back, because the command may have been delayed.
     pub at: Instant,
     /// The submitter.
     pub by: Principal,
@@ -347,6 +347,11 @@ pub enum Op {
     },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
+    /// Move `State::now` back. Submitted by the leader when that time is far ahead of the clocks of most voters.
+    SetTimeBack {
+        /// The new time.
+        to: Instant,
+    },
     /// Update member ids and join tokens for a membership change, and audit it. Separate Raft log entries change the
     /// actual set of voters and learners.
     Member {
@@ -655,6 +660,7 @@ impl Op {
             Self::Eject { .. } => "node.eject",
             Self::Readmit { .. } => "node.readmit",
             Self::Expire => "expire",
+            Self::SetTimeBack { .. } => "group.set_time",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
                 MemberChange::Promote { .. } => "member.promote",
@@ -710,6 +716,7 @@ impl Op {
             | Self::Observe { cluster, .. } => Some(cluster),
             Self::InTerm { what, .. } => what.cluster(),
             Self::Expire
+            | Self::SetTimeBack { .. }
             | Self::Member { .. }
             | Self::Note { .. }
             | Self::Lead { .. }
@@ -763,6 +770,7 @@ impl Op {
             | Self::CancelJoin { .. }
             | Self::NodeLeft { .. }
             | Self::Expire
+            | Self::SetTimeBack { .. }
             | Self::AdvanceWebhook { .. }
             | Self::Lead { .. } => None,
         }

@@ -72,9 +72,11 @@ impl Transitions {
     }
 
     /// Returns the sequence number to pass to `next_after` to read the retained transitions from `time` onward.
+    /// Skips those that only appear to be later because the time was set back after them.
     #[must_use]
     pub fn seq_before(&self, time: Instant) -> u64 {
-        self.entries.values().find(|entry| entry.at >= time).map_or(self.last_seq, |entry| entry.seq - 1)
+        let before_all = self.entries.values().next().map_or(self.last_seq, |first| first.seq - 1);
+        self.entries.values().filter(|entry| entry.at < time).fold(before_all, |_, entry| entry.seq)
     }
 
     pub(super) fn advance_webhook(&mut self, seq: u64) {

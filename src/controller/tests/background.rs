@@ -8,6 +8,7 @@ use super::super::background::EXPIRY_INTERVAL;
 use super::*;
 
 const DEADLINE: Duration = Duration::from_secs(20);
+const DAY_MS: u64 = 24 * 3600 * 1000;
 
 #[tokio::test]
 async fn changes_are_published_and_deleted_clusters_unpublished() {
@@ -107,10 +108,72 @@ async fn proposed_plan_expires_after_its_ttl() {
     assert_eq!(expiries, 1);
 }
 
-#[tokio::test]
+/// Lets time pass on the wall clock and the monotonic clock, then lets the background tasks react.
+async fn pass(fixture: &Fixture, ms: u64) {
+    fixture.advance_ms(ms);
+    tokio::time::advance(Duration::from_millis(ms)).await;
+    for _ in 0..3 {
+        fixture.advance_ms(1000);
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_expires_for_an_hour_after_a_jump() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    let state = || fixture.cluster().plans[&record.plan.id].state;
+    let (_stop, stopped) = watch::channel(false);
+    let _background = fixture.controller.spawn_background(stopped);
+    pass(&fixture, 0).await;
+    fixture.advance_ms(400 * DAY_MS);
+    pass(&fixture, 0).await;
+    pass(&fixture, 59 * 60_000).await;
+    assert_eq!(state(), PlanState::Proposed);
+    pass(&fixture, 60_000).await;
+    assert_eq!(state(), PlanState::Expired);
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_survives_a_start_with_a_wrong_clock() {
+    let fixture = Fixture::empty();
+    let end = Some(Instant(START_MS + 30 * DAY_MS));
+    let created = fixture.controller.create_token(&admin(), id("ci"), Role::Viewer, ClusterScope::ALL, end).await;
+    let bearer = Bearer::read(&created.unwrap().1).unwrap();
+    fixture.advance_ms(400 * DAY_MS);
+    let (_stop, stopped) = watch::channel(false);
+    let _background = fixture.controller.spawn_background(stopped);
+    pass(&fixture, 0).await;
+    pass(&fixture, 6 * DAY_MS).await;
+    fixture.submit(Op::Note { what: AuditOnlyOp::Backup }).await.unwrap();
+    assert!(fixture.controller.authenticate(&bearer).is_none());
+
+    fixture.clock_ms.fetch_sub(400 * DAY_MS, Ordering::Relaxed);
+    pass(&fixture, 0).await;
+    assert!(fixture.controller.authenticate(&bearer).is_some());
+    let audit = fixture.controller.audit(0, 10).await.unwrap();
+    let actions: Vec<_> = audit.iter().map(|record| record.action.as_str()).collect();
+    assert_eq!(actions, ["token.create", "snapshot.save", "group.set_time"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn command_from_the_future_expires_nothing() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    let (_stop, stopped) = watch::channel(false);
+    let _background = fixture.controller.spawn_background(stopped);
+    pass(&fixture, 0).await;
+    let note = fixture.controller.stamp(&admin(), Op::Note { what: AuditOnlyOp::Backup });
+    fixture.group.submit(Command { at: Instant(START_MS + 400 * DAY_MS), ..note }).await.unwrap();
+    pass(&fixture, 0).await;
+    assert!(fixture.controller.now() < Instant(START_MS + 60_000));
+    assert_eq!(fixture.cluster().plans[&record.plan.id].state, PlanState::Proposed);
+}
+
+#[tokio::test(start_paused = true)]
 async fn expired_tokens_are_purged_by_age_and_count() {
     let fixture = Fixture::empty();
-    let (hour_ms, day_ms) = (3600 * 1000, 24 * 3600 * 1000);
+    let (hour_ms, day_ms) = (3600 * 1000, DAY_MS);
     let create = async |end_ms: u64| {
         let end = Some(Instant(START_MS + end_ms));
         let created = fixture.controller.create_token(&admin(), id("ci"), Role::Operator, ClusterScope::ALL, end).await;
@@ -128,7 +191,8 @@ async fn expired_tokens_are_purged_by_age_and_count() {
     let (old, young) = (create(hour_ms).await, create(2 * day_ms).await);
     let (_stop, stopped) = watch::channel(false);
     let _background = fixture.controller.spawn_background(stopped);
-    fixture.advance_ms(7 * day_ms + hour_ms);
+    pass(&fixture, 0).await;
+    pass(&fixture, 7 * day_ms + hour_ms).await;
     removed(&old).await;
     assert!(fixture.controller.token(&young).is_some(), "it is still listed");
     // When more than 256 tokens have expired, the oldest are deleted before their retention period ends.
@@ -136,7 +200,7 @@ async fn expired_tokens_are_purged_by_age_and_count() {
     for n in 1..=256 {
         create(8 * day_ms + n).await;
     }
-    fixture.advance_ms(day_ms);
+    pass(&fixture, day_ms).await;
     removed(&young).await;
     removed(&first).await;
     tokio::time::sleep(2 * EXPIRY_INTERVAL).await;

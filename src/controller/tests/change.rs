@@ -389,7 +389,8 @@ async fn plan_does_not_expire_early_after_the_clock_goes_back() {
     let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
     assert_eq!((record.plan.created_at, record.plan.expires_at), (ahead, ahead.plus_ms(day_ms)));
     fixture.execute(&record).await;
-    assert_eq!(fixture.group.log().last().unwrap().at, ahead, "commands carry the same time");
+    let rollout = fixture.cluster().plans[&record.plan.id].rollout.clone().unwrap();
+    assert_eq!(rollout.ended_at, Some(ahead), "commands take effect at the same time");
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
-//! Expiry of open plans and idempotency keys. Expired tokens remain listed until the leader revokes them.
+//! Expiry of open plans and idempotency keys, and corrections of the time. Expired tokens remain listed until the
+//! leader revokes them.
 
-use slotkeeper_core::domain::PlanVerb;
+use slotkeeper_core::domain::{Instant, PlanVerb};
 
 use super::discard::resolve_pending;
 use super::review::plan_outcome;
@@ -9,6 +10,15 @@ use crate::state::cluster::IDEMPOTENCY_TTL_MS;
 use crate::state::{AuditEvent, State};
 
 impl State {
+    pub(super) fn set_time_back(&mut self, to: Instant) -> Outcome {
+        let by_ms = self.now.since_ms(to);
+        if by_ms == 0 {
+            return Outcome::default();
+        }
+        self.now = to;
+        Outcome { audit: vec![AuditEvent::TimeSetBack { by_ms }], ..Outcome::default() }
+    }
+
     pub(super) fn expire(&mut self, context: &Context<'_>) -> Outcome {
         let now = self.now;
         while let Some((at, key)) = self.idempotency.oldest()

@@ -229,6 +229,7 @@ impl State {
             Op::Readmit { cluster, nodes, plan, flushed } => self
                 .update_cluster(context, cluster, |cluster| failover::readmit(cluster, context, nodes, plan, *flushed)),
             Op::Expire => Ok(self.expire(context)),
+            Op::SetTimeBack { to } => Ok(self.set_time_back(*to)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
             Op::AdvanceWebhook { seq } => {

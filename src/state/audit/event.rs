@@ -86,6 +86,7 @@ pub enum AuditEvent {
     AddressChangeRequested { member: MemberId, address: String },
     LeaderTransferRequested { member: MemberId },
     BackupRequested,
+    TimeSetBack { by_ms: u64 },
 
     GroupRestored { source: RestoreSource },
     GenerationRaised { cluster: ClusterName, from: Generation, to: Generation },

@@ -142,6 +142,7 @@ impl Display for AuditEvent {
             }
             Self::LeaderTransferRequested { member } => write!(f, "leadership transfer to member {member} requested"),
             Self::BackupRequested => f.write_str("backup requested"),
+            Self::TimeSetBack { by_ms } => write!(f, "group time set back by {} s", by_ms / 1000),
 
             Self::GroupRestored { source } => source.fmt(f),
             Self::GenerationRaised { cluster, from, to } => write!(f, "{cluster}: generation {from} to {to}"),

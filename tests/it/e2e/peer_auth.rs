@@ -12,6 +12,7 @@ use crate::support::harness::{BINARY, Group, Member, free_port};
 const PEER_ROUTES: &[&str] = &[
     "append",
     "change-group",
+    "clock",
     "leader-call",
     "hello",
     "identity",
