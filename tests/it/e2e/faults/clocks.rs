@@ -61,7 +61,7 @@ async fn wait_for_log(member: &Member, text: &str) {
         .await;
 }
 
-/// A token that is valid for 30 days, and an open plan that is valid for one day and whose window opens in 4 to 5 hours.
+/// A token that is valid for 30 days, and an open plan that is valid for one day. Its window opens in 4 to 5 hours.
 struct Deadlines {
     token: String,
     plan: Value,
