@@ -81,11 +81,16 @@ def prepare_slotkeeper(stack, args, servers):
     eventually(lambda: b"default" in cli("cluster", "list"))
     assert process.child.poll() is None, "the controller exited"
     cli("cluster", "import", "--seed", servers[0].address)
-    plan = json.loads(cli("node", "add", servers[3].address))["plan"]["id"]
-    details = json.loads(cli("plan", "show", plan))
-    acks = [f"--ack={check['name']}" for check in details["checks"] if check.get("needs_ack")]
-    cli("plan", "approve", plan, "--digest", details["digest"], *acks)
-    return lambda: (cli("plan", "start", plan, "--yes"), cli("rollout", "watch", plan))
+
+    def approve(*command):
+        plan = json.loads(cli(*command))["plan"]
+        acks = [f"--ack={check['name']}" for check in plan["checks"] if check.get("needs_ack")]
+        cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
+        return lambda: (cli("plan", "start", plan["id"], "--yes"), cli("rollout", "watch", plan["id"]))
+
+    # The server joins before the measurement, as it does for the other tools.
+    approve("node", "add", servers[3].address, "--weight=0", "--shard=new")()
+    return approve("plan", "create", "--weight=new=1")
 
 
 def prepare_bare(_stack, _args, servers):

@@ -40,17 +40,25 @@ pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, throttle: Throttle)
     prepared.call_ok(&["cluster", "import", "--seed", &seed]);
     let moves = throttle.moves_per_target.to_string();
     prepared.call_ok(&["cluster", "configure", "default", "--moves-per-target", &moves]);
-    let added = prepared.call_ok(&["node", "add", &cluster.servers[new].address().to_string()]);
-    let plan = &added["plan"];
-    plan["id"].as_str().expect("a plan").clone_into(&mut prepared.plan);
-    let details = prepared.call_ok(&["plan", "show", &prepared.plan]);
-    let mut approve =
-        vec!["plan", "approve", &prepared.plan, "--digest", details["digest"].as_str().expect("a digest")];
-    for check in details["checks"].as_array().expect("checks").iter().filter(|check| check["needs_ack"] == true) {
+    // The server joins before the measurement, as it does for the other tools.
+    let address = cluster.servers[new].address().to_string();
+    let join = approve(&prepared, &["node", "add", &address, "--weight=0", "--shard=new"]);
+    prepared.call_ok(&["plan", "start", &join, "--yes"]);
+    prepared.call_ok(&["rollout", "watch", &join]);
+    prepared.plan = approve(&prepared, &["plan", "create", "--weight=new=1"]);
+    prepared
+}
+
+/// Runs a command that proposes a plan, approves the plan and returns its ID.
+fn approve(prepared: &Prepared, command: &[&str]) -> String {
+    let plan = &prepared.call_ok(command)["plan"];
+    let id = plan["id"].as_str().expect("a plan");
+    let mut approve = vec!["plan", "approve", id, "--digest", plan["digest"].as_str().expect("a digest")];
+    for check in plan["checks"].as_array().expect("checks").iter().filter(|check| check["needs_ack"] == true) {
         approve.extend(["--ack", check["name"].as_str().expect("a name")]);
     }
     prepared.call_ok(&approve);
-    prepared
+    id.to_owned()
 }
 
 impl Prepared {

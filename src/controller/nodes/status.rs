@@ -75,6 +75,10 @@ struct History(VecDeque<LoadSample>);
 impl History {
     /// Adds a sample if one is due, and drops those that are too old.
     fn record(&mut self, now: domain::Instant, load: Option<LoadFigures>) {
+        // The time moves back when a wrong clock is corrected.
+        while self.0.back().is_some_and(|newest| newest.0 > now) {
+            self.0.pop_back();
+        }
         while self.0.front().is_some_and(|oldest| now.since_ms(oldest.0) > HISTORY_MS) {
             self.0.pop_front();
         }

@@ -199,15 +199,12 @@ async fn revert_samples_the_slots_returning_to_a_drained_shard() {
     assert_eq!(*nodes.sampled.lock().unwrap(), [[id::<SlotRange>("5461-10922")]]);
 }
 
-/// Planning must accept a new node that has not joined the Redis cluster, because a dry run never joins it.
 #[tokio::test(start_paused = true)]
-async fn unjoined_node_passes_planning_but_prevents_the_start() {
+async fn target_that_has_left_the_cluster_prevents_the_start() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let nodes = Arc::new(IsolatedNode(id("node-d"))) as Arc<dyn Driver>;
     fixture.controller.set_drivers([(DriverKind::Cache, nodes)].into());
-    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    let checks: Vec<&str> = record.plan.checks.iter().map(|check| check.name.as_str()).collect();
-    assert!(checks.contains(&"nodes-agree"), "{checks:?}");
     let acks = record.plan.required_acks().collect();
     let plan = record.plan.id.clone();
     fixture.submit(Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks }).await.unwrap();

@@ -47,7 +47,8 @@ fn layout(state: &State) -> (Vec<Option<ShardId>>, Vec<TopologyShard>) {
     (Slot::all().map(|slot| cluster.table.owner(slot).cloned()).collect(), cluster.topology().shards)
 }
 
-/// Creates a cluster in which shard `a` has a replica, shard `b` has a new one, and slot 16383 is unassigned.
+/// Creates a cluster in which shard `a` has a replica and slot 16383 is unassigned. If the driver joins servers, shard
+/// `b` has a replica that has not joined.
 fn initial_state(driver: DriverKind) -> State {
     let mut state = State::default();
     submit(&mut state, create("main", driver));
@@ -56,8 +57,10 @@ fn initial_state(driver: DriverKind) -> State {
     let Change::Import { nodes, shards, .. } = &mut changes[0] else { unreachable!() };
     nodes.push(Node { id: id("replica"), port: 7100, ..nodes[0].clone() });
     shards[0].replicas.push(id("replica"));
-    let node = Node { id: id("new"), port: 7101, ..nodes[0].clone() };
-    changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: id("b") } });
+    if driver.capabilities().changes_membership {
+        let node = Node { id: id("new"), port: 7101, ..nodes[0].clone() };
+        changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: id("b") } });
+    }
     submit(&mut state, op);
     state
 }

@@ -128,7 +128,7 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     let rejected = server.send(Role::Operator, "DELETE", &busy, &["if-match: \"r1\""], b"").await;
     assert_eq!("in-use", rejected.problem(409));
     let removed = server.send(Role::Operator, "DELETE", &path, &[&revision], b"").await;
-    assert_eq!(node, removed.json()["removed"], "{}", removed.json());
+    assert_eq!(node, removed.json()["node"], "{}", removed.json());
     assert_eq!("not-found", server.get(&format!("{CLUSTER}/shards/{shard}")).await.problem(404));
 }
 

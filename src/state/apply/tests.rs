@@ -203,12 +203,13 @@ fn import_adopts_an_unjoined_node() {
 #[test]
 fn only_failovers_during_an_action_are_reported() {
     let mut fixture = Fixture::new();
-    fixture.accept(create("main", DriverKind::Redis));
+    fixture.accept(create("main", DriverKind::Manual));
     fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("r1"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
     fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
+    fixture.accept(use_redis());
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let plan = Arc::new(plan(cluster, "p-1", &[("a", "b", "0-9"), ("a", "b", "10-19")]));
     fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(plan) });
@@ -242,7 +243,7 @@ fn only_failovers_during_an_action_are_reported() {
 /// Creates shard `a` with all slots and an empty shard `b`, with replicas `ra` and `rb`.
 fn with_replicas() -> Fixture {
     let mut fixture = Fixture::new();
-    fixture.accept(create("main", DriverKind::Redis));
+    fixture.accept(create("main", DriverKind::Manual));
     fixture.accept(import("main", &[("a", "0-16383"), ("b", "")]));
     let add = |(name, shard, port): (&str, &str, u16)| {
         let host = Host::new("127.0.0.1").unwrap();
@@ -295,6 +296,7 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
     let drained = Change::DrainShard { shard: id("a") };
     for (also, state) in [(None, NodeState::Active), (Some(drained), NodeState::Draining)] {
         let mut fixture = with_replicas();
+        fixture.accept(use_redis());
         let changes = std::iter::once(Change::DrainNode { node: id("ra"), lost: true }).chain(also).collect();
         fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
         let failovers = vec![Failover { shard: id("a"), from: id("node-a"), to: id("ra") }];
@@ -302,4 +304,9 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
         let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         assert_eq!(cluster.nodes[&id::<slotkeeper_core::domain::NodeId>("ra")].value.state, state);
     }
+}
+
+/// Changes the driver. Nodes that were added under the `manual` driver then count as joined.
+fn use_redis() -> Op {
+    Op::ConfigureCluster { name: id("main"), if_match: None, driver: Some(DriverKind::Redis), policy: None }
 }

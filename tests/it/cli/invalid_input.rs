@@ -149,7 +149,8 @@ fn plan_with_more_shards_than_slots_is_rejected() {
     let shards = plan["shards"].as_array_mut().unwrap();
     let mut more = shards[1].clone();
     more["id"] = format!("{:040}", 16384).into();
-    more["nodes"] = serde_json::json!([more["id"]]);
+    more["nodes"] = serde_json::json!([]);
+    more["addresses"] = serde_json::json!([]);
     let at = shards.partition_point(|shard| shard["id"].as_str() < more["id"].as_str());
     shards.insert(at, more);
     let path = dir.path().join("plan.json");

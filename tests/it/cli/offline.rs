@@ -211,7 +211,7 @@ fn diff_compares_plan_files() {
     let ends =
         diff.stdout.lines().find(|line| line.starts_with("shard-e ")).unwrap_or_else(|| panic!("{}", diff.stdout));
     assert_eq!(ends.split_whitespace().collect::<Vec<_>>(), ["shard-e", "3276", "5461"]);
-    assert!(run(&["plan", "diff", &one, &one]).stdout.contains("identical inputs and moves"));
+    assert!(run(&["plan", "diff", &one, &one]).stdout.contains("identical properties and moves"));
     let damaged = std::fs::read_to_string(&two).unwrap().replace("shard-e", "shard-f");
     std::fs::write(&two, damaged).unwrap();
     assert_eq!(run(&["plan", "diff", &one, &two]).code, 3, "a digest mismatch must be rejected");

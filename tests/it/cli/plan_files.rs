@@ -78,14 +78,14 @@ fn shards_are_matched_by_their_nodes() {
     assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
     assert!(checked.stdout.contains("shard-a at n-x"), "{}", checked.stdout);
 
-    for shard in plan["shards"].as_array_mut().unwrap() {
-        shard.as_object_mut().unwrap().remove("nodes");
-    }
-    let (_dir, unlisted) = file(plan.to_string());
-    let rejected = check(&unlisted, nodes);
+    let rejected = check(&path, &nodes.replace("n-", "m-"));
     assert_eq!(rejected.code, 3);
-    assert!(rejected.stderr.contains(": n-a, n-b, n-c, n-d (for shard ids"), "{}", rejected.stderr);
-    assert_eq!(run(&["plan", "check", &unlisted, "--nodes", &topology]).code, 0);
+    assert!(rejected.stderr.contains(": m-a, m-b, m-c, m-d (for shard ids"), "{}", rejected.stderr);
+    assert_eq!(run(&["plan", "check", &path, "--nodes", &topology]).code, 0);
+
+    plan["shards"][0]["addresses"][0] = "203.0.113.66:6379".into();
+    let (_dir, edited) = file(plan.to_string());
+    assert!(check(&edited, nodes).stderr.contains("digest mismatch"), "the digest covers the addresses");
 }
 
 #[test]

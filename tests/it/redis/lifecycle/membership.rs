@@ -147,7 +147,7 @@ test_on!(removed_server_can_rejoin_immediately: redis8, valkey);
 #[tokio::test(flavor = "multi_thread")]
 async fn unsuitable_server_is_rejected_before_meet() {
     let dir = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let mut fixture = Fixture::new(dir.path(), 3, 0).await;
     let add = |address: std::net::SocketAddr, name: Option<&'static str>| {
         let fixture = &fixture;
         async move {
@@ -182,6 +182,7 @@ async fn unsuitable_server_is_rejected_before_meet() {
     let body = json!({"add": [{"host": "127.0.0.1", "port": other.port}]});
     let plan = fixture.member.post(&format!("{CLUSTER}/plans"), body).await.expect(201);
     assert_eq!(plan["plan"]["summary"]["slots"], 4096);
+    fixture.cluster.servers.push(other);
     fixture.execute(&plan["plan"]).await;
     assert_eq!(fixture.cluster.view(0).len(), 4);
 }

@@ -15,8 +15,8 @@ use crate::redis::server::{Options, Server};
 /// The commands that change no key, setting or cluster state, according to the Redis command reference.
 const READS: &str = "acl|dryrun acl|getuser acl|list acl|users acl|whoami client|setinfo client|setname \
     cluster|countkeysinslot cluster|getkeysinslot cluster|getslotmigrations cluster|help cluster|info cluster|myid \
-    cluster|nodes cluster|slot-stats command|info config|get config|resetstat function|dump function|list hello info \
-    memory|usage module|list monitor ping replconf select";
+    cluster|nodes cluster|slot-stats command|info command|list config|get config|resetstat function|dump \
+    function|list hello info memory|usage module|list monitor ping replconf select";
 /// The controller asks whether a server accepts writes with these commands. One has no key, and the other no effect.
 const PROBES: [&str; 2] =
     [r#""migrate" "127.0.0.1" "0" "" "0" "1" "keys""#, r##""eval" "#!lua flags=allow-oom\nreturn 0" "0""##];
@@ -68,7 +68,6 @@ async fn proposals_send_no_command_that_changes_a_server(flavor: Flavor) {
     let fixture = Fixture { member: controller(dir.path(), "").await, cluster };
     fixture.import(0).await;
     let (member, servers) = (&fixture.member, &fixture.cluster.servers);
-    // The key is in slot 0, which a new shard takes or is next to.
     servers[0].query(&["SET", "{06S}", "value"]);
     let new = [(); 3].map(|()| Server::start(dir.path(), &options));
     let [primary, its_replica, replica] = [0, 1, 2].map(|index| new[index].address().to_string());

@@ -121,6 +121,7 @@ fn plan_serializes_to_the_documented_format() {
         "intent": {"goal": {"kind": "balance"}, "add": [{"shard": "b", "weight": 1}], "drain": [], "reweight": [],
             "reason": "capacity"},
         "base": {"cluster_id": "c-1", "generation": 1_772_460_300, "epoch": 41, "fingerprint": "sha256:…"},
+        "driver": "cache", "migrates_keys": false,
         "freshness": {"fresh": true, "epoch": 41, "changes": []},
         "summary": {"slots": 8192, "assigned": 0, "ranges_before": 1, "ranges_after": 2, "lower_bound": 8192,
             "minimal": true, "waves": 2, "waves_lower_bound": 2, "keys_est": null, "bytes_est": null,
@@ -129,7 +130,7 @@ fn plan_serializes_to_the_documented_format() {
             "bands": [{"shard": "a", "min": 8192, "max": 8192}, {"shard": "b", "min": 8192, "max": 8192}]},
         "shards": [
             {"id": "a", "weight": 1, "state": "active", "quota": "8192", "before": 16384, "after": 8192,
-                "target": 8192},
+                "target": 8192, "nodes": ["n1"], "addresses": ["10.0.0.1:6379"]},
             {"id": "b", "weight": 1, "state": "active", "quota": "8192", "before": 0, "after": 8192, "target": 8192}],
         "moves": [{"from": "a", "to": "b", "ranges": [[8192, 16383]], "slots": 8192}],
         "actions": [
