@@ -589,6 +589,26 @@ class OtherSetups(Case):
         self.assertEqual([plan["state"] for plan in self.api("/clusters/default/plans")["items"]], ["approved"])
         self.api(f"{link.split('/ui')[1]}/rollout", {})
 
+    def test_every_view_shows_a_changed_address_and_old_plans_keep_theirs(self):
+        self.servers.start_sample()
+        plans, flags = "/clusters/default/plans", ("--endpoint", self.servers.url)
+        old = self.api(plans, {"limits": {"slots_per_second": 10, "windows": ["sat 02:00-04:00"]}})["plan"]["id"]
+        self.api("/clusters/default/nodes/10.0.1.5:6379", {"host": "203.0.113.66"}, "PATCH")
+        new = self.api(plans, {})["plan"]["id"]
+        browser.get(self.url(f"{plans}/{old}/diff/{new}"))
+        self.assertEqual(browser.accessibility_findings(), [])
+        api_diff = str(self.api(f"{plans}/{old}/diff/{new}")["fields"])
+        for view in browser.text("#fields"), cli("plan", "diff", old, new, *flags).stdout, api_diff:
+            for difference in "10.0.1.5:6379", "203.0.113.66:6379", "sat 02:00-04:00", "lots per second":
+                self.assertIn(difference, view)
+        browser.get(self.url(f"{plans}/{old}"))
+        self.assertEqual(browser.text("h1"), "Add 10.0.1.5:6379")
+        self.assertIn("Keys are not migrated", browser.text("#keys"))
+        self.assertNotIn("203.0.113.66", browser.text("main") + cli("plan", "show", old, *flags).stdout)
+        items = self.api(plans)["items"]
+        self.assertEqual([item["title"] for item in items], ["Add 203.0.113.66:6379"] + ["Add 10.0.1.5:6379"] * 2)
+        self.assertEqual({item["reason"][:20] for item in items}, {"Memory use is at 80%"})
+
     def test_commands_print_the_review_link(self):
         self.servers.start_group(1)
         self.servers.plan("shop")
