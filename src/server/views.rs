@@ -229,7 +229,7 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
         href: format!("/v1/clusters/{}/plans/{}", cluster.name, plan.id),
         slots: plan.body.summary.slots,
         driver: plan.driver,
-        migrates_keys: plan.driver.capabilities().moves_data,
+        migrates_keys: plan.migrates_keys(),
         state: record.state,
         supersedes: plan.supersedes.clone(),
         summary: (&plan.body).into(),

@@ -101,8 +101,8 @@ pub struct Cluster {
     /// The original values of nodes and shards whose changes are waiting for a rollout. Used to undo those changes if
     /// their plan does not complete.
     pub undo: UndoLog,
-    /// The nodes whose servers are not members of the Redis cluster. They join when a plan runs. Until then, they
-    /// own no slots and are not in [`Self::topology`].
+    /// New Redis nodes, and new cache replicas of shards with slots. They join when a plan runs. Until then, they own
+    /// no slots and are not in [`Self::topology`].
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub unjoined: SharedMap<NodeId, ()>,
     /// The ids of removed nodes, oldest first, so that drift detection can report one that rejoins. Recorded only if

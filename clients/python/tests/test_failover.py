@@ -231,7 +231,7 @@ def add_redis_replica(fleet, primary, source):
     with connect(Node(*source), "redis") as upstream:
         upstream.config_set("repl-diskless-sync-delay", 0)
     server.replicaof(*source)
-    fleet.cli("node", "add", replica, "--replica-of", primary)
+    join(fleet, replica, primary)
     wait_for_status(fleet, "healthy", replica)
     return replica, server
 
@@ -292,7 +292,7 @@ def test_ejected_replica_is_reported_and_cannot_return_unnoticed(fleet):
     with pytest.raises(CommandError, match="flush or resynchronize"):
         fleet.cli("node", "undrain", primary)
     fleet.cli("node", "remove", primary)
-    fleet.cli("node", "add", primary, "--replica-of", replica)
+    join(fleet, primary, replica)
     eventually(lambda: not fleet.cli("cluster", "show")["health"]["problems"])
 
 

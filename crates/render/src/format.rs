@@ -97,8 +97,9 @@ fn scaled(number: u64, base: u64, units: &[&str]) -> String {
 
 /// Says what happens to the keys of the slots that a plan moves.
 #[must_use]
-pub const fn describe_keys(driver: DriverKind) -> &'static str {
+pub const fn describe_keys(driver: DriverKind, migrates_keys: bool) -> &'static str {
     match driver {
+        DriverKind::Redis | DriverKind::Manual if !migrates_keys => "the keys of lost shards are not migrated",
         DriverKind::Redis => "keys are migrated with their slots",
         DriverKind::Manual => "keys are migrated by an external mover",
         DriverKind::Cache => "keys are not migrated: a moved slot starts empty",

@@ -482,10 +482,9 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>) -> Vec<ActionKind> {
         .filter_map(|shard| {
             let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
             let fitness = |node: &&NodeId| (rank(cluster, node), is_healthy(node), sync_status(facts, node));
-            // A new replica gets its data from the primary when it joins.
-            let will_have_data = |node: &&NodeId| {
-                cluster.has_joined(node) || will_join(cluster, node) && rank(cluster, &shard.primary) > 0
-            };
+            // A new replica gets its data from the primary when it joins. A cache needs no data.
+            let can_sync = rank(cluster, &shard.primary) > 0 || !cluster.driver.capabilities().moves_data;
+            let will_have_data = |node: &&NodeId| cluster.has_joined(node) || can_sync && will_join(cluster, node);
             let best = shard.replicas.iter().rev().filter(will_have_data).max_by_key(fitness)?;
             (rank(cluster, best) > rank(cluster, &shard.primary)).then(|| ActionKind::Promote {
                 shard: shard.id.clone(),
@@ -523,16 +522,25 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
     let slots = |shard: &Shard| counts.get(&shard.id).copied().unwrap_or(0);
     let shards = || cluster.shards.values().map(|shard| &shard.value);
     let empty = |shard: &&Shard| shard.state == ShardState::Active && shard.weight.get() > 0 && slots(shard) == 0;
+    let pending = cluster.pending_changes();
+    let added = pending.iter().filter_map(|change| match change {
+        PendingChange::AddNode { node, .. } => Some(node),
+        _ => None,
+    });
+    let added: BTreeSet<&NodeId> = added.chain(cluster.unjoined.keys()).collect();
     let existed = |shard: &Shard| {
-        changes.iter().any(|change| match change {
-            Change::UndrainShard { shard: id } | Change::SetShard { shard: id, weight: Some(_), .. } => *id == shard.id,
-            Change::UndrainNode { node } => shard.nodes().any(|member| member == node),
-            _ => false,
-        })
+        !added.contains(&shard.primary)
+            && changes.iter().any(|change| match change {
+                Change::UndrainShard { shard: id } | Change::SetShard { shard: id, weight: Some(_), .. } => {
+                    *id == shard.id
+                }
+                Change::UndrainNode { node } => shard.nodes().any(|member| member == node),
+                _ => false,
+            })
     };
     let leaving = |shard: &&Shard| shard.state == ShardState::Draining && slots(shard) > 0;
-    let inherited = cluster.pending_changes().into_iter().filter_map(|change| match change {
-        PendingChange::SetShard { shard, from, to } if from.weight != to.weight => Some((shard, to.weight)),
+    let inherited = pending.iter().filter_map(|change| match change {
+        PendingChange::SetShard { shard, from, to } if from.weight != to.weight => Some((shard.clone(), to.weight)),
         _ => None,
     });
     let requested = changes.iter().filter_map(|change| match change {

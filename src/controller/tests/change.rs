@@ -104,7 +104,8 @@ async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
     assert_eq!(changed.no_plan_reason.as_deref(), Some("every shard already owns its exact share"));
     assert_eq!(fixture.group.log().len(), log);
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
-    let changed = fixture.change(vec![replica], balance()).await.unwrap();
+    fixture.join(vec![replica]).await;
+    let changed = fixture.change(vec![Change::DrainNode { node: id("node-r"), lost: false }], balance()).await.unwrap();
     assert!(changed.plan.is_none() && changed.receipt.is_some(), "the change is committed without a plan");
 }
 
@@ -112,7 +113,7 @@ async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
 async fn draining_one_node_of_two_is_a_promotion() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
-    fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
+    fixture.join(vec![replica]).await;
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
     let record = fixture.change(vec![drain], balance()).await.unwrap().plan.unwrap();
     let kinds: Vec<_> = record.plan.body.actions.iter().map(|action| action.kind.clone()).collect();
@@ -128,7 +129,7 @@ async fn most_up_to_date_replica_is_promoted() {
     let replica =
         |name: &str, port| Change::AddNode { node: node(name, port), place: Place::ReplicaOf { shard: id("a") } };
     let changes = vec![replica("r1", 7401), replica("r2", 7402), replica("r3", 7403), replica("r4", 7404)];
-    fixture.controller.change(&admin(), &main(), changes, None, false).await.unwrap();
+    fixture.join(changes).await;
     let changes = [Change::DrainNode { node: id("node-a"), lost: false }];
     let after = fixture.cluster().with_changes(&changes).unwrap();
     let promoted = |nodes: &[(&str, Option<&str>, bool, u64)]| {
@@ -157,9 +158,9 @@ async fn most_up_to_date_replica_is_promoted() {
 async fn repeated_drain_reuses_the_open_plan() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
-    fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
+    fixture.join(vec![replica]).await;
     let leaving = |name: &str| Change::DrainNode { node: id(name), lost: false };
-    let plans = || fixture.cluster().plans.len();
+    let plans = || fixture.cluster().plans.len() - 1;
     for (count, drain) in [(1, leaving("node-a")), (2, leaving("node-b")), (3, Change::DrainShard { shard: id("a") })] {
         let first = fixture.change(vec![drain.clone()], balance()).await.unwrap().plan.unwrap();
         let again = fixture.change(vec![drain.clone()], balance()).await.unwrap();
@@ -342,7 +343,7 @@ async fn revert_undrains_the_drained_shard() {
 async fn revert_promotes_the_drained_primary_again() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
-    fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
+    fixture.join(vec![replica]).await;
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
     let record = fixture.change(vec![drain], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&record).await;

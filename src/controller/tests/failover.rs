@@ -60,7 +60,8 @@ async fn failover_takes_one_epoch_and_discards_unreviewed_changes() {
 async fn failover_promotes_the_healthy_replica() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
     let replicas = vec![replica("r1", 9001), replica("r2", 9002), replica("r3", 9003)];
-    let before = fleet.fixture.change(replicas, balance()).await.unwrap().cluster;
+    fleet.fixture.join(replicas).await;
+    let before = fleet.fixture.cluster();
     assert_eq!(fleet.probe(5, &["r1"]).await.epoch, before.epoch);
     let after = fleet.probe(3, &["r1", "node-a"]).await;
     assert_eq!(after.shard_of(&id("node-a")).unwrap().value.primary.as_str(), "r2");
@@ -132,4 +133,14 @@ async fn failover_does_not_continue_a_partial_drain() {
     let after = fleet.probe(3, &["node-a"]).await;
     assert_eq!(after.table.counts(), [0, 5400, 10_984]);
     assert!(after.is_idle());
+}
+
+#[tokio::test]
+async fn failover_does_not_promote_a_replica_that_was_not_reviewed() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let added = fleet.fixture.change(vec![replica("r1", 9001)], balance()).await.unwrap();
+    assert_eq!(added.plan.unwrap().state, PlanState::Proposed);
+    assert_eq!(added.cluster.topology().nodes().count(), 3);
+    let after = fleet.probe(3, &["node-a"]).await;
+    assert_eq!((after.table.counts(), after.nodes.len()), (vec![0, 8192, 8192], 3));
 }

@@ -69,6 +69,11 @@ impl Fixture {
         self.controller.submit(&Caller::system("executor"), complete).await.unwrap();
     }
 
+    /// Makes changes that add replicas to a balanced `cache` cluster, and runs the plan that joins them.
+    async fn join(&self, changes: Vec<Change>) {
+        self.execute(&self.change(changes, balance()).await.unwrap().plan.unwrap()).await;
+    }
+
     /// Approves and starts a plan of a `cache` cluster, and executes its first `count` actions.
     async fn begin(&self, record: &PlanRecord, count: usize) {
         let (cluster, plan) = (main(), record.plan.id.clone());

@@ -26,7 +26,7 @@ async fn single_zone_shards() -> Fixture {
         let node = Node { host, zone: Some(zone), ..node(&format!("replica-{name}"), 7100) };
         changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: id(name) } });
     }
-    fixture.controller.change(&admin(), &main(), changes, None, false).await.unwrap();
+    fixture.join(changes).await;
     fixture
 }
 
@@ -91,7 +91,7 @@ async fn revert_does_not_move_the_last_active_node_of_a_shard() {
         let node = Node { host, ..node(&format!("replica-{number}"), 7100) };
         Change::AddNode { node, place: Place::ReplicaOf { shard: id("b") } }
     };
-    fixture.controller.change(&admin(), &main(), vec![replica(1), replica(2)], None, false).await.unwrap();
+    fixture.join(vec![replica(1), replica(2)]).await;
     let spread = Propose { placement: Some(PlacementGoal { replicas: 1, spread: Spread::Host }), ..balance() };
     let record = fixture.change(Vec::new(), spread).await.unwrap().plan.unwrap();
     fixture.execute(&record).await;

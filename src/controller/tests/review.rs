@@ -169,3 +169,43 @@ async fn finished_plan_is_explained_as_of_its_creation() {
     let since = format!("plan {} later moved it to ", plans[2]);
     assert!(lines.last().unwrap().starts_with(&since), "{lines:#?}");
 }
+
+#[tokio::test]
+async fn plan_that_joins_a_server_is_as_large_as_the_largest_shard() {
+    for (limit, state) in [(5461, PlanState::Proposed), (5462, PlanState::Approved)] {
+        let fixture = Fixture::of(DriverKind::Redis, &THIRDS).await;
+        let policy = Some(Policy { auto_approve_max_slots: Some(limit), ..fixture.cluster().policy.clone() });
+        fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
+        let place = Place::NewShard { shard: id("d"), weight: Weight::new(0).unwrap() };
+        let added = fixture.change(vec![Change::AddNode { node: node("node-d", 7300), place }], balance()).await;
+        assert_eq!(added.unwrap().plan.unwrap().state, state, "{limit}");
+    }
+}
+
+#[tokio::test]
+async fn plan_says_whether_keys_are_migrated() {
+    for (driver, lost, expected) in
+        [(DriverKind::Redis, false, true), (DriverKind::Redis, true, false), (DriverKind::Cache, false, false)]
+    {
+        let fixture = Fixture::of(driver, &THIRDS).await;
+        let drained = fixture.change(vec![Change::DrainNode { node: id("node-a"), lost }], balance()).await.unwrap();
+        assert_eq!(drained.plan.unwrap().plan.migrates_keys(), expected, "{driver:?}, lost: {lost}");
+    }
+}
+
+#[tokio::test]
+async fn new_weight_does_not_hide_that_a_shard_is_added() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
+    let weight = Weight::new(2).unwrap();
+    let reweight = Change::SetShard {
+        shard: id("d"),
+        if_match: None,
+        weight: Some(weight),
+        min_slots: None,
+        max_slots: None,
+        pinned: None,
+    };
+    let record = fixture.change(vec![reweight], balance()).await.unwrap().plan.unwrap();
+    assert_eq!(record.plan.intent.add, [(id("d"), weight)]);
+}

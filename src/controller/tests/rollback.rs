@@ -47,9 +47,9 @@ fn layout(state: &State) -> (Vec<Option<ShardId>>, Vec<TopologyShard>) {
     (Slot::all().map(|slot| cluster.table.owner(slot).cloned()).collect(), cluster.topology().shards)
 }
 
-/// Creates a cluster in which shard `a` has a replica and slot 16383 is unassigned. If the driver joins servers, shard
+/// Creates a cluster in which shard `a` has a replica and slot 16383 is unassigned. For a join, shard
 /// `b` has a replica that has not joined.
-fn initial_state(driver: DriverKind) -> State {
+fn initial_state(driver: DriverKind, kind: &ActionKind) -> State {
     let mut state = State::default();
     submit(&mut state, create("main", driver));
     let mut op = import("main", &[("a", "0-8191"), ("b", "8192-16382")]);
@@ -57,7 +57,7 @@ fn initial_state(driver: DriverKind) -> State {
     let Change::Import { nodes, shards, .. } = &mut changes[0] else { unreachable!() };
     nodes.push(Node { id: id("replica"), port: 7100, ..nodes[0].clone() });
     shards[0].replicas.push(id("replica"));
-    if driver.capabilities().changes_membership {
+    if matches!(kind, ActionKind::Join { .. }) {
         let node = Node { id: id("new"), port: 7101, ..nodes[0].clone() };
         changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard: id("b") } });
     }
@@ -129,7 +129,7 @@ fn plan_predicts_its_rollback_for_every_action() {
     for driver in [DriverKind::Cache, DriverKind::Manual, DriverKind::Redis] {
         let first = ActionKind::MoveSlots { from: id("a"), to: id("b"), ranges: vec![id("0-9")] };
         for kind in std::iter::successors(Some(first), next_example).filter(|kind| driver.can(kind)) {
-            let state = initial_state(driver);
+            let state = initial_state(driver, &kind);
             let plan = reviewed_plan(cluster(&state), &kind);
             assert_eq!(plan.rollback(), observe_rollback(state, plan), "{driver:?}: {kind:?}");
         }

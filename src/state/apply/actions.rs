@@ -233,7 +233,9 @@ pub(super) fn restore_service(
     let is_urgent = |action: &&Action| match &action.kind {
         ActionKind::AssignSlots { .. } => true,
         ActionKind::Promote { shard, from, to } => {
-            cluster.nodes[from].value.state == NodeState::Lost && cluster.shards[shard].value.replicas.contains(to)
+            cluster.nodes[from].value.state == NodeState::Lost
+                && cluster.has_joined(to)
+                && cluster.shards[shard].value.replicas.contains(to)
         }
         _ => false,
     };

@@ -66,7 +66,9 @@ pub(super) fn apply_success(
                 cluster.unjoined.remove(node);
             } else {
                 cluster.unjoined.insert(node.clone(), ());
-                add_tombstone(cluster, node);
+                if cluster.driver.capabilities().observes_nodes {
+                    add_tombstone(cluster, node);
+                }
             }
             None
         }

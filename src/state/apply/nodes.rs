@@ -49,7 +49,9 @@ pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut C
     });
     set_subject(log, Some(&node.id), Some(shard), added.revision);
     cluster.nodes.insert(added);
-    if cluster.driver.capabilities().changes_membership {
+    // A cache failover can give a shard's slots to a replica without a review, so the replica itself needs one.
+    let capabilities = cluster.driver.capabilities();
+    if capabilities.changes_membership || !capabilities.moves_data && cluster.table.count_of(shard) > 0 {
         cluster.unjoined.insert(node.id.clone(), ());
     }
     Ok(())

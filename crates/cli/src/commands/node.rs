@@ -172,7 +172,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
 
 fn describe_removal(node: &NodeView, plan: &PlanSummary, settings: &Settings) -> String {
     let superseded = plan.supersedes.as_ref().map(|old| {
-        format!("The plan supersedes {old} and includes its removals. Its other changes wait for the next plan.\n")
+        format!("The plan supersedes {old} and keeps any removals from it. Other changes wait for the next plan.\n")
     });
     let summary = proposal::summary(Some(&PlanSummary { supersedes: None, ..plan.clone() }), None, settings);
     format!("Node {} is removed when its plan runs.\n{}{summary}", prompt_label(node), superseded.unwrap_or_default())

@@ -23,8 +23,8 @@ pub struct PolicyArgs {
     /// Time until a proposed plan expires, such as 24h
     #[arg(long = "plan-ttl", value_name = "DURATION", value_parser = duration)]
     pub ttl: Option<Duration>,
-    /// Automatically approve plans that move or repair at most this many slots (a promotion counts as 0 with the redis
-    /// driver, and needs a review with the others); none disables this
+    /// Automatically approve plans that move or repair at most this many slots (a join counts as the largest shard; a
+    /// promotion counts as 0 with the redis driver, and needs a review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
     #[command(flatten)]

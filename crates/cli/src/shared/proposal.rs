@@ -15,8 +15,9 @@ use crate::term::output::{Format, WIDTH, escape, plural, wrap};
 pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
     match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
-            "Plan {} is proposed: {}.\n{}{}Review: {}\nNext: slotkeeper{} plan show {}\n",
+            "Plan {} is {}: {}.\n{}{}Review: {}\nNext: slotkeeper{} plan show {}\n",
             plan.id,
+            plan.state.as_str(),
             moves(plan),
             plan.supersedes.as_ref().map_or_else(String::new, |old| {
                 format!("It supersedes {old} and includes its changes. Approvals do not carry over.\n")
@@ -39,7 +40,7 @@ pub fn review_url(plan: &PlanSummary, settings: &Settings) -> String {
 
 fn moves(plan: &PlanSummary) -> String {
     let slots = plan.slots;
-    let keys = if slots > 0 { format!("; {}", describe_keys(plan.driver)) } else { String::new() };
+    let keys = if slots > 0 { format!("; {}", describe_keys(plan.driver, plan.migrates_keys)) } else { String::new() };
     format!("{} {}{keys}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
 }
 

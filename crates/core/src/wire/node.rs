@@ -54,8 +54,7 @@ pub struct NodeView {
     /// Desired state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_state))]
     pub state: NodeState,
-    /// Whether the server is still outside the Redis cluster. It joins when a plan runs, and is not in the published
-    /// topology until then.
+    /// Whether the node is waiting for a plan to join it. Until then, it is not in the published topology.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub unjoined: bool,

@@ -30,7 +30,8 @@ pub struct PlanSummary {
     /// Driver that executes the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
     pub driver: DriverKind,
-    /// Whether keys move with their slots. If `false`, the new owner of a slot starts without its keys.
+    /// Whether keys move with their slots. `false` with the `cache` driver, and if the plan reassigns the slots of a
+    /// lost shard.
     pub migrates_keys: bool,
     /// Lifecycle state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]

@@ -23,8 +23,8 @@ pub struct PolicyBody {
     #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
     pub ttl_ms: u64,
     /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
-    /// a replica counts as zero slots; with other drivers, it always needs a review. `null` disables automatic
-    /// approval.
+    /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that joins a server is at
+    /// least as large as the largest shard. `null` disables automatic approval.
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
@@ -101,8 +101,8 @@ pub struct PolicyPatch {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub ttl_ms: Option<u64>,
     /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
-    /// a replica counts as zero slots; with other drivers, it always needs a review. `null` disables automatic
-    /// approval.
+    /// a replica counts as zero slots; with other drivers, it always needs a review. A plan that joins a server is at
+    /// least as large as the largest shard. `null` disables automatic approval.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
     pub auto_approve_max_slots: Option<Option<u32>>,

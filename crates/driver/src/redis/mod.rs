@@ -122,7 +122,7 @@ impl Redis {
             ActionKind::Remove { node } => membership::remove(&self.servers, job, node).await,
             ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
-                "cannot roll back a slot assignment: the previous owner no longer exists",
+                "cannot roll back a slot assignment: the slots have no previous owner to return to",
                 Hint::alternative("run `rollout abort`, which keeps the actions that were already rolled back"),
             ))),
             ActionKind::AssignSlots { from, to, ranges } => {

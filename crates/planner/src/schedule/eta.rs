@@ -35,7 +35,9 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
         ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
         _ => true,
     };
-    if body.copied_slots() > 0 || !body.actions.iter().all(|action| has_estimate(&action.kind)) {
+    if driver.capabilities().moves_data && body.copies_a_shard()
+        || !body.actions.iter().all(|action| has_estimate(&action.kind))
+    {
         return None;
     }
     // In a cache cluster, `AssignSlots` actions complete as soon as the rollout starts, so they add no time.
@@ -52,6 +54,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     let joins =
         |wave: &&Vec<ActionId>| wave.iter().any(|id| body.action(*id).is_some_and(|a| a.kind.changes_membership()));
     let join_ms = JOIN_MS_MAX * body.waves.iter().take_while(joins).count() as u64;
+    let join_ms = if driver.capabilities().changes_membership { join_ms } else { 0 };
     let more_ms = limits.overlap_ms + join_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
     Some((shortest, shortest.max(by_speed(&SLOW).unwrap_or(0)) + more_ms.div_ceil(1000)))
 }

@@ -193,7 +193,7 @@ impl<'a> Review<'a> {
     }
 
     fn keys(&self) -> String {
-        describe_keys(self.plan.driver).sentence()
+        describe_keys(self.plan.driver, self.plan.migrates_keys).sentence()
     }
 
     fn eta(&self) -> String {

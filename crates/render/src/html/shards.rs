@@ -187,7 +187,7 @@ impl<'a> Shards<'a> {
         match &action.kind {
             ActionKindView::Join { node: id, replica_of: None } => format!("Join {} to the cluster", node(id)),
             ActionKindView::Join { node: id, replica_of: Some(shard) } => {
-                format!("Join {} as a replica of {}, which copies its data", node(id), self.name(shard))
+                format!("Join {} as a replica of {}", node(id), self.name(shard))
             }
             ActionKindView::Remove { node: id } => format!("Reset {} and remove it from the cluster", node(id)),
             ActionKindView::MoveSlots { from, to, ranges } => {

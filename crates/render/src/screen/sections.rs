@@ -55,7 +55,11 @@ impl Screen<'_> {
             summary.ranges_after,
             summary.lower_bound,
         );
-        let keys = format!("{} (driver {})", describe_keys(self.plan.driver), self.plan.driver.as_str());
+        let keys = format!(
+            "{} (driver {})",
+            describe_keys(self.plan.driver, self.plan.migrates_keys),
+            self.plan.driver.as_str()
+        );
         let _ = writeln!(text, "  {}", if self.plan.migrates_keys { keys } else { self.paint(Style::Warn, &keys) });
         if summary.assigned > 0 {
             let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);

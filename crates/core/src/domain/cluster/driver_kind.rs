@@ -75,8 +75,12 @@ impl DriverKind {
     #[must_use]
     pub const fn can(self, action: &ActionKind) -> bool {
         let capabilities = self.capabilities();
-        (capabilities.repairs_slots || !action.is_repair())
-            && (capabilities.changes_membership || !action.changes_membership())
+        match action {
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => capabilities.repairs_slots,
+            ActionKind::Join { .. } => !capabilities.external_movers,
+            ActionKind::Remove { .. } => capabilities.changes_membership,
+            _ => true,
+        }
     }
 
     /// Returns the name used in the API.

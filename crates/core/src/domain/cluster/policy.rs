@@ -13,7 +13,7 @@ pub struct Policy {
     pub author_may_approve: bool,
     /// How long a proposal waits before it expires, 1 s ..= 30 days.
     pub ttl_ms: u64,
-    /// Plans that move, repair or copy at most this many slots need no approval. See [`Policy::is_small`].
+    /// Plans that move or repair at most this many slots need no approval. See [`Policy::is_small`].
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
@@ -32,11 +32,16 @@ impl Policy {
     ///
     /// If the driver can query the nodes to verify a replica, promoting that replica does not count toward the size.
     /// With other drivers, a promotion could redirect a whole shard to any host, so a plan with one is never small.
+    ///
+    /// A plan that joins a server is at least as large as the largest shard, because a member of a Redis cluster can
+    /// replicate any shard.
     #[must_use]
     pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
         let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
+        let joins = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { .. }));
+        let exposed = body.shards.iter().filter(|_| joins).map(|shard| shard.before as usize).max().unwrap_or(0);
         (!promotes || driver.capabilities().observes_nodes)
-            && self.auto_approve_max_slots.is_some_and(|limit| body.touched() + body.copied_slots() <= limit as usize)
+            && self.auto_approve_max_slots.is_some_and(|limit| body.touched().max(exposed) <= limit as usize)
     }
 
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default

@@ -35,7 +35,7 @@ pub struct Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKind {
-    /// Make a new server a member of the Redis cluster.
+    /// Make a new server a member of the cluster.
     Join {
         /// The node.
         node: NodeId,
@@ -428,6 +428,13 @@ impl Plan {
         self.checks.iter().any(|check| check.name == name)
     }
 
+    /// Whether every slot that changes its owner takes its keys along.
+    #[must_use]
+    pub fn migrates_keys(&self) -> bool {
+        let abandons_keys = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. });
+        self.driver.capabilities().moves_data && !self.body.actions.iter().any(abandons_keys)
+    }
+
     /// Returns the acknowledgements that an approval needs.
     pub fn required_acks(&self) -> impl Iterator<Item = Ack> {
         self.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.into())
@@ -486,14 +493,12 @@ impl PlanBody {
         !self.actions.is_empty() && self.actions.iter().all(|action| action.kind.changes_membership())
     }
 
-    /// Returns the number of slots whose keys the plan copies to new replicas before it moves any slot.
+    /// Whether the plan attaches a new replica to a shard that owns slots.
     #[must_use]
-    pub fn copied_slots(&self) -> usize {
-        let copied = |action: &Action| match &action.kind {
-            ActionKind::Join { replica_of: Some(shard), .. } => self.shards.iter().find(|change| change.id == *shard),
-            _ => None,
-        };
-        self.actions.iter().filter_map(copied).map(|change| change.before as usize).sum()
+    pub fn copies_a_shard(&self) -> bool {
+        let owns_slots = |id: &ShardId| self.shards.iter().any(|shard| shard.id == *id && shard.before > 0);
+        let mut kinds = self.actions.iter().map(|action| &action.kind);
+        kinds.any(|kind| matches!(kind, ActionKind::Join { replica_of: Some(shard), .. } if owns_slots(shard)))
     }
 
     /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such

@@ -70,7 +70,8 @@ pub struct PlanView {
     /// Driver that executes the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Driver))]
     pub driver: DriverKind,
-    /// Whether keys move with their slots. If `false`, the new owner of a slot starts without its keys.
+    /// Whether keys move with their slots. `false` with the `cache` driver, and if the plan reassigns the slots of a
+    /// lost shard.
     pub migrates_keys: bool,
     /// Whether the plan is still valid.
     pub freshness: FreshnessView,
@@ -252,7 +253,7 @@ impl PlanView {
                 fingerprint: base.fingerprint,
             },
             driver: plan.driver,
-            migrates_keys: plan.driver.capabilities().moves_data,
+            migrates_keys: plan.migrates_keys(),
             freshness: status.freshness,
             summary: SummaryView::from(&plan.body),
             certificate: CertificateView::from(&plan.body.certificate),

@@ -122,9 +122,6 @@ impl TryFrom<PlanView> for Plan {
                 format!("must be between 0 and 2, got {}", view.approvals_required),
             ));
         }
-        if view.migrates_keys != view.driver.capabilities().moves_data {
-            return Err(Invalid::new("migrates_keys", "inconsistent with `driver`"));
-        }
         let body = parse_body(&view)?;
         let nodes = parse_nodes(&view)?;
         let checks = view.checks.into_iter().map(|check| Check {
@@ -134,7 +131,7 @@ impl TryFrom<PlanView> for Plan {
             needs_ack: check.needs_ack,
         });
         let version = Version { generation: Generation(view.base.generation), epoch: Epoch(view.base.epoch) };
-        Ok(Self {
+        let plan = Self {
             id: view.id,
             supersedes: view.supersedes,
             reverts: view.reverts,
@@ -150,7 +147,11 @@ impl TryFrom<PlanView> for Plan {
             author: Principal { name: view.author, role: view.author_role, token: None },
             created_at: view.created_at.0,
             expires_at: view.expires_at.0,
-        })
+        };
+        if view.migrates_keys && !plan.migrates_keys() {
+            return Err(Invalid::new("migrates_keys", "inconsistent with `driver` and `actions`"));
+        }
+        Ok(plan)
     }
 }
 

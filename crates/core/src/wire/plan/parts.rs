@@ -277,7 +277,7 @@ pub struct ActionView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKindView {
-    /// Make a new server a member of the Redis cluster.
+    /// Make a new server a member of the cluster.
     Join {
         /// Node ID.
         #[cfg_attr(feature = "openapi", schema(value_type = String))]

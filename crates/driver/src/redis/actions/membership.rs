@@ -9,7 +9,7 @@ use crate::nodes::{LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::nodes::{Servers, Standing};
 use crate::redis::{probe_primary, shard};
-use crate::{DriverError, Job};
+use crate::{DriverError, Hint, Job, Reason};
 
 /// Joins a new server to the cluster. A replica has joined once it has its primary's data.
 ///
@@ -59,7 +59,10 @@ async fn try_join(
 
 /// Rolls back a join.
 pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
-    Ok(leave(servers, job, Topology::clone(&job.topology), node).await?)
+    leave(servers, job, Topology::clone(&job.topology), node).await.map_err(|error| {
+        let hint = Hint::alternative("run `rollout abort` first, which keeps the new server in the cluster");
+        DriverError::Failed(Reason::new(error.to_string(), hint))
+    })
 }
 
 async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) -> Result<(), NodesError> {

@@ -233,7 +233,7 @@ fn report(report: &Report, output: Output) -> Result<(), CliError> {
 fn check_digest(plan: &Plan, claimed: Digest) -> Result<String, CliError> {
     let actual = Digest::of_plan(plan);
     if actual == claimed {
-        Ok(format!("digest {actual} (does not cover approvals or warnings)"))
+        Ok(format!("digest {actual} (does not cover approvals or the text of checks)"))
     } else {
         Err(CliError::conflict(format!("digest mismatch: the file has {claimed}, computed {actual}")))
     }
