@@ -224,6 +224,11 @@ def test_server_that_another_node_uses_is_not_flushed(fleet, host):
         assert (server.get(KEY), plans(fleet)[0]["state"]) == (b"other", "proposed")
 
 
+def join(fleet, replica, primary):
+    plan = fleet.roll_out("node", "add", replica, "--replica-of", primary)
+    eventually(lambda: fleet.has_succeeded(plan))
+
+
 def add_redis_replica(fleet, primary, source):
     """Adds a node to the shard of `primary`. Its server replicates from `source`."""
     replica = fleet.start_server("redis")

@@ -138,8 +138,11 @@ pub(in crate::controller) async fn verify_address(
 /// Returns whether the node's new address leads to the same server. The node id is no proof, because any server can
 /// claim it. Another node must also know the node at the new address, or both addresses must lead to the same process.
 async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster, node: &Node) -> bool {
-    let before = before.topology();
-    let after = after.topology();
+    // A running plan joins only the address that was approved, so its new nodes cannot be verified elsewhere.
+    let topology =
+        |cluster: &Cluster| if cluster.active.is_some() { cluster.topology() } else { cluster.planned_topology() };
+    let before = topology(before);
+    let after = topology(after);
     let (old, new) = join(nodes.survey(&before, Depth::Full), nodes.survey(&after, Depth::Full)).await;
     let Some(report) = new.report(&node.id) else { return false };
     let run_id = &report.facts.run_id;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionProgress, ActionState, Arrival, Cause, NodeState, PlanId, Rejection, Role,
-    Rollout, RolloutState, ShardId, opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, NodeId, NodeState, PlanId,
+    Rejection, Role, Rollout, RolloutState, ShardId, opens_at, plural,
 };
 
 use super::active::{active_rollout, active_rollout_mut, end_when_idle};
@@ -97,6 +97,7 @@ pub(super) fn begin(
     let overlap_ms = limits.overlap_ms;
     let mut in_flight = InFlightCounts::of(cluster, id);
     let mut completed = 0;
+    let mut audit = Vec::new();
     for action in &pending {
         let record = &cluster.plans[id];
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
@@ -117,6 +118,7 @@ pub(super) fn begin(
             progress.merged_into = merged_into;
         })?;
         if is_immediate {
+            audit.extend(membership_event(cluster, action, direction));
             complete(cluster, context, id, action, direction)?;
             in_flight.release(action, direction);
             completed += 1;
@@ -125,7 +127,8 @@ pub(super) fn begin(
     let batch = ActionBatch::new(&pending, direction == Direction::Reverse);
     let event =
         if completed == pending.len() { AuditEvent::ActionsFinished(batch) } else { AuditEvent::ActionsStarted(batch) };
-    Ok(end_when_idle(cluster, context, id, vec![event]))
+    audit.insert(0, event);
+    Ok(end_when_idle(cluster, context, id, audit))
 }
 
 pub(super) fn finish(
@@ -163,6 +166,8 @@ pub(super) fn finish(
             _ => return Err(reject(action.id, "not in flight".to_owned())),
         }
     }
+    let members: Vec<_> =
+        steps.iter().filter_map(|(action, direction)| membership_event(cluster, action, *direction)).collect();
     for (action, direction) in &steps {
         complete(cluster, context, id, action, *direction)?;
         let recorded = &mut active_rollout_mut(cluster, id)?.evidence.arrivals;
@@ -176,7 +181,21 @@ pub(super) fn finish(
         (!actions.is_empty())
             .then(|| AuditEvent::ActionsFinished(ActionBatch::new(&actions, direction == Direction::Reverse)))
     });
-    Ok(end_when_idle(cluster, context, id, audit.collect()))
+    Ok(end_when_idle(cluster, context, id, audit.chain(members).collect()))
+}
+
+/// Returns the audit event that names the server, if completing the action makes one join or leave.
+fn membership_event(cluster: &Cluster, action: &Action, direction: Direction) -> Option<AuditEvent> {
+    let address = |node| Some(Address::from(&cluster.nodes.get::<NodeId>(node)?.value));
+    match (&action.kind, direction) {
+        (ActionKind::Join { node, .. }, Direction::Forward) => {
+            Some(AuditEvent::NodeJoined { node: node.clone(), address: address(node)? })
+        }
+        (ActionKind::Join { node, .. }, Direction::Reverse) | (ActionKind::Remove { node }, Direction::Forward) => {
+            Some(AuditEvent::NodeLeft { node: node.clone(), address: address(node)? })
+        }
+        _ => None,
+    }
 }
 
 pub(super) fn fail(

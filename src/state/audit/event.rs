@@ -35,6 +35,8 @@ pub enum AuditEvent {
     NodeHealthChanged { node: NodeId, status: HealthStatus, error: Option<String> },
     NodeFlushed { node: NodeId },
     NodeRecovered { node: NodeId },
+    NodeJoined { node: NodeId, address: Address },
+    NodeLeft { node: NodeId, address: Address },
     NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
 
     ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },

@@ -49,6 +49,8 @@ impl Display for AuditEvent {
             }
             Self::NodeFlushed { node } => write!(f, "node {node} flushed"),
             Self::NodeRecovered { node } => write!(f, "node {node} is no longer marked lost"),
+            Self::NodeJoined { node, address } => write!(f, "node {node} at {address} joined the cluster"),
+            Self::NodeLeft { node, address } => write!(f, "node {node} at {address} left the cluster"),
             Self::NodeRemoved { node, shard, shard_removed: true } => {
                 write!(f, "node {node} and its empty shard {shard} removed")
             }

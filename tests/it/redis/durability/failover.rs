@@ -397,11 +397,13 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     let shards = shards.chain([(NEW_SHARD.to_owned(), added)]).collect();
     let fixture = Fixture { member: controller(&dir, "").await, cluster };
     fixture.import(0).await;
+    let joins = fixture.propose(json!({"add": nodes, "goal": {"kind": "drain_only"}})).await;
+    fixture.execute(&joins).await;
     let mut scenario = Scenario { fixture, shards, started: Instant::now() };
 
     let goal = json!({"kind": "budget", "max_moves": SLOTS_PER_ROLLOUT});
     let steps = [
-        (json!({"add": nodes, "goal": goal}), SLOTS_PER_ROLLOUT),
+        (json!({"goal": goal}), SLOTS_PER_ROLLOUT),
         (json!({"goal": goal}), 2 * SLOTS_PER_ROLLOUT),
         (json!({"drain_shards": [NEW_SHARD], "goal": goal}), SLOTS_PER_ROLLOUT),
         (json!({"goal": {"kind": "drain_only"}}), 0),

@@ -402,7 +402,8 @@ async fn shard_is_added_with_its_replica_and_removed_as_hinted() {
     fixture.cluster.wait_for_agreement();
     for _ in added {
         let output = check_output(member);
-        assert!(run_printed(member, &output).is_some_and(|result| result.contains("removed")), "{output}");
+        let proposal = run_printed(member, &output).filter(|result| result.contains("is removed when its plan runs"));
+        follow(member, proposal.unwrap_or_else(|| panic!("{output}")));
     }
     assert_eq!(fixture.cluster.view(0).len(), 2);
 }

@@ -72,7 +72,7 @@ async fn shards_show_the_load_of_their_servers() {
     for server in [&servers[0], &servers[2]] {
         member.cli_ok(&["node", "set", &server.id(), "--zone", "east"]);
     }
-    member.cli_ok(&["node", "remove", &servers[3].id(), "--yes"]);
+    fixture.remove(&servers[3].id()).await;
     let list = member.cli_ok(&["shard", "list"]);
     let rows: Vec<&str> = list.lines().skip(1).collect();
     assert!(rows[0].ends_with("one-zone") && rows[0].contains(" 4k ") && rows[1].ends_with("no-replica"), "{list}");

@@ -91,7 +91,7 @@ impl Fixture {
     }
 
     /// Starts the plan and returns its rollout once that has succeeded.
-    async fn execute(&self, plan: &Value) -> Value {
+    pub async fn execute(&self, plan: &Value) -> Value {
         let path = self.start(plan).await;
         self.wait_for_success(&path).await;
         self.member.get(&path).await.expect(200)

@@ -66,6 +66,10 @@ async fn import_and_migration_work_with_tls_and_acl_user() {
         after = last["seq"].as_u64().unwrap();
         audit_log += &page.to_string();
     }
-    assert!(audit_log.contains("node.remove") && audit_log.contains("decommission the host"), "{}", audit_log.len());
+    assert!(
+        audit_log.contains("left the cluster") && audit_log.contains("decommission the host"),
+        "{}",
+        audit_log.len()
+    );
     assert!(!(audit_log + &fixture.member.log_text()).contains("canary-9"));
 }

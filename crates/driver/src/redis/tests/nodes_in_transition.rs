@@ -107,7 +107,11 @@ async fn replica_from_earlier_attempt_is_not_added_as_primary() {
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
     driver.servers.admit(&lease_guard, &topology, &topology, &candidate, Some(&cluster.servers[0].id())).await.unwrap();
-    let result = driver.servers.admit(&lease_guard, &topology, &topology, &candidate, None).await;
+    let mut planned = topology.clone();
+    let mut shard = planned.shards[0].clone();
+    (shard.primary.id, shard.primary.port) = (candidate.id.clone(), new_node.port);
+    planned.shards.push(shard);
+    let result = driver.servers.join(&lease_guard, &topology, &planned, &candidate.id, None).await;
     assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("CLUSTER RESET")), "{result:?}");
 }
 
