@@ -50,9 +50,16 @@ impl Cluster {
         changed
     }
 
-    /// Whether both clusters have the same topology and planned topology, ignoring the epoch. This runs for every
-    /// command, so it compares fields directly instead of building `Topology` values.
+    /// Whether both clusters have the same client-visible topology, ignoring the epoch.
     fn has_same_topology(&self, other: &Self) -> bool {
+        let has_unjoined = !self.unjoined.is_empty() || !other.unjoined.is_empty();
+        self.has_same_records(other)
+            || has_unjoined && Topology { version: other.version(), ..self.topology() } == other.topology()
+    }
+
+    /// Whether the fields from which a topology is built are equal. This runs for every command, so it compares them
+    /// directly instead of building two `Topology` values.
+    fn has_same_records(&self, other: &Self) -> bool {
         fn visible_fields(shard: &Shard) -> impl PartialEq {
             (&shard.id, shard.weight, shard.state, &shard.primary, &shard.replicas)
         }

@@ -87,7 +87,10 @@ pub(super) fn settle(
     changes: &[Change],
     base: Version,
 ) -> Result<Outcome, Rejection> {
-    if base != cluster.version() && !cluster.undo.is_empty() {
+    // A node that waits to join does not change the version, but it always needs a rollout.
+    let needs_join = cluster.active.is_none()
+        && cluster.unjoined.keys().any(|node| cluster.nodes[node].value.state == NodeState::Active);
+    if (base != cluster.version() || needs_join) && !cluster.undo.is_empty() {
         let changes = vec!["another request changed the cluster".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }

@@ -193,6 +193,7 @@ fn offline_plan_that_discards_keys_fails_verification() {
     for action in plan["actions"].as_array_mut().unwrap() {
         action["kind"] = "assign_slots".into();
     }
+    plan["migrates_keys"] = false.into();
     let check = |plan: &Value| {
         let (_dir, path) = file(plan.to_string());
         run(&["plan", "check", &path, "--nodes", &nodes])
