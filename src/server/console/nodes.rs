@@ -36,8 +36,8 @@ pub async fn remove(request: &mut PageRequest<'_>, name: &str, node: &str) -> Re
         action,
         subject: format!("{} (cluster {name})", node.address()),
         effect: if cluster.driver.capabilities().changes_membership && !node.unjoined {
-            "This proposes a plan. When it runs, the server is reset, and the other nodes forget it. A replica loses its \
-             copy of the data."
+            "This proposes a plan. When it runs, the server is reset, and the other nodes forget it. A replica loses \
+             its copy of the data."
         } else {
             "The node leaves the topology."
         },

@@ -341,7 +341,8 @@ async fn one_plan_joins_the_first_servers_of_a_cluster() {
     member.cli_ok(&["cluster", "configure", "--driver", "redis"]);
     let servers: Vec<Server> = (0..6).map(|_| Server::start(dir.path(), &Options::default())).collect();
     let ids: Vec<String> = servers.iter().map(Server::id).collect();
-    let node = |index: usize| json!({"host": "127.0.0.1", "port": servers[index].port, "replica_of": index.checked_sub(3).map(|of| &ids[of])});
+    let primary_of = |index: usize| index.checked_sub(3).map(|primary| &ids[primary]);
+    let node = |at: usize| json!({"host": "127.0.0.1", "port": servers[at].port, "replica_of": primary_of(at)});
     let plan = member.propose(CLUSTER, json!({"add": (0..6).map(node).collect::<Vec<_>>()})).await;
     assert!(servers.iter().all(|server| ids.iter().filter(|id| knows(server, id)).count() == 1));
     approve_and_execute(&member, &plan);

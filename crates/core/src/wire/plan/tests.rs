@@ -289,13 +289,14 @@ proptest! {
         let documented = "id supersedes reverts intent/goal/kind intent/goal/tolerance intent/add/0/0 intent/add/0/1 \
             intent/drain/0 intent/reweight/0/1 intent/reason intent/placement/replicas intent/placement/spread \
             base/cluster_id base/version/generation base/version/epoch base/fingerprint driver nodes/a/0/id \
-            nodes/a/0/address body/actions/0/kind body/actions/0/to body/actions/0/ranges/0/0 body/actions/2/replica_of \
-            body/actions/3/node body/actions/5/shard body/actions/7/slot body/actions/8/repair body/waves \
-            checks/0/name checks/0/needs_ack limits/moves_per_source limits/moves_per_target limits/slots_per_move \
-            limits/slots_per_second limits/bytes_per_second limits/overlap_ms limits/windows/0 approvals_required \
-            author_may_approve";
+            nodes/a/0/address body/actions/0/kind body/actions/0/to body/actions/0/ranges/0/0 \
+            body/actions/2/replica_of body/actions/3/node body/actions/5/shard body/actions/7/slot \
+            body/actions/8/repair body/waves checks/0/name checks/0/needs_ack limits/moves_per_source \
+            limits/moves_per_target limits/slots_per_move limits/slots_per_second limits/bytes_per_second \
+            limits/overlap_ms limits/windows/0 approvals_required author_may_approve";
         for field in documented.split_whitespace() {
-            prop_assert!(covered.iter().any(|pointer| pointer.starts_with(&format!("/{field}"))), "{field} was not changed");
+            let is_covered = covered.iter().any(|pointer| pointer.starts_with(&format!("/{field}")));
+            prop_assert!(is_covered, "{field} was not changed");
         }
     }
 }

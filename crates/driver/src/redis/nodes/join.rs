@@ -274,7 +274,8 @@ impl Servers {
         while let Some(PendingJoin { reason, peers }) = pending_join(self, topology, planned, candidate).await? {
             if Instant::now() >= deadline {
                 return Err(NodesError::Refused(format!(
-                    "{} did not finish joining: {reason}; check that the nodes can reach each other's cluster bus ports",
+                    "{} did not finish joining: {reason}; check that the nodes can reach each other's cluster bus \
+                     ports",
                     candidate.address
                 )));
             }
@@ -351,7 +352,8 @@ async fn wait_until_serving(servers: &Servers, topology: &Topology, address: &Ad
         }
         if Instant::now() >= deadline {
             return Err(NodesError::Unavailable(format!(
-                "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO and log"
+                "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO \
+                 and log"
             )));
         }
         sleep(POLL_INTERVAL).await;
