@@ -308,9 +308,9 @@ async fn plans_are_proposed_compared_and_reviewed() {
     // Compare with an identical plan, then with plans that differ.
     let same = create_plan(m, &["--reason", "more"]);
     let stdout = m.cli_ok(&["plan", "diff", id, text(&same, "id")]);
-    assert!(stdout.contains("identical inputs and moves") && !stdout.contains("0 moves"), "{stdout}");
+    assert!(stdout.contains("identical properties and moves") && !stdout.contains("0 moves"), "{stdout}");
     let slower = create_plan(m, &["--reason", "slower", "--slots-per-second", "9"]);
-    let differs = ["reason            more   slower", "slots per second  64     9", "Both move the same slots."];
+    let differs = ["reason\n  - more\n  + slower", "slots per second\n  - 64\n  + 9", "Both move the same slots."];
     assert_prints(m, &["plan", "diff", id, text(&slower, "id")], &differs);
     let other = create_plan(m, &["--drain-shard", &LAST[..8], "--slots-per-move", "3"]);
     assert_prints(
