@@ -11,14 +11,15 @@ use crate::domain::{Instant, Invalid};
 pub const WINDOWS_MAX: usize = 32;
 
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
-const DAY_MINUTES: u32 = 24 * 60;
+const END_OF_DAY_MINUTES: u16 = 24 * 60;
+const DAY_MINUTES: u32 = END_OF_DAY_MINUTES as u32;
 const WEEK_MINUTES: u32 = 7 * DAY_MINUTES;
 const MINUTE_MS: u64 = 60_000;
 /// The minute of the week, counted from Monday, at which Unix time starts. 1970-01-01 was a Thursday.
 const EPOCH_MINUTE: u64 = 3 * DAY_MINUTES as u64;
 
 /// A weekly window such as `mon-fri 22:00-06:00` or `sun 00:00-24:00`. The end time is exclusive and falls on the next
-/// day if it is earlier than the start time.
+/// day if it is earlier than the start time. An end time of `00:00` means `24:00`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Window {
@@ -96,8 +97,12 @@ impl FromStr for Window {
             let (days, times) = text.split_once(' ')?;
             let (first, last) = days.split_once('-').unwrap_or((days, days));
             let (from, to) = times.split_once('-')?;
-            let window = Self { first_day: day(first)?, last_day: day(last)?, from: minutes(from)?, to: minutes(to)? };
-            (u32::from(window.from) < DAY_MINUTES && window.to > 0 && window.from != window.to).then_some(window)
+            let (from, to) = (minutes(from)?, minutes(to)?);
+            if u32::from(from) >= DAY_MINUTES || from == to {
+                return None;
+            }
+            let to = if to == 0 { END_OF_DAY_MINUTES } else { to };
+            Some(Self { first_day: day(first)?, last_day: day(last)?, from, to })
         };
         parse().ok_or_else(|| {
             let shown: String = text.chars().take(40).collect();
@@ -172,10 +177,11 @@ mod tests {
             "day 01:00-02:00",
             "mon 10:00-00:00-",
             "mon +1:00-02:00",
-            "mon 05:00-00:00",
+            "mon 00:00-00:00",
         ] {
             assert!(bad.parse::<Window>().is_err(), "{bad:?}");
         }
+        assert_eq!("mon 21:00-00:00".parse::<Window>().unwrap().to_string(), "mon 21:00-24:00");
     }
 
     #[test]
