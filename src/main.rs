@@ -47,7 +47,7 @@ enum Snapshot {
     /// Save a snapshot of all committed state from a running controller
     Save(cli::SaveArgs),
     /// Verify a snapshot file and summarize its contents
-    Status(cli::StatusArgs),
+    Verify(cli::VerifyArgs),
     /// Create a data directory for a new group from a snapshot
     Restore(app::RestoreArgs),
 }
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
         }
         Command::Dev(args) => app::dev(args),
         Command::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
-        Command::Snapshot(Snapshot::Status(args)) => cli::snapshot_status(&global, &args, inspect),
+        Command::Snapshot(Snapshot::Verify(args)) => cli::verify_snapshot(&global, &args, inspect),
         Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
         Command::Tether(args) => app::tether(&args),
         Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),

@@ -39,7 +39,7 @@ pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, throttle: Throttle)
     let seed = cluster.servers[0].address().to_string();
     prepared.call_ok(&["cluster", "import", "--seed", &seed]);
     let moves = throttle.moves_per_target.to_string();
-    prepared.call_ok(&["cluster", "configure", "default", "--moves-per-target", &moves]);
+    prepared.call_ok(&["cluster", "set", "default", "--moves-per-target", &moves]);
     // The server joins before the measurement, as it does for the other tools.
     let address = cluster.servers[new].address().to_string();
     let join = approve(&prepared, &["node", "add", &address, "--weight=0", "--shard=new"]);

@@ -51,7 +51,7 @@ impl Listener {
         let reloading = self.tls.clone().map(|tls| {
             let is_peer = tls.is_mutual();
             // Give the certificate watcher this member's current peer address. Read it from the Raft membership,
-            // because `member update` changes the address there but not in the configuration.
+            // because `member set` changes the address there but not in the configuration.
             tokio::spawn(tls.watch(move || {
                 let status = is_peer.then(|| controller.status())?;
                 status.members.into_iter().find_map(|(id, address)| (id == status.id).then_some(address))

@@ -64,7 +64,7 @@ impl Violation {
     fn find(node: &Node, limit: Limit, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<Self> {
         let message = format!("waiting for {node}: {}", limit.check(vitals, primary_offset)?);
         let mut hint = format!(
-            "the rollout continues when the node recovers; to change the limit, run `cluster configure {}`",
+            "the rollout continues when the node recovers; to change the limit, run `cluster set {}`",
             limit.flag()
         );
         if vitals.is_err() {

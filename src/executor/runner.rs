@@ -607,7 +607,7 @@ impl RolloutRunner {
         let mut cause = error.reason().to_cause(code).context(context);
         cause
             .hint
-            .get_or_insert_with(|| "run `cluster check` and fix what it reports".to_owned())
+            .get_or_insert_with(|| "run `slotkeeper check` and fix what it reports".to_owned())
             .push_str(hint_suffix);
         Verification::Failed(cause)
     }

@@ -381,7 +381,7 @@ pub fn drift_summary(cluster: &Cluster, status: &ClusterStatus) -> Option<DriftS
     let conditions: Vec<Condition> =
         unhealthy_nodes(cluster, status).iter().map(|node| node.status.condition).collect();
     let message = summarize_problems(&conditions, cluster.nodes.len(), status.drift.keys().copied())?;
-    Some(DriftSummary { cluster: cluster.name.clone(), message, hint: "run `cluster check` for details".to_owned() })
+    Some(DriftSummary { cluster: cluster.name.clone(), message, hint: "run `slotkeeper check` for details".to_owned() })
 }
 
 /// `conditions` has one entry per unhealthy node, in order.

@@ -115,7 +115,7 @@ class Chart(unittest.TestCase):
         self.assertEqual((self.sh(topology), self.sh(topology + "8")), ("200", "401"))
 
         self.assertNotIn("/hidden", self.sh("kubectl get configmaps,statefulsets -o yaml"))
-        self.sh("slotkeeper cluster configure default --driver cache --yes")
+        self.sh("slotkeeper cluster set default --driver cache --yes")
         with socket.create_server(("127.0.0.1", 8099)) as receiver:
             receiver.settimeout(120)
             self.sh("slotkeeper node add cache:1")

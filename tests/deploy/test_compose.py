@@ -61,7 +61,7 @@ class Compose(unittest.TestCase):
             self.assertEqual(len(self.cli("node", "list", "-o", "jsonl").splitlines()), 6)
             shards = [json.loads(line)["id"] for line in self.cli("shard", "list", "-o", "jsonl").splitlines()]
             self.assertEqual(len(shards), 3)
-            eventually(lambda: self.cli("cluster", "check"))
+            eventually(lambda: self.cli("check"))
             plan = re.search(r"\bp-\w{8}", self.cli("shard", "set", shards[0], "--weight", weight))[0]
             digest = re.search(r"sha256:\w{64}", self.cli("plan", "show", plan))[0]
             self.cli("plan", "approve", plan, "--digest", digest)

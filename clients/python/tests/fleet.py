@@ -64,7 +64,7 @@ class Fleet(Processes):
         return json.loads(result.stdout)
 
     def configure(self, *options):
-        self.cli("cluster", "configure", "default", *options)
+        self.cli("cluster", "set", "default", *options)
 
     def assign(self, *nodes):
         """Replaces the slot table with equal shares for these nodes."""

@@ -49,7 +49,7 @@ def test_deltas_of_a_rollout_reproduce_the_full_topology(fleet):
         plan = fleet.roll_out("node", "add", A)
         assert cache.wait_for_change(before, TIMEOUT).version > before
         eventually(lambda: fleet.has_succeeded(plan))
-        eventually(lambda: cache.topology.document == fleet.cli("topology", "get"))
+        eventually(lambda: cache.topology.document == fleet.cli("topology", "show"))
     assert apply.called
     # The cache recovers from a delta that fails, so apply each one again.
     for call in apply.call_args_list:
@@ -79,10 +79,10 @@ def test_watch_replaces_the_file_and_retries_its_command(fleet, tmp_path):
     watch = fleet.spawn("watch", *fleet.command("topology", "watch", "--output-file=out.json", "--exec", script))
     eventually(lambda: "--exec command failed" in watch.log.read_text())
     (tmp_path / "allowed").touch()
-    first = fleet.cli("topology", "get")
+    first = fleet.cli("topology", "show")
     eventually((tmp_path / first["version"]).exists)
     fleet.assign(A)
-    second = eventually(lambda: (topology := fleet.cli("topology", "get"))["shards"] and topology)
+    second = eventually(lambda: (topology := fleet.cli("topology", "show"))["shards"] and topology)
     eventually((tmp_path / second["version"]).exists)
     # A write in place would also have changed the first hard link.
     for expected in first, second:
@@ -93,7 +93,7 @@ def test_watch_replaces_the_file_and_retries_its_command(fleet, tmp_path):
 
 def test_watch_keeps_a_newer_file_and_reports_bad_arguments(fleet, tmp_path):
     fleet.start_controllers()
-    write_topology_file(tmp_path / "out.json", Topology(fleet.cli("topology", "get") | {"epoch": 99}))
+    write_topology_file(tmp_path / "out.json", Topology(fleet.cli("topology", "show") | {"epoch": 99}))
     watch = fleet.spawn("watch", *fleet.command("topology", "watch", "--output-file=out.json"))
     eventually(lambda: "the output file is newer" in watch.log.read_text())
     assert read_topology_file(tmp_path / "out.json").version.epoch == 99

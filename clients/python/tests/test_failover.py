@@ -122,7 +122,7 @@ def test_killed_node_is_ejected_and_reported(fleet):
     assert f'address="{dead}",role="primary"}} 0' in get(fleet, "/metrics")
     for page in "/ui", "/ui/clusters/default":
         assert f"{dead} is unhealthy" in get(fleet, page)
-    for command, status in (["node", "list"], 0), (["cluster", "show"], 0), (["cluster", "check"], 3):
+    for command, status in (["node", "list"], 0), (["cluster", "show"], 0), (["check"], 3):
         result = subprocess.run(fleet.command(*command)[:-2], capture_output=True, text=True, env=fleet.env)
         assert result.returncode == status
         assert any(str(dead) in line and "unhealthy" in line for line in result.stdout.splitlines())

@@ -14,10 +14,11 @@ use clap::Subcommand;
 use clap_complete::Shell;
 
 pub use self::commands::snapshot::{
-    SaveArgs, SnapshotError, StatusArgs, create_group, save as save_snapshot, status as snapshot_status,
+    SaveArgs, SnapshotError, VerifyArgs, create_group, save as save_snapshot, verify as verify_snapshot,
 };
 use self::commands::{
-    audit, cert, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology, whoami,
+    audit, cert, check, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
+    whoami,
 };
 use self::error::CliError;
 pub use self::settings::GlobalArgs;
@@ -28,6 +29,8 @@ use self::term::output::{Format, report_error};
 /// Client and offline commands.
 #[derive(Subcommand, Clone, Debug)]
 pub enum Command {
+    /// Check slot coverage, node health and drift; exits with 3 on a problem
+    Check(check::CheckArgs),
     /// Show the status of a controller, its Raft group and its clusters
     Status,
     /// Manage clusters
@@ -102,6 +105,7 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Re
         ));
     }
     match command {
+        Command::Check(args) => check::run(&args, settings),
         Command::Status => status::run(settings),
         Command::Cluster(command) => cluster::run(command, settings),
         Command::Node(command) => node::run(command, settings),

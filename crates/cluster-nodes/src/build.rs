@@ -303,7 +303,7 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
             }
             (Role::ReplicaOf(primary), Health::Suspected) if is_live => {
                 notes.push(format!(
-                    "replica {id} of {primary} is marked {flag}: imported as active; run `cluster check`"
+                    "replica {id} of {primary} is marked {flag}: imported as active; run `slotkeeper check`"
                 ));
                 NodeState::Active
             }

@@ -99,7 +99,7 @@ impl Controller {
         }
         if shards > 0 && !driver.capabilities().observes_nodes {
             let reason =
-                format!("cluster {name} uses driver {}: run `cluster configure --driver redis` first", driver.as_str());
+                format!("cluster {name} uses driver {}: run `cluster set --driver redis` first", driver.as_str());
             return Err(Rejection::conflict(reason).into());
         }
         let Some(inspector) = self.inspector(DriverKind::Redis) else {

@@ -260,7 +260,8 @@ fn repair(
     let mut body = planner::with_leading_waves(planner::repair(input, &slots, limits)?, waves.into_values().collect());
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
-        body.no_plan_reason = Some(format!("a repair cannot fix this drift: {}; run `cluster check`", drift.message));
+        body.no_plan_reason =
+            Some(format!("a repair cannot fix this drift: {}; run `slotkeeper check`", drift.message));
     }
     planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)

@@ -427,7 +427,7 @@ async fn failed_final_verification_blocks_the_rollout() {
     fixture.until_rollout(RolloutState::Blocked).await;
     let cause = fixture.rollout().cause.unwrap();
     let message = "final verification failed: node-b still claims slot 9092";
-    let hint = "run `cluster check` and fix what it reports; the rollout then continues automatically";
+    let hint = "run `slotkeeper check` and fix what it reports; the rollout then continues automatically";
     assert_eq!(cause, Cause::new(CauseCode::VerificationFailed, message).with_hint(hint));
     driver.set_verify_result(Ok(()));
     fixture.until_rollout(RolloutState::Succeeded).await;

@@ -305,7 +305,7 @@ pub(crate) fn to_outcome<T>(outcome: Result<T, CoreError<Types, ClientWriteError
 #[derive(Clone)]
 pub(crate) struct OwnAddress {
     pub(crate) address: String,
-    /// The address comes from `--initial-members` and may have been superseded by `member update`.
+    /// The address comes from `--initial-members` and may have been superseded by `member set`.
     pub(crate) listed: bool,
 }
 
@@ -347,7 +347,7 @@ pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_addre
         } else {
             if metrics.membership_config.membership().nodes().count() == 1 {
                 // The startup address needs no further syncing. Forget it, so that it cannot overwrite an address that
-                // `member update` sets later.
+                // `member set` sets later.
                 own_address = None;
             }
             continue;

@@ -46,14 +46,6 @@ fn man_writes_a_page_per_command() {
 }
 
 #[test]
-fn aliases_resolve_to_their_commands() {
-    for (group, alias, name) in [("rollout", "status", "show"), ("topology", "show", "get"), ("node", "ls", "list")] {
-        let help = run(&[group, alias, "-h"]);
-        assert_eq!((help.code, help.stdout), (0, run(&[group, name, "-h"]).stdout), "{group} {alias}");
-    }
-}
-
-#[test]
 fn prints_version_and_completions() {
     assert_eq!(run(&["version"]).stdout, format!("slotkeeper {}\n", env!("CARGO_PKG_VERSION")));
     for shell in ["bash", "zsh", "fish"] {

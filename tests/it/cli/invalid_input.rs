@@ -45,8 +45,8 @@ fn invalid_arguments_exit_with_2() {
     let cases: Vec<Vec<&str>> = vec![
         vec!["plan", "create", "--offline", "/nonexistent/nodes.txt"],
         vec!["plan", "create", "--offline", "/dev/zero"],
-        vec!["plan", "check", "/dev/zero", "--nodes", "/dev/zero"],
-        vec!["plan", "check", "-", "--nodes", "-"],
+        vec!["plan", "verify", "/dev/zero", "--nodes", "/dev/zero"],
+        vec!["plan", "verify", "-", "--nodes", "-"],
         create(&["--add", "0"]),
         create(&["--add", "-1"]),
         create(&["--add", "4097"]),
@@ -155,7 +155,7 @@ fn plan_with_more_shards_than_slots_is_rejected() {
     shards.insert(at, more);
     let path = dir.path().join("plan.json");
     std::fs::write(&path, plan.to_string()).unwrap();
-    let rejected = run(&["plan", "check", path.to_str().unwrap(), "--nodes", &complete]);
+    let rejected = run(&["plan", "verify", path.to_str().unwrap(), "--nodes", &complete]);
     assert_eq!(rejected.code, 2, "{}", rejected.stderr);
     assert!(rejected.stderr.contains("too many shards: 16385 (limit 16384)"), "{}", rejected.stderr);
 }
@@ -166,10 +166,8 @@ fn offline_flags_suggest_the_controller_command() {
         ("--pin", "1-9", "slotkeeper shard set SHARD --pin"),
         ("--max-slots", "a=1", "slotkeeper shard set SHARD --max-slots"),
         ("--min-slots", "a=1", "slotkeeper shard set SHARD --min-slots"),
-        ("--driver", "redis", "slotkeeper cluster configure --driver"),
+        ("--driver", "redis", "slotkeeper cluster set --driver"),
         ("--zone-pattern", "{zone}.test", "slotkeeper node set NODE --zone"),
-        ("--explain-slot", "7", "slotkeeper plan show PLAN --slot"),
-        ("--explain-shard", "a", "slotkeeper plan show PLAN --shard"),
     ] {
         let rejected = run(&["plan", "create", flag, value]);
         assert_eq!(rejected.code, 2, "{flag}");
@@ -196,7 +194,7 @@ fn offline_plan_that_discards_keys_fails_verification() {
     plan["migrates_keys"] = false.into();
     let check = |plan: &Value| {
         let (_dir, path) = file(plan.to_string());
-        run(&["plan", "check", &path, "--nodes", &nodes])
+        run(&["plan", "verify", &path, "--nodes", &nodes])
     };
     let stderr = check(&plan).stderr;
     plan["digest"] = stderr.rsplit(' ').next().unwrap().trim().into();
@@ -245,17 +243,17 @@ fn plan_check_detects_tampering() {
     ];
     for (pointer, value, code) in cases {
         let (_dir, path) = file(tampered(&plan, pointer, value.clone()));
-        let run = run(&["plan", "check", &path, "--nodes", &nodes]);
+        let run = run(&["plan", "verify", &path, "--nodes", &nodes]);
         assert_eq!(run.code, code, "{pointer} = {value}: {}{}", run.stdout, run.stderr);
     }
     let (_dir, path) = file(plan.to_string());
-    assert_eq!(run(&["plan", "check", &path, "--nodes", &nodes]).code, 0);
+    assert_eq!(run(&["plan", "verify", &path, "--nodes", &nodes]).code, 0);
     let elsewhere = fixtures()[0].to_str().unwrap().to_owned();
-    assert_eq!(run(&["plan", "check", &path, "--nodes", &elsewhere]).code, 3, "another cluster");
+    assert_eq!(run(&["plan", "verify", &path, "--nodes", &elsewhere]).code, 3, "another cluster");
     let (_other_folder, other) = file(example().replace("[[0,3999]]", "[[0,3990]]").replace("[[4000,", "[[3991,"));
-    assert_eq!(run(&["plan", "check", &path, "--nodes", &other]).code, 3, "other owners");
+    assert_eq!(run(&["plan", "verify", &path, "--nodes", &other]).code, 3, "other owners");
     let (_next_folder, next) = file(example().replace("\"epoch\":41", "\"epoch\":42"));
-    assert_eq!(run(&["plan", "check", &path, "--nodes", &next]).code, 0, "another epoch, the same fingerprint");
-    let report = run(&["plan", "check", &path, "--nodes", &nodes, "-o", "json"]);
+    assert_eq!(run(&["plan", "verify", &path, "--nodes", &next]).code, 0, "another epoch, the same fingerprint");
+    let report = run(&["plan", "verify", &path, "--nodes", &nodes, "-o", "json"]);
     assert_eq!(json(&report)["ok"], true);
 }

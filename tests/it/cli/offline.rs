@@ -83,7 +83,7 @@ fn every_fixture_produces_a_valid_plan() {
         assert_eq!(after, 16384, "{path}");
 
         let (_dir, file) = file(&created.stdout);
-        let checked = run(&["plan", "check", &file, "--nodes", path]);
+        let checked = run(&["plan", "verify", &file, "--nodes", path]);
         assert_eq!(checked.code, 0, "{path}: {}{}", checked.stdout, checked.stderr);
         assert!(checked.stdout.contains("MINIMAL"), "{}", checked.stdout);
     }
@@ -97,7 +97,7 @@ fn estimates_do_not_fail_verification() {
     plan["summary"]["keys_est"] = Value::from(7);
     plan["summary"]["bytes_est"] = Value::from(900);
     let (_dir, path) = file(plan.to_string());
-    let checked = run(&["plan", "check", &path, "--nodes", &nodes]);
+    let checked = run(&["plan", "verify", &path, "--nodes", &nodes]);
     assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
     assert!(checked.stdout.contains("note  7 keys and 900 bytes move: estimates, not checked"), "{}", checked.stdout);
 }
@@ -114,9 +114,9 @@ fn check_requires_statistics_but_accepts_old_ones() {
     };
     assert_eq!(create(&old).code, 2, "stale statistics must be rejected for planning");
     let (_dir, path) = file(create(&new).stdout);
-    let checked = run(&["plan", "check", &path, "--nodes", &nodes, "--stats", &old]);
+    let checked = run(&["plan", "verify", &path, "--nodes", &nodes, "--stats", &old]);
     assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
-    let without = run(&["plan", "check", &path, "--nodes", &nodes]);
+    let without = run(&["plan", "verify", &path, "--nodes", &nodes]);
     assert_eq!(without.code, 2, "{}", without.stdout);
     assert!(without.stderr.contains("--stats FILE") && without.stderr.contains("cluster stats"), "{}", without.stderr);
 }
@@ -135,7 +135,7 @@ fn draining_one_node_of_a_shard_is_a_promotion() {
         (&Value::from("promote"), &Value::from("58f6a492148a6f0d4cd4f1d33908e7e44750ffd6"))
     );
     let (_dir, file) = file(&created.stdout);
-    assert_eq!(run(&["plan", "check", &file, "--nodes", path]).code, 0);
+    assert_eq!(run(&["plan", "verify", &file, "--nodes", path]).code, 0);
 
     let both_nodes =
         json(&run(&["plan", "create", "--offline", path, "--drain", "256f", "--drain", "58f6", "-o", "json"]));

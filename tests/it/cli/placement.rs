@@ -40,7 +40,7 @@ fn placement_is_planned_shown_and_verified() {
     assert_eq!(placed["shards"][0], serde_json::json!({"shard": "shard-a", "primary": "n-a", "replicas": ["r-b"]}));
     let file = dir.path().join("plan.json");
     std::fs::write(&file, &plan.stdout).unwrap();
-    let checked = run(&["plan", "check", file.to_str().unwrap(), "--nodes", &path]);
+    let checked = run(&["plan", "verify", file.to_str().unwrap(), "--nodes", &path]);
     assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
     assert!(checked.stdout.contains("placement: 2 nodes per shard, spread as requested"), "{}", checked.stdout);
 
@@ -48,7 +48,7 @@ fn placement_is_planned_shown_and_verified() {
     let damaged = damaged.replace(r#""lower_bound": 2"#, r#""lower_bound": 1"#);
     assert_ne!(damaged, plan.stdout);
     std::fs::write(&file, damaged).unwrap();
-    let checked = run(&["plan", "check", file.to_str().unwrap(), "--nodes", &path]);
+    let checked = run(&["plan", "verify", file.to_str().unwrap(), "--nodes", &path]);
     assert_eq!(checked.code, 1, "{}", checked.stdout);
     assert!(checked.stdout.contains("placement: lower_bound: the plan has 1, expected 2"), "{}", checked.stdout);
 }
@@ -72,22 +72,23 @@ fn infeasible_placement_reports_the_reason() {
 fn offline_explanation_fits_the_width() {
     let (dir, path) = file(example());
     let create = ["plan", "create", "--offline", &path, "--add", "shard-e=1", "--slots-per-move", "4"];
-    let output = run(&[&create[..], &["--explain-slot", "4000"]].concat());
+    let file = dir.path().join("plan.json");
+    std::fs::write(&file, run(&[&create[..], &["-o", "json"]].concat()).stdout).unwrap();
+    let verify = ["plan", "verify", file.to_str().unwrap(), "--nodes", &path];
+    let output = run(&[&verify[..], &["--explain-slot", "4000"]].concat());
     assert_eq!(output.code, 0, "{}", output.stderr);
-    let lines: Vec<&str> = output.stdout.lines().collect();
+    let lines: Vec<&str> = output.stdout.lines().skip_while(|line| !line.starts_with("slot ")).collect();
     assert!(lines[0].starts_with("slot 4000 moves from shard-b to shard-e in action a-"), "{lines:#?}");
     assert_eq!("  shard-b owns 4257 slots, 980 above its band 3276..=3277, and gives 980", lines[1]);
     assert_eq!("  shard-e owns 0 slots, 3276 below its band 3276..=3277, and receives 3276", lines[2]);
     assert!(lines.iter().all(|line| line.chars().count() <= 94), "{lines:#?}");
 
-    let shard = run(&[&create[..], &["--explain-shard", "shard-e", "-o", "json"]].concat());
+    let shard = run(&[&verify[..], &["--explain-shard", "shard-e", "-o", "json"]].concat());
     let explanation = json(&shard)["explanation"].clone();
     assert_eq!(explanation[0], "shard-e has weight 1: its share is 16384/5 of 16384 slots, its band 3276..=3277");
-    assert_eq!(2, run(&[&create[..], &["--explain-shard", "unknown"]].concat()).code);
+    assert_eq!(2, run(&[&verify[..], &["--explain-shard", "unknown"]].concat()).code);
 
-    let file = dir.path().join("plan.json");
-    std::fs::write(&file, run(&[&create[..], &["-o", "json"]].concat()).stdout).unwrap();
-    let checked = run(&["plan", "check", file.to_str().unwrap(), "--nodes", &path, "--explain-slot", "0"]);
+    let checked = run(&[&verify[..], &["--explain-slot", "0"]].concat());
     assert!(checked.stdout.contains("slot 0 stays with shard-a\n"), "{}", checked.stdout);
 }
 
@@ -108,11 +109,11 @@ fn zones_file_drives_placement_and_verification() {
 
     let plan = dir.path().join("plan.json").to_str().unwrap().to_owned();
     std::fs::write(&plan, &placed.stdout).unwrap();
-    let check = ["plan", "check", &plan, "--nodes", &nodes];
+    let check = ["plan", "verify", &plan, "--nodes", &nodes];
     assert!(
         run(&[&create[..], &["--zones", &zones]].concat())
             .stdout
-            .contains("plan check plan.json --nodes FILE --zones FILE")
+            .contains("plan verify plan.json --nodes FILE --zones FILE")
     );
     let without = run(&check);
     assert_eq!(without.code, 2, "verification requires the zones: {}", without.stdout);

@@ -17,7 +17,7 @@ fn third_shard_plan() -> (tempfile::TempDir, String) {
 
 fn check(plan: &str, nodes: &str) -> Run {
     let (_dir, nodes) = file(nodes);
-    run(&["plan", "check", plan, "--nodes", &nodes])
+    run(&["plan", "verify", plan, "--nodes", &nodes])
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn shards_are_matched_by_their_nodes() {
     let rejected = check(&path, &nodes.replace("n-", "m-"));
     assert_eq!(rejected.code, 3);
     assert!(rejected.stderr.contains(": m-a, m-b, m-c, m-d (for shard ids"), "{}", rejected.stderr);
-    assert_eq!(run(&["plan", "check", &path, "--nodes", &topology]).code, 0);
+    assert_eq!(run(&["plan", "verify", &path, "--nodes", &topology]).code, 0);
 
     plan["shards"][0]["addresses"][0] = "203.0.113.66:6379".into();
     let (_dir, edited) = file(plan.to_string());
@@ -96,7 +96,7 @@ fn plan_file_is_shown_without_a_controller() {
     assert_eq!(shown.code, 0, "{}", shown.stderr);
     assert!(shown.stdout.starts_with("Plan p-offline  \"add c\""), "{}", shown.stdout);
     assert!(shown.stdout.contains("5461 of 16384 slots move (33.3%)"), "{}", shown.stdout);
-    assert!(shown.stdout.ends_with(&format!("Next: slotkeeper plan check {path} --nodes FILE\n")), "{}", shown.stdout);
+    assert!(shown.stdout.ends_with(&format!("Next: slotkeeper plan verify {path} --nodes FILE\n")), "{}", shown.stdout);
     assert!(!shown.stdout.contains("FRESH"), "freshness is unknown offline: {}", shown.stdout);
     assert_eq!(run_with_stdin(&["plan", "show", "-"], text.as_bytes()).code, 0);
     let original: Value = serde_json::from_str(&text).unwrap();
@@ -105,7 +105,7 @@ fn plan_file_is_shown_without_a_controller() {
 
     let explained = run(&["plan", "show", &path, "--slot", "1"]);
     assert_eq!(explained.code, 2);
-    assert!(explained.stderr.contains("slotkeeper plan check FILE --nodes NODES"), "{}", explained.stderr);
+    assert!(explained.stderr.contains("slotkeeper plan verify FILE --nodes NODES"), "{}", explained.stderr);
     let (_damaged_folder, damaged) = file(text.replace("\"reason\": \"\"", "\"reason\": \"another\""));
     assert_eq!(run(&["plan", "show", &damaged]).code, 3, "a digest mismatch must be rejected");
     let mut others = original;

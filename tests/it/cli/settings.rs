@@ -27,7 +27,7 @@ fn unreachable_controller_exits_with_6() {
         &["cluster", "list"],
         &["node", "list"],
         &["plan", "list"],
-        &["topology", "get"],
+        &["topology", "show"],
         &["-y", "cluster", "delete", "x"],
         &["node", "add", "10.0.0.1:6379"],
         &["audit", "list"],
@@ -90,7 +90,7 @@ fn settings_come_from_flag_then_environment_then_file() {
         ("x", ""),
     ] {
         let (_dir, path) = file(text);
-        let run = run(&["--client-config", &path, "config", "check"]);
+        let run = run(&["--client-config", &path, "config", "verify"]);
         assert_eq!(run.code, 2, "{text}: {}", run.stderr);
         assert!(run.stderr.contains(expected), "{text}: {}", run.stderr);
     }

@@ -58,8 +58,8 @@ async fn backup_is_verified_restored_and_accepted_by_clients() {
     assert_eq!((&saved["group_id"], &saved["state_hash"]), (&status["group_id"], &status["state_hash"]));
     let again = old.cli(&["snapshot", "save", path_str(&file)]);
     assert_eq!(again.status.code(), Some(3), "an existing backup must not be overwritten");
-    assert_eq!(parse_output(&slotkeeper(&["snapshot", "status", path_str(&file), "-o", "json"])), saved);
-    assert!(old.cli_ok(&["snapshot", "status", path_str(&file)]).contains("records 1 to "));
+    assert_eq!(parse_output(&slotkeeper(&["snapshot", "verify", path_str(&file), "-o", "json"])), saved);
+    assert!(old.cli_ok(&["snapshot", "verify", path_str(&file)]).contains("records 1 to "));
 
     // The restore loses this change. A client that has cached it must still accept the restored topology.
     old.post(&format!("{CLUSTER}/nodes"), json!({"name": "late", "host": "127.0.0.1", "port": 21009}))
@@ -102,7 +102,7 @@ async fn backup_is_verified_restored_and_accepted_by_clients() {
         corrupted[at] ^= 4;
         let path = temp_dir.path().join("bent");
         std::fs::write(&path, corrupted).unwrap();
-        run_failing(&["snapshot", "status", path_str(&path)], 10);
+        run_failing(&["snapshot", "verify", path_str(&path)], 10);
         let other = temp_dir.path().join("other");
         run_failing(&["snapshot", "restore", path_str(&path), "--data-dir", path_str(&other), "--reason", "x"], 10);
         assert!(!other.exists());
@@ -110,11 +110,11 @@ async fn backup_is_verified_restored_and_accepted_by_clients() {
     let newer = String::from_utf8(bytes).unwrap().replace("{\"slotkeeper_snapshot\":1,", "{\"slotkeeper_snapshot\":7,");
     std::fs::write(&file, newer).unwrap();
     assert!(
-        run_failing(&["snapshot", "status", path_str(&file)], 10)
+        run_failing(&["snapshot", "verify", path_str(&file)], 10)
             .contains("snapshot format 7 was written by a newer version")
     );
-    assert!(run_failing(&["snapshot", "status", "."], 2).contains("is a directory"));
-    let stderr = run_failing(&["snapshot", "status", path_str(&temp_dir.path().join("nowhere"))], 2);
+    assert!(run_failing(&["snapshot", "verify", "."], 2).contains("is a directory"));
+    let stderr = run_failing(&["snapshot", "verify", path_str(&temp_dir.path().join("nowhere"))], 2);
     assert!(!stderr.contains("data directory"), "the error must refer to a file: {stderr}");
 }
 

@@ -128,7 +128,7 @@ async fn start_with_cluster(temp_dir: &std::path::Path) -> Member {
     let stdout = assert_prints(&member, &["cluster", "import", file.to_str().unwrap()], &["6 nodes in 3 shards"]);
     assert!(stdout.contains("0 slots unassigned"), "{stdout}");
     // This linearizable read also waits until the topology is published.
-    assert_prints(&member, &["cluster", "check"], &["3 shards, 3 ranges, 16384 of 16384 slots assigned"]);
+    assert_prints(&member, &["check"], &["3 shards, 3 ranges, 16384 of 16384 slots assigned"]);
     member
 }
 
@@ -146,18 +146,18 @@ async fn cluster_member_token_and_config_commands_work() {
     assert!(assert_exit(m, &["cluster", "create", "other", "--driver=cache"], 3).contains("other"));
     let list = cli_json(m, &["cluster", "list"]);
     assert_eq!(names(&list, "name"), ["default", "other"]);
-    let set = ["cluster", "configure", "other", "--approvals", "2", "--slots-per-second", "7"];
+    let set = ["cluster", "set", "other", "--approvals", "2", "--slots-per-second", "7"];
     assert_prints(m, &set, &["2 approvals", "slots/s 7"]);
     let shown = cli_json(m, &["cluster", "show", "other"]);
     assert_eq!((&shown["policy"]["approvals"], &shown["policy"]["limits"]["slots_per_second"]), (&json!(2), &json!(7)));
-    assert!(assert_exit(m, &["cluster", "configure", "other"], 2).contains("nothing to change"));
-    let nights = ["cluster", "configure", "other", "--approvals", "1", "--window", "mon-fri 22:00-06:00"];
+    assert!(assert_exit(m, &["cluster", "set", "other"], 2).contains("nothing to change"));
+    let nights = ["cluster", "set", "other", "--approvals", "1", "--window", "mon-fri 22:00-06:00"];
     let stdout = assert_prints(m, &nights, &["1 approval,", "mon-fri 22:00-06:00 (UTC)"]);
     assert!(!stdout.contains("1 approvals"), "{stdout}");
-    assert_exit(m, &["cluster", "configure", "other", "--window", "22:00-06:00"], 2);
-    assert_prints(m, &["cluster", "configure", "other", "--window", "none"], &["any time"]);
+    assert_exit(m, &["cluster", "set", "other", "--window", "22:00-06:00"], 2);
+    assert_prints(m, &["cluster", "set", "other", "--window", "none"], &["any time"]);
     assert_exit(m, &["cluster", "show", "missing"], 5);
-    assert_exit(m, &["cluster", "check", "other"], 3);
+    assert_exit(m, &["--cluster", "other", "check"], 3);
 
     // Export followed by import preserves slot ownership.
     let exported = temp_dir.path().join("exported.txt");
@@ -167,8 +167,8 @@ async fn cluster_member_token_and_config_commands_work() {
         &["--cluster", "other", "cluster", "import", exported.to_str().unwrap()],
         &["6 nodes in 3 shards"],
     );
-    assert_prints(m, &["cluster", "check", "other"], &["cluster other, epoch ", "16384 of 16384 slots assigned"]);
-    let owners = |cluster| cli_json(m, &["--cluster", cluster, "topology", "get"])["shards"].clone();
+    assert_prints(m, &["--cluster", "other", "check"], &["cluster other, epoch ", "16384 of 16384 slots assigned"]);
+    let owners = |cluster| cli_json(m, &["--cluster", cluster, "topology", "show"])["shards"].clone();
     assert_eq!(owners("other"), owners("default"));
     std::fs::write(&exported, "").unwrap();
     let stderr = assert_exit(m, &["cluster", "import", exported.to_str().unwrap()], 2);
@@ -194,7 +194,7 @@ async fn cluster_member_token_and_config_commands_work() {
     assert_exit(m, &[&["status"][..], &alice].concat(), 4);
     assert_exit(m, &["token", "revoke", "missing", "-y"], 5);
 
-    assert_prints(m, &["config", "check"], &["ok"]);
+    assert_prints(m, &["config", "verify"], &["ok"]);
     assert_eq!(cli_json(m, &["config", "show"])["endpoints"], json!([m.url]));
 }
 
@@ -289,7 +289,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let member = start_with_cluster(temp_dir.path()).await;
     let m = &member;
     let nodes = temp_dir.path().join("nodes.json");
-    std::fs::write(&nodes, cli_json(m, &["topology", "get"]).to_string()).unwrap();
+    std::fs::write(&nodes, cli_json(m, &["topology", "show"]).to_string()).unwrap();
     let add = ["--add", "127.0.0.1:21003,name=new-1"];
     assert_exit(m, &[&["plan", "create", "--dry-run", "--detailed-exitcode"][..], &add].concat(), 10);
     assert_exit(m, &["plan", "create", "--dry-run", "--detailed-exitcode"], 0);
@@ -302,7 +302,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
 
     let file = temp_dir.path().join("plan.json");
     std::fs::write(&file, cli_json(m, &["plan", "show", id]).to_string()).unwrap();
-    let check = ["plan", "check", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()];
+    let check = ["plan", "verify", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()];
     assert_prints(m, &check, &["passed verification"]);
 
     // Compare with an identical plan, then with plans that differ.
@@ -398,15 +398,15 @@ async fn rollouts_are_watched_and_controlled() {
     m.cli_ok(&["rollout", "rollback", "--yes", "--ack", "stale-cache"]);
     assert_exit(m, &["rollout", "watch", text(&plan, "id")], 7);
     assert_eq!(cli_json(m, &["rollout", "show", text(&plan, "id")])["state"], "rolled_back");
-    assert_prints(m, &[&["cluster", "configure"][..], &FAST].concat(), &["slots/s 4000"]);
+    assert_prints(m, &[&["cluster", "set"][..], &FAST].concat(), &["slots/s 4000"]);
     m.cli_ok(&lift_limit);
     let plan = create_plan(m, &[]);
     approve(m, &plan);
     let lines = m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes", "--watch", "-o", "jsonl"]);
     let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
     assert_eq!(last["state"], "succeeded");
-    assert_prints(m, &["cluster", "check"], &["4 shards"]);
-    assert_prints(m, &["topology", "get"], &["new-1"]);
+    assert_prints(m, &["check"], &["4 shards"]);
+    assert_prints(m, &["topology", "show"], &["new-1"]);
     assert_eq!(cli_json(m, &["shard", "show", "new-1"])["slots"], 4096);
     assert_exit(m, &["plan", "create", "--detailed-exitcode"], 0);
     let undo = create_plan(m, &["--revert", text(&plan, "id")]);

@@ -73,7 +73,7 @@ async fn rejected_self_approval_prints_a_working_hint() {
     let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    member.cli_ok(&["cluster", "configure", "--author-may-approve", "false"]);
+    member.cli_ok(&["cluster", "set", "--author-may-approve", "false"]);
     let plan = cli_json(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
     let (code, _, err) = run_cli(&member, &["plan", "approve", id, "--digest", digest]);
@@ -125,7 +125,7 @@ async fn repeated_rollout_commands_succeed() {
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     // Keep the rollout running for more than a minute.
-    member.cli_ok(&["cluster", "configure", "--slots-per-second", "50"]);
+    member.cli_ok(&["cluster", "set", "--slots-per-second", "50"]);
     let [superseded, open] =
         [&["plan", "create", "--add", "127.0.0.1:21003,name=new-1"][..], &["plan", "create"]].map(|args| {
             let plan = cli_json(&member, args)["plan"].clone();

@@ -12,7 +12,7 @@ async fn member_rejoins_after_its_peer_address_is_updated() {
     let (moved, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = (moved + 1).to_string();
     let address = format!("127.0.0.1:{}", free_port());
-    let update = ["member", "update", &id, "--advertise-peer-address", &address, "--reason", "another rack"];
+    let update = ["member", "set", &id, "--advertise-peer-address", &address, "--reason", "another rack"];
 
     // The update is rejected until the member listens on the new address.
     let rejected = group.members[other].cli(&update);
@@ -25,7 +25,7 @@ async fn member_rejoins_after_its_peer_address_is_updated() {
     group.members[moved].set_argument("--peer-listen", &address);
     group.members[moved].start();
     assert_eq!(
-        group.members[other].cli(&["member", "update", "9", "--advertise-peer-address", &address]).status.code(),
+        group.members[other].cli(&["member", "set", "9", "--advertise-peer-address", &address]).status.code(),
         Some(5)
     );
     eventually("the update succeeds", || async { group.members[other].cli(&update).status.success().then_some(()) })

@@ -9,7 +9,7 @@ async fn start(dir: &std::path::Path) -> Member {
     let member = Member::dev(dir);
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    member.cli_ok(&["cluster", "configure", "--driver", "manual"]);
+    member.cli_ok(&["cluster", "set", "--driver", "manual"]);
     set_limits(&member, json!({"slots_per_move": 1024})).await;
     member
 }
@@ -89,7 +89,7 @@ async fn expiry_publishes_the_topology_without_the_added_node() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let before = topology(&member).await;
-    member.cli_ok(&["cluster", "configure", "--plan-ttl", "10s"]);
+    member.cli_ok(&["cluster", "set", "--plan-ttl", "10s"]);
     let plan = add(&member, 1).await;
     eventually("the plan expires", || async { (show(&member, &plan).await["state"] == "expired").then_some(()) }).await;
     assert_eq!(topology(&member).await["shards"], before["shards"]);
@@ -186,7 +186,7 @@ async fn operator_cannot_redirect_a_serving_node() {
 async fn start_cache(dir: &std::path::Path) -> Member {
     let member = Member::dev(dir);
     member.ready().await;
-    member.cli_ok(&["cluster", "configure", "--driver", "cache"]);
+    member.cli_ok(&["cluster", "set", "--driver", "cache"]);
     set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null})).await;
     let plan = propose(&member, json!({"add": [{"name": "a", "host": "cache", "port": 1}]})).await;
     approve_and_start(&member, &member, &show(&member, &plan).await).await;
@@ -211,7 +211,7 @@ async fn rejection_removes_a_new_cache_replica() {
 async fn unverified_promotion_is_not_approved_automatically() {
     let dir = tempfile::tempdir().unwrap();
     let member = start_cache(dir.path()).await;
-    member.cli_ok(&["cluster", "configure", "--auto-approve-max-slots", "1"]);
+    member.cli_ok(&["cluster", "set", "--auto-approve-max-slots", "1"]);
     assert_eq!(propose_new_primary(&member).await["state"], "proposed");
 }
 

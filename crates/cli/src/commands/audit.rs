@@ -21,7 +21,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Subcommand, Clone, Debug)]
 pub enum AuditCommand {
     /// List the latest records, oldest first
-    #[command(alias = "ls")]
     List(ListArgs),
     /// Print the latest records and follow new ones until Ctrl-C
     Tail(ListArgs),

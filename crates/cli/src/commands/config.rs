@@ -7,13 +7,13 @@ use crate::settings::Settings;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ConfigCommand {
-    /// Validate the configuration file, environment and flags
-    Check,
+    /// Verify the configuration file, environment and flags
+    Verify,
     /// Show the effective settings and their sources
     Show,
 }
 
-/// Runs `config check` or `config show`. [`Settings::resolve`] has already validated most settings. This function
+/// Runs `config verify` or `config show`. [`Settings::resolve`] has already validated most settings. This function
 /// builds an API client only to validate the endpoints and TLS files as well.
 pub fn run(command: &ConfigCommand, settings: &Settings) -> Result<(), CliError> {
     crate::api::Api::open(settings)?;
@@ -23,7 +23,7 @@ pub fn run(command: &ConfigCommand, settings: &Settings) -> Result<(), CliError>
     }
     let file = view.file.as_ref().map_or_else(|| "no configuration file".to_owned(), |file| file.display().to_string());
     match command {
-        ConfigCommand::Check => settings.output.text(&format!("{file}: ok")),
+        ConfigCommand::Verify => settings.output.text(&format!("{file}: ok")),
         ConfigCommand::Show => settings.output.text(&format!(
             "file       {file}\nendpoints  {}\ncluster    {}\ntoken      {}\noutput     {}\ntimeout    {} ms\n",
             view.endpoints.join(", "),

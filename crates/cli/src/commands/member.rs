@@ -24,16 +24,14 @@ const MAX_PROMOTION_LAG: u64 = 1_000;
 #[derive(Subcommand, Clone, Debug)]
 pub enum MemberCommand {
     /// List members and their replication lag
-    #[command(alias = "ls")]
     List,
     /// Add a member and print its join token
     Add(AddArgs),
     /// Promote a learner to voter once it has caught up
     Promote(MemberArgs),
     /// Change a member's peer address; restart the member at the new address first
-    Update(UpdateArgs),
+    Set(SetArgs),
     /// Permanently remove a member, whether or not it is running
-    #[command(aliases = ["rm", "delete"])]
     Remove(RemoveArgs),
     /// Transfer leadership to a voter
     Transfer(MemberArgs),
@@ -42,7 +40,7 @@ pub enum MemberCommand {
 #[derive(Args, Clone, Debug)]
 pub struct AddArgs {
     /// Address at which the other members reach the new member
-    #[arg(long = "advertise-peer-address", alias = "peer-address", value_name = "HOST:PORT")]
+    #[arg(long = "advertise-peer-address", value_name = "HOST:PORT")]
     pub peer_address: String,
     /// Wait until the member has joined and caught up, then promote it
     #[arg(long)]
@@ -67,12 +65,12 @@ pub struct MemberArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct UpdateArgs {
+pub struct SetArgs {
     /// Member id
     #[arg(value_name = "MEMBER")]
     pub member: MemberId,
     /// New address at which the other members reach this member
-    #[arg(long = "advertise-peer-address", alias = "peer-address", value_name = "HOST:PORT")]
+    #[arg(long = "advertise-peer-address", value_name = "HOST:PORT")]
     pub peer_address: String,
     #[command(flatten)]
     pub reason: ReasonArgs,
@@ -102,7 +100,7 @@ pub fn run(command: MemberCommand, settings: &Settings) -> Result<(), CliError> 
             let members = api.call(api.client.promote_member(args.member, args.reason.text()?))?;
             print_result(&format!("Member {} is now a voter.", args.member), &members, settings)
         }
-        MemberCommand::Update(args) => {
+        MemberCommand::Set(args) => {
             let body = MemberPatch { peer_address: args.peer_address, reason: args.reason.text()? };
             let members = api.call(api.client.change_member(args.member, &body))?;
             print_result(

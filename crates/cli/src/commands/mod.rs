@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod compare;
 pub mod audit;
 pub mod cert;
+pub mod check;
 pub mod config;
 pub mod member;
 pub mod node;

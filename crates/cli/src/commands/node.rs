@@ -29,14 +29,12 @@ pub enum NodeCommand {
     /// Mark a draining node as active again
     Undrain(NodeArgs),
     /// List nodes with their condition and load
-    #[command(alias = "ls")]
     List,
     /// Show a node
     Show(NodeArgs),
     /// Change a node's address or zone
     Set(SetArgs),
     /// Remove a node that owns no slots; with the redis driver, propose a plan to do so
-    #[command(aliases = ["rm", "delete"])]
     Remove(RemoveArgs),
 }
 

@@ -18,7 +18,6 @@ use crate::term::table::{left, render, right};
 #[derive(Subcommand, Clone, Debug)]
 pub enum ShardCommand {
     /// List shards with their load
-    #[command(alias = "ls")]
     List,
     /// Show a shard
     Show(ShardArgs),

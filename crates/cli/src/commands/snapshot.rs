@@ -28,9 +28,9 @@ pub struct SaveArgs {
     pub file: PathBuf,
 }
 
-/// Arguments of `snapshot status`.
+/// Arguments of `snapshot verify`.
 #[derive(Args, Clone, Debug)]
-pub struct StatusArgs {
+pub struct VerifyArgs {
     /// Snapshot file
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
@@ -58,9 +58,9 @@ pub fn save(
 
 /// Verifies a snapshot file and prints its summary.
 #[must_use]
-pub fn status(
+pub fn verify(
     global: &GlobalArgs,
-    args: &StatusArgs,
+    args: &VerifyArgs,
     inspect: impl Fn(&Path) -> Result<SnapshotSummary, SnapshotError>,
 ) -> ExitCode {
     let result = Settings::resolve_offline(global).map_err(report_error).and_then(|settings| {

@@ -18,7 +18,6 @@ pub enum TokenCommand {
     /// Create a token; its secret is shown only once
     Create(CreateArgs),
     /// List tokens
-    #[command(alias = "ls")]
     List,
     /// Revoke a token
     Revoke(RevokeArgs),

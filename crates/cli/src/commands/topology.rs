@@ -20,8 +20,7 @@ use crate::term::table::{left, render, right};
 #[derive(Subcommand, Clone, Debug)]
 pub enum TopologyCommand {
     /// Print the topology
-    #[command(visible_alias = "show")]
-    Get,
+    Show,
     /// Print each new epoch until Ctrl-C
     Watch(WatchArgs),
 }
@@ -81,7 +80,7 @@ impl WatchArgs {
 pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     match command {
-        TopologyCommand::Get => {
+        TopologyCommand::Show => {
             if settings.output.is_human_readable() {
                 let topology = api.call(api.cluster.topology())?;
                 settings.output.text(&table(&topology, settings.output.format == Format::Wide))

@@ -1,6 +1,5 @@
 //! Formats hints from the controller so that the commands in them can be pasted into a shell.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::LazyLock;
 
@@ -11,13 +10,8 @@ use slotkeeper_render::short_ids::ShortIds;
 use crate::settings::Settings;
 use crate::term::output::{Format, Output, escape};
 
-/// All two-word commands, such as `rollout resume`.
-static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
-    let program = crate::Command::augment_subcommands(clap::Command::new("slotkeeper"));
-    let groups = program.get_subcommands();
-    let pairs = groups.flat_map(|group| group.get_subcommands().map(|verb| (group.get_name(), verb.get_name())));
-    pairs.map(|(group, verb)| (group.to_owned(), verb.to_owned())).collect()
-});
+static PROGRAM: LazyLock<clap::Command> =
+    LazyLock::new(|| crate::Command::augment_subcommands(clap::Command::new("slotkeeper")));
 
 /// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one line, with
 /// control characters escaped. Returns `None` if neither is set.
@@ -90,20 +84,28 @@ impl fmt::Write for Report {
     }
 }
 
-/// Prefixes each CLI command in `hint` with the program name and the global flags.
+/// Prefixes each CLI command in `hint` with the program name and the global flags. A one-word command such as `check`
+/// is also an English word, so it counts only at the start of a code span, with or without the program name.
 fn qualify_commands(hint: &str, global_flags: &str) -> String {
     let words: Vec<&str> = hint.split(' ').collect();
-    let is_command = |index: usize| {
-        let group = words[index].trim_start_matches(['(', '`']);
-        let verb = words.get(index + 1).map_or("", |verb| verb.trim_end_matches(|c: char| !c.is_ascii_alphanumeric()));
-        COMMANDS.contains(&(group.to_owned(), verb.to_owned()))
-    };
-    let word = |(index, word): (usize, &&str)| {
+    let name =
+        |index: usize| words.get(index).map_or("", |word| word.trim_matches(|c: char| !c.is_ascii_alphanumeric()));
+    let qualify = |(index, word): (usize, &&str)| {
         let rest = word.trim_start_matches(['(', '`']);
         let before = &word[..word.len() - rest.len()];
-        if is_command(index) { format!("{before}slotkeeper{global_flags} {rest}") } else { (*word).to_owned() }
+        let is_command = match PROGRAM.find_subcommand(rest) {
+            Some(group) if group.has_subcommands() => group.find_subcommand(name(index + 1)).is_some(),
+            _ => before.ends_with('`') && PROGRAM.find_subcommand(name(index)).is_some_and(|c| !c.has_subcommands()),
+        };
+        if word.ends_with("`slotkeeper") {
+            format!("{word}{global_flags}")
+        } else if is_command && !words[..index].last().is_some_and(|last| last.ends_with("`slotkeeper")) {
+            format!("{before}slotkeeper{global_flags} {rest}")
+        } else {
+            (*word).to_owned()
+        }
     };
-    words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
+    words.iter().enumerate().map(qualify).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -120,14 +122,19 @@ mod tests {
 
     #[test]
     fn only_cli_commands_get_the_global_flags() {
-        let hint = "redis-cli --cluster check h:1 (cluster check), then rollout resume; or keep the cluster as it is: rollout abort";
+        let hint = "redis-cli --cluster check h:1 (`check`), check it, then rollout resume; or keep the cluster as it is: rollout abort";
         assert_eq!(
             qualify_commands("CLUSTER RESET it, then run `rollout resume`", ""),
             "CLUSTER RESET it, then run `slotkeeper rollout resume`"
         );
         assert_eq!(
+            qualify_commands("run `slotkeeper check` or `slotkeeper plan create`", " --cluster b"),
+            "run `slotkeeper --cluster b check` or `slotkeeper --cluster b plan create`"
+        );
+        assert_eq!(
             qualify_commands(hint, " --cluster b"),
-            "redis-cli --cluster check h:1 (slotkeeper --cluster b cluster check), then slotkeeper --cluster b rollout resume; \
+            "redis-cli --cluster check h:1 (`slotkeeper --cluster b check`), check it, then \
+             slotkeeper --cluster b rollout resume; \
              or keep the cluster as it is: slotkeeper --cluster b rollout abort"
         );
     }

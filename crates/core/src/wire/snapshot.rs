@@ -12,7 +12,7 @@ pub struct SnapshotTaken {
     pub index: u64,
 }
 
-/// The contents of a snapshot file, as shown by `slotkeeper snapshot status`.
+/// The contents of a snapshot file, as shown by `slotkeeper snapshot verify`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSummary {
     /// Version of slotkeeper that wrote the file.

@@ -218,5 +218,5 @@ fn is_ending(job: &Job) -> bool {
 }
 
 fn with_default_hint(reason: Reason) -> Reason {
-    reason.or_hint(Hint::fix("run `cluster check` and fix what it reports"))
+    reason.or_hint(Hint::fix("run `slotkeeper check` and fix what it reports"))
 }

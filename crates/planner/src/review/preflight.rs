@@ -143,7 +143,7 @@ fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -
         ([], []) => Check::ok(CheckName::Reachable, "every node that the plan needs is reachable"),
         ([], _) => Check::warn(CheckName::Reachable, format!("unavailable replicas: {}", names(&replicas))),
         ([(_, first), ..], _) => {
-            let fix = first.condition.hint().unwrap_or("run `cluster check`");
+            let fix = first.condition.hint().unwrap_or("run `slotkeeper check`");
             let retry = "then run `plan refresh`, or start the plan again if it is approved";
             Check::fail(CheckName::Reachable, format!("unavailable primaries: {}: {fix}; {retry}", names(&primaries)))
         }
@@ -311,7 +311,7 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
         );
     }
     let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
-    let more = if messages.len() > MESSAGES_MAX { ": run `cluster check`" } else { "" };
+    let more = if messages.len() > MESSAGES_MAX { ": run `slotkeeper check`" } else { "" };
     let name = if findings.iter().all(|fact| fact.kind == DriftKind::OpenSlot) {
         CheckName::OpenSlots
     } else {

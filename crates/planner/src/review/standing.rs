@@ -1,4 +1,4 @@
-//! Risks that a cluster has without any plan. `cluster check` and the cluster page show them, and plans do not.
+//! Risks that a cluster has without any plan. `slotkeeper check` and the cluster page show them, and plans do not.
 
 use std::collections::BTreeMap;
 

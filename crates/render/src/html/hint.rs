@@ -36,7 +36,7 @@ pub fn hint(text: &str) -> Markup {
 /// Returns what to do in the console instead of running `command`, as HTML.
 fn replace(command: &str) -> Option<String> {
     match command {
-        "cluster check" => return Some("open the cluster page".to_owned()),
+        "slotkeeper check" => return Some("open the cluster page".to_owned()),
         "plan create" => return Some("choose <b>Add or drain nodes</b> and propose the empty form".to_owned()),
         // An aborted plan has another button than an open one.
         "plan refresh PLAN" => return Some("choose <b>Propose the rest</b> on the plan's page".to_owned()),

@@ -391,7 +391,7 @@ pub(super) fn check(plan: &PlanView, file: &str) -> String {
     let needs_zones =
         plan.placement.as_ref().is_some_and(|placement| matches!(placement.goal.spread, SpreadView::Zone));
     let zones = if needs_zones && plan.author.as_str() == "offline" { " --zones FILE" } else { "" };
-    format!("slotkeeper plan check {file} --nodes FILE{stats}{zones}")
+    format!("slotkeeper plan verify {file} --nodes FILE{stats}{zones}")
 }
 
 /// Returns the suggested next commands, ready to paste.
@@ -408,11 +408,11 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || plan.has_failures() => {
             let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
             // If a check failed because of the nodes' state, a refreshed plan would fail it too. Suggest
-            // `cluster check` first.
+            // `slotkeeper check` first.
             let node_checks = [CheckName::OpenSlots, CheckName::NodesDisagree, CheckName::Reachable];
             if plan.freshness.fresh && node_checks.into_iter().any(|name| fails(plan, name)) {
                 vec![
-                    format!("Next: slotkeeper{global_flags} cluster check    # shows how to fix the nodes"),
+                    format!("Next: slotkeeper{global_flags} check    # shows how to fix the nodes"),
                     format!("      {refresh}"),
                 ]
             } else {

@@ -35,7 +35,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     let fix_command =
         format!("run `redis-cli --cluster call {source} CLUSTER SETSLOT {slot} NODE {} --cluster-only-masters", ids[0]);
     assert!(drift[0]["hint"].as_str().unwrap().starts_with(&fix_command), "{drift:?}");
-    let result = fixture.member.cli(&["cluster", "check"]);
+    let result = fixture.member.cli(&["check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
     assert!(output.contains(&claimant) && output.contains(&format!("hint: {fix_command}")), "{output}");

@@ -252,7 +252,7 @@ async fn check_case(member: &Member, case: &Case, address: &str) {
     expect_text("status", &[&format!("1 {condition}")], async || cli(&["status"])).await;
     let label =
         if condition == "synchronizing" { "warn  replica-lag".to_owned() } else { format!("FAIL  {condition}: ") };
-    expect_text("cluster check", &[address], async || line_of_node(cli(&["cluster", "check"]), &label)).await;
+    expect_text("check", &[address], async || line_of_node(cli(&["check"]), &label)).await;
     let metrics = async || member.get("/metrics").await.expect(200).as_str().unwrap().to_owned();
     let metric = async || line_of_node(metrics().await, "slotkeeper_node_condition");
     expect_text("the metrics", &[&format!(r#"condition="{condition}"}} 1"#)], metric).await;

@@ -40,7 +40,7 @@ fn import(member: &Member, seed: &Server) -> String {
 }
 
 fn check_output(member: &Member) -> String {
-    String::from_utf8(member.cli(&["cluster", "check"]).stdout).unwrap()
+    String::from_utf8(member.cli(&["check"]).stdout).unwrap()
 }
 
 /// Runs the first command in a hint or `Next:` line of `output`, and returns its output.
@@ -349,7 +349,7 @@ test_on!(one_plan_creates_a_cluster_with_replicas: redis7, redis8, valkey);
 async fn one_plan_creates_a_cluster_with_replicas(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let member = controller(dir.path(), "").await;
-    member.cli_ok(&["cluster", "configure", "--driver", "redis"]);
+    member.cli_ok(&["cluster", "set", "--driver", "redis"]);
     let servers: Vec<Server> = (0..6).map(|_| Server::start(dir.path(), &options(flavor))).collect();
     let mut args = vec!["plan".to_owned(), "create".to_owned()];
     for pair in servers.chunks(2) {

@@ -47,7 +47,7 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     let drift = fixture.wait_for_drift(&["uncovered", "open-slot", "open-slot"]).await;
     assert_eq!(drift[0]["ranges"], json!([[16000, 16002]]));
     assert_eq!((&drift[0]["shard"], &drift[1]["ranges"]), (&json!(ids[2]), &json!([[866, 866]])));
-    let result = fixture.member.cli(&["cluster", "check"]);
+    let result = fixture.member.cli(&["check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
     assert!(output.contains("open-slot: slot 866") && output.contains("plan create --repair"), "{output}");
@@ -147,7 +147,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_check_fails_while_cluster_is_down() {
+async fn check_fails_while_cluster_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), 3, 0).await;
     let stopped = &fixture.cluster.servers[2];
@@ -162,7 +162,7 @@ async fn cluster_check_fails_while_cluster_is_down() {
     })
     .await;
     assert_eq!(kinds, ["cluster-down", "marked-failed"]);
-    let result = fixture.member.cli(&["cluster", "check"]);
+    let result = fixture.member.cli(&["check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
     assert!(output.contains("CLUSTERDOWN") && output.contains(&stopped.address().to_string()), "{output}");
@@ -186,6 +186,6 @@ async fn status_reports_number_of_unreachable_nodes() {
     .await;
     for command in [&["status"][..], &["cluster", "list"]] {
         let output = fixture.member.cli_ok(command);
-        assert!(output.contains(&format!("default: {cause}")) && output.contains(" cluster check"), "{output}");
+        assert!(output.contains(&format!("default: {cause}")) && output.contains(" check` for details"), "{output}");
     }
 }

@@ -25,7 +25,7 @@ async fn import_discovers_cluster_from_a_replica() {
     let zones = format!("host,zone\n{seed},eu-2\n127.0.0.1,eu-1\n10.9.9.9,eu-3\n");
     let file = dir.path().join("zones.csv");
     std::fs::write(&file, zones).unwrap();
-    fixture.member.cli_ok(&["cluster", "configure", "--driver", "cache"]);
+    fixture.member.cli_ok(&["cluster", "set", "--driver", "cache"]);
     let output = fixture.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
     assert!(output.contains("6 nodes in 3 shards, 0 slots unassigned"), "{output}");
     assert!(output.contains("zones specified for unknown nodes: 10.9.9.9"), "{output}");
@@ -51,7 +51,7 @@ async fn import_discovers_cluster_from_a_replica() {
     let again = fixture.member.cli(&["cluster", "import", "--seed", &seed]);
     assert_eq!(again.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&again.stderr).contains("already has 3 shards"));
-    let clean = fixture.member.cli_ok(&["cluster", "check"]);
+    let clean = fixture.member.cli_ok(&["check"]);
     assert!(clean.contains("6 of 6 nodes reachable"), "{clean}");
 }
 
@@ -240,7 +240,7 @@ async fn replace_updates_clients_and_keeps_desired_state() {
     assert_eq!(weight["weight"], 3, "{weight}");
     let drained = fixture.member.get(&format!("{CLUSTER}/nodes/{}", fixture.cluster.servers[2].id())).await.expect(200);
     assert_eq!(drained["state"], "draining", "{drained}");
-    fixture.member.cli_ok(&["cluster", "check"]);
+    fixture.member.cli_ok(&["check"]);
 }
 
 /// A wrong seed would otherwise direct clients to another cluster's servers.

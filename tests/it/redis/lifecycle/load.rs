@@ -76,7 +76,7 @@ async fn shards_show_the_load_of_their_servers() {
     let list = member.cli_ok(&["shard", "list"]);
     let rows: Vec<&str> = list.lines().skip(1).collect();
     assert!(rows[0].ends_with("one-zone") && rows[0].contains(" 4k ") && rows[1].ends_with("no-replica"), "{list}");
-    let check = member.cli_ok(&["cluster", "check"]);
+    let check = member.cli_ok(&["check"]);
     let zone = format!("warn  zone-single: all nodes of {} are in one zone", servers[0].address());
     let single = format!("warn  single-node-shard: no replica could take over the slots of {}", servers[1].address());
     assert!(check.contains(&zone) && check.contains(&single) && check.contains("persistence is off"), "{check}");
@@ -123,7 +123,7 @@ async fn rollout_counts_keys_within_one_slot_and_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), Flavor::Redis7, 0, "").await;
     let source = fixture.cluster.servers[0].id();
-    fixture.member.cli_ok(&["cluster", "configure", "--slots-per-move", "1024"]);
+    fixture.member.cli_ok(&["cluster", "set", "--slots-per-move", "1024"]);
     let plan = fixture.propose(json!({"reweight": {source: 0}, "limits": {"bytes_per_second": 400_000}})).await;
     fixture.approve(&plan).await;
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());

@@ -74,12 +74,12 @@ impl Fixture {
         self.member.propose(CLUSTER, request).await
     }
 
-    /// Verifies the plan offline with `plan check`, which must succeed, and returns the output.
+    /// Verifies the plan offline with `plan verify`, which must succeed, and returns the output.
     async fn verify_plan(&self, dir: &Path, plan: &Value) -> String {
         let (file, nodes) = (dir.join("plan.json"), dir.join("topology.json"));
         std::fs::write(&file, plan.to_string()).unwrap();
         std::fs::write(&nodes, self.topology().await.to_string()).unwrap();
-        self.member.cli_ok(&["plan", "check", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()])
+        self.member.cli_ok(&["plan", "verify", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()])
     }
 
     /// Approves the plan with all acknowledgements, starts it and returns the path of its rollout.

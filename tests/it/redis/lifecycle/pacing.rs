@@ -54,7 +54,7 @@ fn forks(server: &Server) -> u64 {
 }
 
 fn configure(fixture: &Fixture, flags: &str) -> String {
-    let args: Vec<&str> = ["cluster", "configure"].into_iter().chain(flags.split(' ')).collect();
+    let args: Vec<&str> = ["cluster", "set"].into_iter().chain(flags.split(' ')).collect();
     fixture.member.cli_ok(&args)
 }
 

@@ -45,7 +45,7 @@ fn fill(server: &Server) {
 /// Proposes to move all slots of server 0 in few actions.
 async fn propose_drain(fixture: &Fixture) -> Value {
     let source = fixture.cluster.servers[0].id();
-    fixture.member.cli_ok(&["cluster", "configure", "--slots-per-move", "1024"]);
+    fixture.member.cli_ok(&["cluster", "set", "--slots-per-move", "1024"]);
     fixture.propose(json!({"reweight": {source: 0}})).await
 }
 

@@ -68,7 +68,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         let _ = writeln!(
             text,
             "The cache driver only updates the slot table and sends nothing to the servers. To migrate their \
-             slots, run:\n  slotkeeper{} cluster configure {} --driver redis",
+             slots, run:\n  slotkeeper{} cluster set {} --driver redis",
             settings.global_flags(),
             cluster.name
         );
@@ -100,5 +100,5 @@ fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
     if drift.is_empty() {
         return settings.output.text(&create);
     }
-    settings.output.text(&super::check::format_drift(&topology, &drift, settings).render(settings.output))
+    settings.output.text(&crate::commands::check::format_drift(&topology, &drift, settings).render(settings.output))
 }

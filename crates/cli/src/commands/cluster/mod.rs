@@ -1,6 +1,5 @@
 //! `slotkeeper cluster`: creates, inspects and configures clusters.
 
-mod check;
 mod import;
 mod stats;
 
@@ -25,18 +24,13 @@ pub enum ClusterCommand {
     /// Create an empty cluster
     Create(CreateArgs),
     /// List clusters
-    #[command(alias = "ls")]
     List,
     /// Show a cluster
-    #[command(visible_alias = "status")]
     Show(NameArgs),
     /// Change a cluster's driver, review policy, rollout limits or health checks
-    #[command(visible_alias = "set")]
-    Configure(ConfigureArgs),
+    Set(SetArgs),
     /// Import a running cluster from a seed node or from CLUSTER NODES output
     Import(ImportArgs),
-    /// Check slot coverage, node conditions and topology drift; exits with 3 if there are problems
-    Check(NameArgs),
     /// Print per-slot statistics as CSV for plan create --stats
     Stats(StatsArgs),
     /// Print a cluster in CLUSTER NODES format
@@ -67,7 +61,7 @@ pub struct CreateArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ConfigureArgs {
+pub struct SetArgs {
     /// Cluster name [default: the value of --cluster]
     #[arg(value_name = "NAME")]
     pub name: Option<ClusterName>,
@@ -102,7 +96,7 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
             }
         }
         ClusterCommand::Show(args) => show(&api.call(select(args.name).show())?, settings),
-        ClusterCommand::Configure(args) => {
+        ClusterCommand::Set(args) => {
             let cluster = select(args.name);
             let body = ClusterPatch {
                 driver: args.driver.map(Driver::kind),
@@ -110,7 +104,7 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
                 reason: args.reason.text()?,
             };
             if body.driver.is_none() && body.policy.is_none() {
-                return Err(CliError::invalid("nothing to change: see slotkeeper cluster configure --help"));
+                return Err(CliError::invalid("nothing to change: see slotkeeper cluster set --help"));
             }
             let revision = api.call(cluster.show())?.revision;
             let response = api.call(cluster.configure(revision, &body))?;
@@ -121,14 +115,6 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
             }
         }
         ClusterCommand::Import(args) => import::import(&args, &api, settings),
-        ClusterCommand::Check(args) => {
-            let cluster = select(args.name);
-            let topology = api.call(cluster.topology_linearizable())?;
-            let view = api.call(cluster.show())?;
-            let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
-            let drift = if is_monitored { Some(api.call(cluster.drift())?) } else { None };
-            check::check(&topology, drift.as_ref(), health_problems(&view), &settings.for_cluster(cluster.name()))
-        }
         ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),
         ClusterCommand::Export(args) => export(&api.call(select(args.name).topology_linearizable())?, settings),
         ClusterCommand::Delete(args) => {
@@ -288,7 +274,7 @@ fn probes(policy: &HealthPolicyBody) -> String {
     )
 }
 
-fn health_problems(cluster: &ClusterView) -> &[String] {
+pub fn health_problems(cluster: &ClusterView) -> &[String] {
     cluster.health.as_ref().map_or(&[], |health| &health.problems)
 }
 
@@ -356,8 +342,7 @@ mod tests {
     }
 
     fn status(role: &str, unreachable: &[&str]) -> StatusView {
-        let brief =
-            |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unreachable", "hint": "cluster check"});
+        let brief = |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unreachable", "hint": "`slotkeeper check`"});
         let status = json!({
             "version": "1", "member_id": 3, "group_id": "g", "leader": 2, "role": role, "term": 1, "committed": 1, "applied": 1,
             "state_hash": "", "state_hash_index": 1, "stale_ms": null, "ready": true, "waiting": 0, "clusters": 2, "members": [],
@@ -376,7 +361,7 @@ mod tests {
             text.split_inclusive('\n').skip(1 + clusters.len()).collect::<String>()
         };
         assert_eq!(below(&clusters, &status("leader", &[])), "");
-        let expected = "east: 2 of 4 nodes are unreachable\n      hint: slotkeeper --cluster east cluster check\n";
+        let expected = "east: 2 of 4 nodes are unreachable\n      hint: `slotkeeper --cluster east check`\n";
         assert_eq!(below(&clusters, &status("leader", &["east"])), expected);
         assert_eq!(below(&clusters, &status("follower", &["east"])), expected);
     }

@@ -8,7 +8,7 @@ use crate::shared::zones::ZoneArgs;
 
 /// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert` or
 /// `--repair`, which determine the plan's moves themselves.
-const GOAL_FLAGS: [&str; 14] = [
+const GOAL_FLAGS: [&str; 13] = [
     "offline",
     "add",
     "drain",
@@ -17,7 +17,6 @@ const GOAL_FLAGS: [&str; 14] = [
     "tolerance",
     "max_moves",
     "drain_only",
-    "goal",
     "trigger_above",
     "metric",
     "objective",
@@ -30,14 +29,13 @@ pub enum PlanCommand {
     /// Propose a plan, or compute one offline from a file
     Create(Box<CreateArgs>),
     /// List plans, newest first
-    #[command(alias = "ls")]
     List(ListArgs),
     /// Show a plan for review
     Show(ShowArgs),
     /// Compare two plans
     Diff(DiffArgs),
     /// Verify a plan file offline: format, digest, base topology and certificate
-    Check(CheckArgs),
+    Verify(VerifyArgs),
     /// Approve a plan by its digest
     Approve(ApproveArgs),
     /// Reject a plan and discard its changes
@@ -76,9 +74,6 @@ pub struct CreateArgs {
     /// Change a shard's weight, 0..=10000
     #[arg(long, value_name = "SHARD=W")]
     pub weight: Vec<String>,
-    /// Planning goal [default: inferred from the other flags]
-    #[arg(long, value_enum)]
-    pub goal: Option<GoalKind>,
     /// Allowed deviation from each shard's share, in percent
     #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "drain_only", "trigger_above"])]
     pub tolerance: Option<String>,
@@ -139,12 +134,6 @@ pub struct CreateArgs {
     /// Plot the minimum number of moves for each tolerance
     #[arg(long)]
     pub curve: bool,
-    /// Explain the decision for this slot instead of showing the plan (offline)
-    #[arg(long, value_name = "SLOT", value_parser = clap::value_parser!(u16).range(0..16384))]
-    pub explain_slot: Option<u16>,
-    /// Explain the decision for this shard instead of showing the plan (offline)
-    #[arg(long, value_name = "SHARD", conflicts_with = "explain_slot")]
-    pub explain_shard: Option<String>,
     /// Exit with 10 if the plan has actions
     #[arg(long)]
     pub detailed_exitcode: bool,
@@ -177,18 +166,6 @@ impl CreateArgs {
         };
         self.replicas.map(|replicas| PlacementGoal { replicas, spread })
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum GoalKind {
-    /// Balance slot counts, within --tolerance if given
-    Balance,
-    /// Only empty draining shards; do not rebalance
-    DrainOnly,
-    /// Balance as far as --max-moves allows
-    Budget,
-    /// Balance --metric within --tolerance
-    BalanceLoad,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -270,7 +247,7 @@ pub struct DiffArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct CheckArgs {
+pub struct VerifyArgs {
     /// Plan JSON (- for stdin)
     #[arg(value_name = "FILE")]
     pub file: String,

@@ -8,7 +8,7 @@ use slotkeeper_core::wire::{FieldDiff, PlanDiff, PlanView, ShardCount};
 use slotkeeper_render::short_ids::ShortIds;
 
 use super::args::{DiffArgs, is_file};
-use super::check;
+use super::verify;
 use crate::api::Api;
 use crate::error::CliError;
 use crate::settings::Settings;
@@ -20,7 +20,7 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     input::ensure_single_stdin("the two plans", [Some(&args.plan), Some(&args.other)])?;
     let read = |plan: &str| -> Result<(PlanView, Plan), CliError> {
         if is_file(plan) {
-            return check::read_verified(plan);
+            return verify::read_verified(plan);
         }
         let api = Api::open(settings)?;
         let view = api.call(api.cluster.plan(&PlanId::new(plan)?).show())?;

@@ -1,13 +1,13 @@
 //! `slotkeeper plan`: proposing, reviewing and checking plans.
 
 mod args;
-mod check;
 mod diff;
 mod explain;
 mod offline;
 mod online;
 mod cluster_file;
 mod statistics;
+mod verify;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -33,7 +33,7 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
         PlanCommand::Show(args) if args::is_file(&args.plan) => show_file(&args.plan, &args, settings),
         PlanCommand::Show(args) => online::show_one(&args, settings),
         PlanCommand::Diff(args) => diff::run(&args, settings),
-        PlanCommand::Check(args) => check::run(&args, settings.output),
+        PlanCommand::Verify(args) => verify::run(&args, settings.output),
         PlanCommand::Approve(args) => online::approve(&args, settings),
         PlanCommand::Reject(args) => online::end(&args, false, settings),
         PlanCommand::Withdraw(args) => online::end(&args, true, settings),
@@ -44,11 +44,6 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
 
 fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let offline::OfflinePlan { plan, table } = offline::create(file, args)?;
-    if args.explain_slot.is_some() || args.explain_shard.is_some() {
-        let explanation = explain::offline(&plan, &table, args.explain_slot, args.explain_shard.as_deref())?;
-        explain::show(&explanation, settings.output)?;
-        return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
-    }
     let view = PlanView::new(&plan, PlanStatus::proposed(&plan));
     if settings.output.format == Format::Html {
         export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
@@ -63,15 +58,15 @@ fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<
     detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
 }
 
-/// Prints a plan file after checking its digest. Unlike `plan check`, does not verify the numbers in the plan.
+/// Prints a plan file after checking its digest. Unlike `plan verify`, does not verify the numbers in the plan.
 fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
     if args.slot.is_some() || args.shard.is_some() {
         return Err(CliError::invalid(
-            "explaining a plan file requires its topology: run `slotkeeper plan check FILE --nodes NODES` with \
+            "explaining a plan file requires its topology: run `slotkeeper plan verify FILE --nodes NODES` with \
              --explain-slot N or --explain-shard S",
         ));
     }
-    let (view, _) = check::read_verified(file)?;
+    let (view, _) = verify::read_verified(file)?;
     if settings.output.format == Format::Html {
         return export(&view, None, view.base.cluster_id.as_str(), settings);
     }
@@ -88,9 +83,7 @@ fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), Cli
 /// Returns whether the command supports `-o html`.
 pub fn supports_html(command: &PlanCommand) -> bool {
     match command {
-        PlanCommand::Create(args) => {
-            args.offline.is_some() && args.explain_slot.is_none() && args.explain_shard.is_none()
-        }
+        PlanCommand::Create(args) => args.offline.is_some(),
         PlanCommand::Show(args) => args.slot.is_none() && args.shard.is_none(),
         _ => false,
     }

@@ -11,7 +11,7 @@ use slotkeeper_planner::{
     self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, PlacementError, PlanError, ReviewInput,
 };
 
-use super::args::{CreateArgs, GoalKind, ObjectiveArg};
+use super::args::{CreateArgs, ObjectiveArg};
 use super::cluster_file::ClusterFile;
 use super::statistics;
 use crate::error::CliError;
@@ -57,47 +57,23 @@ pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
     Ok(OfflinePlan { plan, table })
 }
 
-/// Infers the goal from the flags and checks that it agrees with `--goal`.
+/// Infers the goal from the flags. The argument parser has rejected flags that conflict.
 pub fn goal(args: &CreateArgs) -> Result<Goal, CliError> {
     let percent = |text: Option<&str>| text.map(Tolerance::from_percent).transpose();
     let tolerance = percent(args.tolerance.as_deref())?;
     let trigger =
         percent(args.trigger_above.as_deref()).map_err(|error| CliError::from(error).context("--trigger-above"))?;
-    let inferred = if args.drain_only {
-        GoalKind::DrainOnly
-    } else if args.max_moves.is_some() {
-        GoalKind::Budget
-    } else if args.metric.is_some() {
-        GoalKind::BalanceLoad
+    Ok(if args.drain_only {
+        Goal::DrainOnly
+    } else if let Some(max_moves) = args.max_moves {
+        Goal::Budget { max_moves }
+    } else if let Some(metric) = args.metric {
+        Goal::BalanceLoad { metric: metric.metric(), tolerance: tolerance.unwrap_or(LOAD_TOLERANCE) }
+    } else if let Some(trigger) = trigger {
+        Goal::BalanceAbove { trigger }
     } else {
-        GoalKind::Balance
-    };
-    let kind = args.goal.unwrap_or(inferred);
-    let conflict = |flag: &str| Err(CliError::invalid(format!("--goal conflicts with {flag}; omit one of them")));
-    if kind != inferred && inferred != GoalKind::Balance {
-        return conflict(match inferred {
-            GoalKind::DrainOnly => "--drain-only",
-            GoalKind::Budget => "--max-moves",
-            GoalKind::BalanceLoad | GoalKind::Balance => "--metric",
-        });
-    }
-    match (kind, args.metric, args.max_moves) {
-        (GoalKind::Balance, ..) => Ok(match trigger {
-            Some(trigger) => Goal::BalanceAbove { trigger },
-            None => Goal::Balance { tolerance: tolerance.unwrap_or_default() },
-        }),
-        _ if trigger.is_some() => conflict("--trigger-above"),
-        (GoalKind::DrainOnly | GoalKind::Budget, ..) if tolerance.is_some() => conflict("--tolerance"),
-        (GoalKind::DrainOnly, ..) => Ok(Goal::DrainOnly),
-        (GoalKind::Budget, _, Some(max_moves)) => Ok(Goal::Budget { max_moves }),
-        (GoalKind::Budget, _, None) => Err(CliError::invalid("--goal budget needs --max-moves")),
-        (GoalKind::BalanceLoad, Some(metric), _) => {
-            Ok(Goal::BalanceLoad { metric: metric.metric(), tolerance: tolerance.unwrap_or(LOAD_TOLERANCE) })
-        }
-        (GoalKind::BalanceLoad, None, _) => {
-            Err(CliError::invalid("--goal balance-load needs --metric keys, bytes or ops"))
-        }
-    }
+        Goal::Balance { tolerance: tolerance.unwrap_or_default() }
+    })
 }
 
 fn limits(args: &CreateArgs) -> Result<Limits, CliError> {

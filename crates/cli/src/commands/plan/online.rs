@@ -101,14 +101,8 @@ fn reject_offline_flags(args: &CreateArgs) -> Result<(), CliError> {
         (!args.pin.is_empty(), "--pin", "slotkeeper shard set SHARD --pin RANGES"),
         (!args.max_slots.is_empty(), "--max-slots", "slotkeeper shard set SHARD --max-slots N"),
         (!args.min_slots.is_empty(), "--min-slots", "slotkeeper shard set SHARD --min-slots N"),
-        (args.driver.is_some(), "--driver", "slotkeeper cluster configure --driver DRIVER"),
+        (args.driver.is_some(), "--driver", "slotkeeper cluster set --driver DRIVER"),
         (!args.zones.is_empty(), "--zones and --zone-pattern", "slotkeeper node set NODE --zone ZONE"),
-        (args.explain_slot.is_some(), "--explain-slot", "slotkeeper plan show PLAN --slot SLOT, once it is proposed"),
-        (
-            args.explain_shard.is_some(),
-            "--explain-shard",
-            "slotkeeper plan show PLAN --shard SHARD, once it is proposed",
-        ),
     ];
     match offline_flags.into_iter().find(|(given, ..)| *given) {
         Some((_, flag, instead)) => {
@@ -230,7 +224,7 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
         // A plan keeps the approval policy that it was created under. A policy change therefore takes effect only after
         // `plan refresh`.
         ("self-approval", _) => Some(format!(
-            "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
+            "cluster set --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
              approver is available: requires an admin and applies to all later plans",
             settings.global_flags(),
             plan.id()

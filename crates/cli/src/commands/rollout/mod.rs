@@ -30,7 +30,6 @@ const ACTIONS_SHOWN: usize = 20;
 #[derive(Subcommand, Clone, Debug)]
 pub enum RolloutCommand {
     /// Show a rollout's progress and failed actions
-    #[command(visible_alias = "status")]
     Show(ShowArgs),
     /// Watch a rollout until it ends or is blocked
     Watch(RolloutArgs),

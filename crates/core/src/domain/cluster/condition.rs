@@ -96,7 +96,7 @@ impl Condition {
             Self::Loading => "wait until the node has loaded its data",
             Self::RefusingConnections => "close client connections, or change the setting that the error names",
             Self::AuthenticationFailed => "check the controller's password and ACL user",
-            Self::WrongIdentity => "run `cluster check`, which compares the server with what its peers know",
+            Self::WrongIdentity => "run `slotkeeper check`, which compares the server with what its peers know",
             Self::OutOfMemory => "raise maxmemory, or add a shard to spread the keys",
             Self::RefusingWrites => "fix what the error names; the node then accepts writes again",
             Self::ReplicationDown => "the replica's log says why it does not replicate its shard",

@@ -333,7 +333,7 @@ impl Rollout {
     pub fn effective_cause(&self) -> Option<Cause> {
         if self.restored {
             let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
-            let hint = "compare the nodes with the slot table (`cluster check`), then run `rollout resume` or run \
+            let hint = "compare the nodes with the slot table (`slotkeeper check`), then run `rollout resume` or run \
                 `rollout abort`";
             return Some(Cause::new(CauseCode::Restored, message).with_hint(hint));
         }

@@ -1,4 +1,4 @@
-//! The plan document that reviewers read and `plan check` verifies. Within one `format_version`, fields may be added
+//! The plan document that reviewers read and `plan verify` verifies. Within one `format_version`, fields may be added
 //! but not renamed.
 
 mod diff;
@@ -89,7 +89,7 @@ pub struct PlanView {
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<Vec<String>>))]
     pub waves: Vec<Vec<ActionName>>,
     /// The plan's cost under both ways of choosing which slots to move: for the fewest slot ranges or the fewest bytes
-    /// moved. Present only if slot sizes are known. The digest does not cover `costs`, `curve` or `load`; `plan check`
+    /// moved. Present only if slot sizes are known. The digest does not cover `costs`, `curve` or `load`; `plan verify`
     /// recomputes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<CostsView>,

@@ -32,7 +32,7 @@ pub(in crate::redis) async fn join(
             let members = Topology::clone(&job.planned)
                 .without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
             if let Err(error) = leave(servers, job, members, node).await {
-                job.warn(&format!("the other nodes still know node {node}: {error}; run `cluster check`"));
+                job.warn(&format!("the other nodes still know node {node}: {error}; run `slotkeeper check`"));
             }
             Err(DriverError::Failed(reason))
         }

@@ -440,7 +440,7 @@ fn check_primaries(topology: &Topology, survey: &Survey) -> Result<(), NodesErro
             Some(Err(error)) => error.to_string(),
             Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
             Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
-                "it does not know most of the other primaries: run `cluster check`".to_owned()
+                "it does not know most of the other primaries: run `slotkeeper check`".to_owned()
             }
             _ => continue,
         };

@@ -1,11 +1,14 @@
-//! `slotkeeper cluster check`: reports unassigned slots, unhealthy nodes, topology drift and standing risks.
+//! `slotkeeper check`: reports unassigned slots, unhealthy nodes, topology drift and standing risks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use clap::Args;
 use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Topology, Zone};
 use slotkeeper_core::wire::{DriftItem, DriftView};
 
+use super::cluster::health_problems;
+use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::hints::Report;
@@ -14,8 +17,20 @@ use crate::term::output::{Format, escape, plural};
 /// Maximum number of drift items of one kind listed without `-o wide`.
 const MAX_ITEMS: usize = 5;
 
+#[derive(Args, Clone, Debug)]
+pub struct CheckArgs {}
+
+pub fn run(_args: &CheckArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let topology = api.call(api.cluster.topology_linearizable())?;
+    let view = api.call(api.cluster.show())?;
+    let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
+    let drift = if is_monitored { Some(api.call(api.cluster.drift())?) } else { None };
+    report(&topology, drift.as_ref(), health_problems(&view), settings)
+}
+
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem. Warnings do not count.
-pub fn check(
+fn report(
     topology: &Topology,
     drift: Option<&DriftView>,
     health: &[String],
@@ -74,7 +89,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 
 /// Formats drift items, each with a hint on how to fix it. If more than `MAX_ITEMS` items have the same kind, lists
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
-pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
+pub fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
         Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), Some(&item.hint), settings)
     };

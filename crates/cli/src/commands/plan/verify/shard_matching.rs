@@ -86,7 +86,7 @@ fn primaries_by_shard<'a>(
         return Ok(found);
     }
     Err(base_mismatch(&format!(
-        "primaries match no shard in the plan: {} (for shard ids, use `slotkeeper topology get -o json`)",
+        "primaries match no shard in the plan: {} (for shard ids, use `slotkeeper topology show -o json`)",
         join_names(&unmatched)
     )))
 }

@@ -1,4 +1,4 @@
-//! `plan check`: verifies a plan file against the topology that it was computed from (its "base"). Recomputes what the
+//! `plan verify`: verifies a plan file against the topology that it was computed from (its "base"). Recomputes what the
 //! plan claims about itself, such as its slot counts and that it moves the fewest slots.
 
 mod shard_matching;
@@ -14,7 +14,7 @@ use slotkeeper_core::domain::{
 use slotkeeper_core::wire::plan::{MoveView, PlanView};
 use slotkeeper_planner::{self as planner, Input, PlacementInput};
 
-use super::args::CheckArgs;
+use super::args::VerifyArgs;
 use super::cluster_file::{ClusterFile, OFFLINE};
 use super::offline::new_shard;
 use super::statistics;
@@ -40,7 +40,7 @@ struct Report {
 /// # Errors
 /// Exits with [`Exit::Invalid`] for malformed or missing input, and with [`Exit::Conflict`] if the digest is wrong or
 /// the plan was computed from a different topology. Exits with [`Exit::Error`] if any other check fails.
-pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
+pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     let stats = args.stats.as_ref();
     let zones = args.zones.zones.as_ref();
     let files = [Some(&args.file), Some(&args.nodes), stats, args.reverts.as_ref(), zones];
@@ -146,7 +146,7 @@ fn needs_statistics(body: &PlanBody) -> bool {
 }
 
 /// Loads the `--stats` file, however old its statistics are. Returns `None` if the plan does not use statistics.
-fn load_statistics(plan: &Plan, args: &CheckArgs) -> Result<Option<Statistics>, CliError> {
+fn load_statistics(plan: &Plan, args: &VerifyArgs) -> Result<Option<Statistics>, CliError> {
     let needed = needs_statistics(&plan.body);
     let given = args.stats.as_deref().map(statistics::read_any_age).transpose()?;
     if needed && given.is_none() {
@@ -176,7 +176,7 @@ fn without_estimates(body: &PlanBody) -> (PlanBody, Vec<String>) {
 
 /// Loads the original plan from `--reverts`, so that the verifier can check that `plan` undoes it. Returns `None` if
 /// `plan` does not revert another plan.
-fn original(plan: &Plan, args: &CheckArgs) -> Result<Option<PlanBody>, CliError> {
+fn original(plan: &Plan, args: &VerifyArgs) -> Result<Option<PlanBody>, CliError> {
     let Some(id) = &plan.reverts else { return Ok(None) };
     let Some(file) = &args.reverts else {
         return Err(CliError::invalid(format!("the plan reverts {id}; pass that plan's JSON with --reverts")));
