@@ -59,10 +59,10 @@ fn program() -> clap::Command {
     // subcommand that already has an option with the same ID.
     let hide = |arg: &Arg| arg.clone().hide(true).help_heading(None).env(None);
     let hidden: Vec<Arg> = program.get_arguments().map(hide).collect();
-    program.mut_subcommands(|command| match command.get_name() {
+    cli::help::with_layout(program.mut_subcommands(|command| match command.get_name() {
         "serve" | "dev" => command.args(&hidden),
         _ => command,
-    })
+    }))
 }
 
 /// Exits with a usage error if the command line has an option that applies only to client commands. Otherwise, an
@@ -126,4 +126,81 @@ fn format_restore(
         "members": report.members, "index": report.index, "clusters": clusters,
     });
     Ok((lines, value))
+}
+
+#[cfg(test)]
+mod help_tests {
+    use super::*;
+
+    /// Returns the path of each visible command below `parent`.
+    fn paths(parent: &clap::Command) -> Vec<Vec<String>> {
+        let mut all = Vec::new();
+        for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+            let name = vec![command.get_name().to_owned()];
+            all.push(name.clone());
+            all.extend(paths(command).into_iter().map(|rest| [name.clone(), rest].concat()));
+        }
+        all
+    }
+
+    /// Returns the path and the help page of each command, including the top level.
+    fn pages(flag: &str) -> Vec<(String, String)> {
+        let page = |path: Vec<String>| {
+            let args = ["slotkeeper"].into_iter().chain(path.iter().map(String::as_str)).chain([flag]);
+            (path.join(" "), program().term_width(100).try_get_matches_from(args).unwrap_err().to_string())
+        };
+        std::iter::once(Vec::new()).chain(paths(&program())).map(page).collect()
+    }
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let mut grouped: Vec<&str> = cli::help::GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        let mut visible: Vec<String> = paths(&program()).into_iter().filter(|path| path.len() == 1).flatten().collect();
+        grouped.sort_unstable();
+        visible.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn short_help_fits_on_one_screen() {
+        for (path, page) in pages("-h") {
+            let max_lines = if path.is_empty() { 46 } else { 30 };
+            assert!(page.lines().count() <= max_lines, "{path}: {} lines\n{page}", page.lines().count());
+            assert!(page.lines().all(|line| line.chars().count() <= 100), "{path}\n{page}");
+        }
+    }
+
+    #[test]
+    fn every_command_has_an_example_that_parses() {
+        for (path, page) in pages("-h") {
+            let section = page.lines().skip_while(|line| !line.starts_with("Example")).skip(1);
+            let examples: Vec<&str> = section.take_while(|line| !line.is_empty()).map(str::trim).collect();
+            assert!(!examples.is_empty(), "{path} has no example");
+            for example in examples {
+                assert!(example.starts_with(&format!("slotkeeper {path}")), "{path}: {example}");
+                // Every second part is a quoted argument.
+                let parts = example.split('"').enumerate();
+                let args =
+                    parts.flat_map(|(n, part)| if n % 2 == 0 { part.split_whitespace().collect() } else { vec![part] });
+                program().try_get_matches_from(args).unwrap_or_else(|error| panic!("{example}: {error}"));
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_top_level_lists_the_global_options() {
+        for (path, page) in pages("--help") {
+            let is_client_command = !["", "serve", "dev"].contains(&path.as_str());
+            assert_eq!(page.contains("--client-config <FILE>"), path.is_empty(), "{path}\n{page}");
+            assert_eq!(page.contains(": slotkeeper --help"), is_client_command, "{path}\n{page}");
+        }
+    }
+
+    #[test]
+    fn global_options_are_accepted_in_any_position() {
+        for line in ["--cluster b node list", "node --cluster b list", "node list --cluster b"] {
+            let matches = program().get_matches_from(["slotkeeper"].into_iter().chain(line.split(' ')));
+            assert_eq!(Arguments::from_arg_matches(&matches).unwrap().global.cluster.as_deref(), Some("b"), "{line}");
+        }
+    }
 }

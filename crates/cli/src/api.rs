@@ -8,10 +8,13 @@ use secrecy::ExposeSecret as _;
 use slotkeeper_client::{Client, ClientError, Cluster};
 use slotkeeper_core::domain::{Address, ClusterName, NodeId, ShardId};
 use slotkeeper_core::wire::Problem;
+use slotkeeper_render::addresses::Addresses;
+use slotkeeper_render::short_ids::has_redis_id;
 use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
+use crate::term::output::{Format, Output};
 use crate::term::prefix::resolve_prefix;
 
 /// Maximum length, in characters, of the `detail` field of an API error that also has a `changes` list. If `detail` is
@@ -19,12 +22,19 @@ use crate::term::prefix::resolve_prefix;
 const DETAIL_MAX: usize = 200;
 /// Maximum number of entries printed from an API error's `changes` list.
 const CHANGES_MAX: usize = 5;
+/// How long to wait for the addresses of the nodes. Without them, messages show IDs.
+const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
+/// The activity of a request that has no description of its own.
+pub const CONTROLLER_WAIT: &str = "waiting for the controller";
+/// The activity of a request that may propose a plan.
+pub const PLANNING: &str = "checking the nodes and planning";
 
 /// A blocking client for the controller and the selected cluster.
 pub struct Api {
     runtime: Runtime,
     pub client: Client,
     pub cluster: Cluster,
+    output: Output,
 }
 
 impl Api {
@@ -47,12 +57,57 @@ impl Api {
         }
         let cluster = client.cluster(&ClusterName::new(&settings.cluster)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Self { runtime, client, cluster })
+        Ok(Self { runtime, client, cluster, output: settings.output })
     }
 
     /// Blocks on a request and maps its error to an exit code.
     pub fn call<T>(&self, request: impl Future<Output = Result<T, ClientError>>) -> Result<T, CliError> {
-        self.runtime.block_on(request).map_err(CliError::from)
+        self.call_while(CONTROLLER_WAIT, request)
+    }
+
+    /// Like [`Self::call`], and shows `activity`, such as `checking the nodes`, if the request takes over a second.
+    pub fn call_while<T>(
+        &self,
+        activity: &str,
+        request: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, CliError> {
+        self.try_while(activity, request).map_err(CliError::from)
+    }
+
+    /// Like [`Self::call_while`], for a caller that inspects the error. The error's text names servers by address.
+    pub fn try_while<T>(
+        &self,
+        activity: &str,
+        request: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let mut result = self.output.while_waiting(activity, || self.wait(request));
+        if let Err(ClientError::Problem(problem)) = &mut result
+            && std::iter::once(&problem.detail).chain(&problem.changes).any(|text| has_redis_id(text))
+        {
+            let addresses = self.addresses(&self.cluster);
+            problem.detail = addresses.replace_ids(&problem.detail);
+            for change in &mut problem.changes {
+                *change = addresses.replace_ids(change);
+            }
+        }
+        result
+    }
+
+    /// Returns settings whose messages name the current nodes of the selected cluster by address.
+    pub fn name_servers(&self, settings: &Settings) -> Settings {
+        settings.with_addresses(self.addresses(&self.cluster))
+    }
+
+    /// Reads the addresses of a cluster's nodes. Returns none if the output format keeps IDs or the request fails.
+    pub fn addresses(&self, cluster: &Cluster) -> Addresses {
+        if self.output.format != Format::Table {
+            return Addresses::default();
+        }
+        let request = async { tokio::time::timeout(ADDRESSES_TIMEOUT, cluster.nodes()).await };
+        match self.output.while_waiting(CONTROLLER_WAIT, || self.wait(request)) {
+            Ok(Ok(nodes)) => Addresses::of_nodes(&nodes),
+            _ => Addresses::default(),
+        }
     }
 
     /// Sleeps. The timer is created inside the async block because it needs a runtime context.
@@ -60,7 +115,7 @@ impl Api {
         self.runtime.block_on(async { tokio::time::sleep(time).await });
     }
 
-    /// Blocks on any future.
+    /// Blocks on any future, which must show its own progress.
     pub fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }

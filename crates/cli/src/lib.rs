@@ -6,6 +6,7 @@ mod settings;
 mod api;
 mod shared;
 mod commands;
+pub mod help;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

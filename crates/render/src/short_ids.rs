@@ -1,8 +1,11 @@
-//! Abbreviates 40-digit Redis node ids to unique prefixes.
+//! Shows 40-digit Redis ids as addresses where they are known, and otherwise as unique prefixes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use slotkeeper_core::wire::plan::{ActionKindView, PlanView};
+
+use crate::addresses::Addresses;
 
 const MIN_PREFIX_LEN: usize = 8;
 const DIGEST_PREFIX_LEN: usize = 12;
@@ -12,26 +15,40 @@ const DIGEST_PREFIX_LEN: usize = 12;
 pub struct ShortIds {
     /// Prefix length, or `None` to show full ids.
     prefix_len: Option<usize>,
+    addresses: Arc<Addresses>,
 }
 
 impl ShortIds {
     #[must_use]
-    pub const fn full() -> Self {
-        Self { prefix_len: None }
+    pub fn full() -> Self {
+        Self::default()
+    }
+
+    /// Names the servers in `addresses` by their address.
+    #[must_use]
+    pub fn with_addresses(self, addresses: Arc<Addresses>) -> Self {
+        Self { addresses, ..self }
+    }
+
+    /// Like [`Self::within`], with the addresses of `self`. Keeps full ids if `self` does.
+    #[must_use]
+    pub fn for_texts<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> Self {
+        let prefix_len = self.prefix_len.and(Self::within(texts).prefix_len);
+        Self { prefix_len: prefix_len.max(self.prefix_len), addresses: Arc::clone(&self.addresses) }
     }
 
     /// Picks the shortest prefix length that keeps `ids` distinct.
     pub fn of<'a>(ids: impl IntoIterator<Item = &'a str>) -> Self {
-        let long: BTreeSet<&str> = ids.into_iter().filter(|id| is_long(id)).collect();
+        let long: BTreeSet<&str> = ids.into_iter().filter(|id| is_redis_id(id)).collect();
         let mut prefix_len = MIN_PREFIX_LEN;
         for (a, b) in long.iter().zip(long.iter().skip(1)) {
             let shared = a.bytes().zip(b.bytes()).take_while(|(x, y)| x == y).count();
             prefix_len = prefix_len.max(shared + 1);
         }
-        Self { prefix_len: Some(prefix_len) }
+        Self { prefix_len: Some(prefix_len), ..Self::default() }
     }
 
-    /// Like [`Self::of`], for the shard and node ids in a plan.
+    /// Like [`Self::of`], for the shard and node ids in a plan, with their addresses.
     #[must_use]
     pub fn of_plan(plan: &PlanView) -> Self {
         let nodes = plan.actions.iter().flat_map(|action| match &action.kind {
@@ -42,7 +59,8 @@ impl ShortIds {
             | ActionKindView::Remove { node } => vec![node.as_str()],
             _ => Vec::new(),
         });
-        Self::of(plan.shards.iter().map(|shard| shard.id.as_str()).chain(nodes))
+        let ids = plan.shards.iter().map(|shard| shard.id.as_str()).chain(nodes);
+        Self::of(ids).with_addresses(Arc::new(Addresses::of_plan(plan)))
     }
 
     /// Like [`Self::of`], for the ids that occur in `texts`.
@@ -50,9 +68,15 @@ impl ShortIds {
         Self::of(texts.into_iter().flat_map(|text| text.split(is_separator)))
     }
 
-    /// Abbreviates the ids and SHA-256 digests in `text`.
+    /// Applies [`Addresses::replace_ids`], and abbreviates the remaining ids and SHA-256 digests. Commands in backticks
+    /// stay as they are.
     #[must_use]
     pub fn shorten(&self, text: &str) -> String {
+        let text = self.addresses.replace_ids(text);
+        text.split_inclusive('\n').map(|line| outside_code_spans(line, |prose| self.abbreviate(prose))).collect()
+    }
+
+    fn abbreviate(&self, text: &str) -> String {
         let parts = text.split_inclusive(is_separator).map(|part| {
             let word = part.trim_end_matches(is_separator);
             let shown = match self.prefix_len {
@@ -64,20 +88,44 @@ impl ShortIds {
         parts.collect()
     }
 
+    /// Returns the node's address, or else what [`Self::show`] returns.
+    #[must_use]
+    pub fn node<'a>(&'a self, id: &'a str) -> &'a str {
+        self.show(self.addresses.name_node(id))
+    }
+
+    /// Returns the address of the shard's primary, or else what [`Self::show`] returns.
+    #[must_use]
+    pub fn shard<'a>(&'a self, id: &'a str) -> &'a str {
+        self.show(self.addresses.name_shard(id))
+    }
+
+    /// Abbreviates one id.
     #[must_use]
     pub fn show<'a>(&self, id: &'a str) -> &'a str {
         match self.prefix_len {
-            Some(prefix_len) if is_long(id) => &id[..prefix_len.min(id.len())],
+            Some(prefix_len) if is_redis_id(id) => &id[..prefix_len.min(id.len())],
             _ => id,
         }
     }
 }
 
-fn is_separator(c: char) -> bool {
+#[must_use]
+pub fn has_redis_id(text: &str) -> bool {
+    text.split(is_separator).any(is_redis_id)
+}
+
+/// Applies `edit` to the parts of `line` that are not between backticks.
+pub(crate) fn outside_code_spans(line: &str, edit: impl Fn(&str) -> String) -> String {
+    let parts = line.split('`').enumerate();
+    parts.map(|(index, part)| if index % 2 == 0 { edit(part) } else { part.to_owned() }).collect::<Vec<_>>().join("`")
+}
+
+pub(crate) fn is_separator(c: char) -> bool {
     !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
 }
 
-fn is_long(id: &str) -> bool {
+pub(crate) fn is_redis_id(id: &str) -> bool {
     is_hex(id, 40)
 }
 
@@ -108,5 +156,6 @@ mod tests {
             format!("slot 7: 0123456789a, primary 0123456789f@h:1; digest sha256:abababababab…, new-{a} \u{e9}");
         assert_eq!(names.shorten(&text), expected);
         assert_eq!(ShortIds::full().shorten(&text), text);
+        assert_eq!(names.shorten(&format!("{a}: `CLUSTER FORGET {a}`")), format!("0123456789a: `CLUSTER FORGET {a}`"));
     }
 }

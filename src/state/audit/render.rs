@@ -184,6 +184,9 @@ impl Display for ActionBatch {
 impl Display for PendingChange {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
+            Self::AddNode { node, address, shard } if node.as_str() == shard.as_str() => {
+                write!(f, "add node {node} at {address}")
+            }
             Self::AddNode { node, address, shard } => write!(f, "add node {node} at {address} to shard {shard}"),
             Self::SetState { node, to: NodeState::Active, .. } => write!(f, "undrain node {node}"),
             Self::SetState { node, to: NodeState::Draining, .. } => write!(f, "drain node {node}"),

@@ -113,7 +113,7 @@ fn svg_to_stdout_prints_only_the_chart() {
     let dir = tempfile::tempdir().expect("a folder");
     let args = ["compare", "--nodes", "3", "--to", "4", "--sample", "500", "--svg", "-"];
     let chart = finish(command(&args).current_dir(dir.path()).output().expect("the binary runs"));
-    assert_eq!((chart.code, chart.stderr.as_str()), (0, ""));
+    assert_eq!((chart.code, chart.stderr.trim_start_matches("comparing the hash families...\n")), (0, ""));
     let document = roxmltree::Document::parse(&chart.stdout).expect("nothing but the chart");
     assert_eq!(document.root_element().tag_name().name(), "svg");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no file of that name");

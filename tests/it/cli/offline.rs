@@ -11,7 +11,7 @@ fn planner_doc_example_matches_the_output() {
     let shown: Vec<&str> = example.lines().filter(is_output).map(str::trim).collect();
     assert!(shown.len() >= 10, "{shown:?}");
     let nodes = root.join("docs/examples/three.nodes.txt");
-    let screen = run(&["plan", "create", "--offline", nodes.to_str().unwrap(), "--add", "d=2"]).stdout;
+    let screen = run(&["plan", "create", "--offline", nodes.to_str().unwrap(), "--add", "d=2", "--full"]).stdout;
     let printed: Vec<&str> = screen.lines().map(str::trim).collect();
     assert_eq!(shown.iter().find(|line| !printed.contains(line)), None, "{screen}");
 }
@@ -56,7 +56,7 @@ fn adding_a_fifth_shard_gives_the_expected_moves() {
 
     let screen = run(&["plan", "create", "--offline", &path, "--add", "shard-e=1", "--slots-per-move", "4"]);
     assert_eq!(screen.code, 0);
-    assert!(screen.stdout.contains("3276 of 16384 slots move (20.0%), ranges 4 -> 6 | lower bound 3276: MINIMAL"));
+    assert!(screen.stdout.contains("3276 of 16384 slots move (20.0%), the fewest possible"));
     let too_wide = screen.stdout.lines().find(|line| line.chars().count() > 94);
     assert_eq!(too_wide, None, "the screen is 94 columns wide");
 }

@@ -29,7 +29,7 @@ fn placement_is_planned_shown_and_verified() {
     let create = ["plan", "create", "--offline", &path, "--replicas", "1", "--spread", "zone"];
     let screen = run(&create);
     assert_eq!(screen.code, 0, "{}", screen.stderr);
-    let summary = "  2 nodes change shard (bound 2), 0 failovers (bound 0): 1 replica per shard, spread by zone\n";
+    let summary = "  2 nodes change shard, 0 failovers: 1 replica per shard, spread by zone\n";
     assert!(screen.stdout.contains(summary), "{}", screen.stdout);
     assert!(screen.stdout.contains("make r-b 10.0.0.4:7000 a replica of shard-a"), "{}", screen.stdout);
     assert_eq!(None, screen.stdout.lines().find(|line| line.chars().count() > 94));

@@ -121,12 +121,12 @@ fn plan_file_is_shown_without_a_controller() {
 fn replica_drain_is_named_in_the_title() {
     let fixtures = fixtures();
     let nodes = fixtures[0].to_str().unwrap();
-    // 58f6a492 is a replica of 256f8fad.
+    // 58f6a492 is the replica at 127.0.0.1:21010.
     let drained = run(&["plan", "create", "--offline", nodes, "--drain", "58f6"]);
     assert_eq!(drained.code, 0, "{}", drained.stderr);
-    assert!(drained.stdout.starts_with("Plan p-offline  \"drain replica 58f6a492\""), "{}", drained.stdout);
+    assert!(drained.stdout.starts_with("Plan p-offline  \"drain replica 127.0.0.1:21010\""), "{}", drained.stdout);
     assert!(
-        drained.stdout.contains("nothing to do: replica 58f6a492 can be removed without moving slots;"),
+        drained.stdout.contains("nothing to do: replica 127.0.0.1:21010 can be removed without moving slots;"),
         "{}",
         drained.stdout
     );

@@ -2,9 +2,9 @@
 
 use super::*;
 
-/// Returns the long flags in `serve -h`, without their dashes.
+/// Returns the long flags in `serve --help`, without their dashes.
 fn listed_options() -> Vec<String> {
-    let help = run(&["serve", "-h"]).stdout;
+    let help = run(&["serve", "--help"]).stdout;
     let flags = help.lines().filter_map(|line| line.strip_prefix("      --")?.split([' ', '[']).next());
     flags.map(str::to_owned).collect()
 }

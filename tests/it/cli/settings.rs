@@ -21,6 +21,22 @@ fn destructive_commands_need_a_terminal_or_yes() {
 }
 
 #[test]
+fn slow_request_says_what_it_waits_for() {
+    // The kernel accepts connections, and nothing replies.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", silent.local_addr().unwrap());
+    for (args, first_line) in [
+        (&["node", "list"][..], "waiting for the controller...\n"),
+        (&["plan", "create"], "checking the nodes and planning...\n"),
+        (&["plan", "create", "--quiet"], ""),
+    ] {
+        let run = run(&[&["--endpoint", &endpoint, "--timeout", "3s"], args].concat());
+        assert!(run.stderr.starts_with(&format!("{first_line}error: ")), "{args:?}: {}", run.stderr);
+        assert_eq!((run.code, run.stdout.as_str()), (6, ""));
+    }
+}
+
+#[test]
 fn unreachable_controller_exits_with_6() {
     for args in [
         &["status"][..],

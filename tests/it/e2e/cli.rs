@@ -241,7 +241,7 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_eq!(drained["node"]["state"], "draining", "{drained}");
     assert!(drained["plan"]["id"].is_string(), "{drained}");
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "active");
-    let stdout = assert_prints(m, &["node", "undrain", LAST], &["is active again", &LAST[..8]]);
+    let stdout = assert_prints(m, &["node", "undrain", LAST], &["Node 127.0.0.1:21002 is active again"]);
     assert!(!stdout.contains(LAST), "{stdout}");
     assert_eq!(cli_json(m, &["node", "show", LAST])["state"], "active");
 
@@ -252,7 +252,8 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_eq!((&set["shard"]["weight"], &set["shard"]["max_slots"]), (&json!(2), &json!(8000)));
     assert!(set["plan"]["id"].is_string(), "{set}");
     assert!(assert_exit(m, &["shard", "drain", LAST], 8).contains("--yes"));
-    let stdout = assert_prints(m, &["shard", "drain", LAST, "-y", "--no-propose"], &["is draining", &LAST[..8]]);
+    let stdout =
+        assert_prints(m, &["shard", "drain", LAST, "-y", "--no-propose"], &["Shard 127.0.0.1:21002 is draining"]);
     assert!(!stdout.contains(LAST), "{stdout}");
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "draining");
     assert_prints(m, &["shard", "undrain", LAST], &["is active again"]);
@@ -263,7 +264,7 @@ async fn node_and_shard_commands_change_desired_state() {
     assert!(!shown.contains(FIRST), "{shown}");
     assert_prints(m, &["slot", "show", "5", "-o", "wide"], &[FIRST]);
     assert_eq!(cli_json(m, &["slot", "show", "5"])["shard"], FIRST);
-    let explained = assert_prints(m, &["slot", "explain", "5"], &[&FIRST[..8], "pinned"]);
+    let explained = assert_prints(m, &["slot", "explain", "5"], &["slot 5: 127.0.0.1:21000", "pinned"]);
     assert!(!explained.contains(FIRST), "{explained}");
     assert_eq!(m.cli_ok(&["slot", "of-key", "foo"]).trim(), "12182");
     let audit = assert_prints(m, &["audit", "list"], &["node.add", &LAST[..8], " | more"]);
@@ -280,7 +281,7 @@ async fn node_and_shard_commands_change_desired_state() {
     m.cli_ok(&["token", "create", "carol", "--role", "viewer"]);
     tail.wait_for_line("carol");
     let (_, stderr) = tail.interrupt();
-    assert_eq!(stderr, "");
+    assert!(has_only_progress(&stderr), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -296,7 +297,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     assert_eq!(cli_json(m, &["plan", "list"]), json!([]), "a dry run stores nothing");
     let first = create_plan(m, &[&add[..], &["--reason", "more"]].concat());
     let (id, digest) = (text(&first, "id"), text(&first, "digest"));
-    assert_prints(m, &["plan", "show", id], &["PROPOSED", digest, "4096", "MINIMAL", "plan approve"]);
+    assert_prints(m, &["plan", "show", id], &["PROPOSED", digest, "4096", "the fewest possible", "plan approve"]);
     assert_prints(m, &["plan", "show", id, "--slot", "16383"], &["16383"]);
     assert_exit(m, &["plan", "show", "p-missing"], 5);
 
@@ -379,7 +380,8 @@ async fn rollouts_are_watched_and_controlled() {
     assert_exit(m, &["rollout", "throttle", "--slots-per-second", "none"], 0);
     assert_prints(m, &["rollout", "pause", "--reason", "look"], &["paused"]);
     assert_prints(m, &["rollout", "resume"], &["running"]);
-    let stdout = assert_prints(m, &["rollout", "show", id, "--full"], &["4096 slots", "started by", &LAST[..8]]);
+    let stdout =
+        assert_prints(m, &["rollout", "show", id, "--full"], &["4096 slots", "started by", "127.0.0.1:21002 -> "]);
     assert!(!stdout.contains(LAST), "{stdout}");
     assert!(assert_exit(m, &["rollout", "abort"], 8).contains("--yes"));
     assert!(assert_exit(m, &["rollout", "rollback"], 8).contains("--yes"));

@@ -120,7 +120,7 @@ async fn load_plans_show_the_costs_of_both_objectives() {
         let path = format!("{CLUSTER}/plans/{id}");
         let markdown = member.request_with(Method::GET, &path, None, &[("accept", "text/markdown")]).await.unwrap();
         for text in [member.cli_ok(&["plan", "show", id]), markdown.expect(200).as_str().unwrap().to_owned()] {
-            assert_eq!(text.contains("MINIMAL"), is_minimal, "{text}");
+            assert_eq!(text.contains("the fewest possible"), is_minimal, "{text}");
             for name in ["ranges", "moves"] {
                 let cost = format!("leaves {} ranges; moves {} slots", costs[name]["ranges"], costs[name]["slots"]);
                 let line = text.lines().find(|line| line.contains(&cost)).expect(&text);

@@ -227,3 +227,8 @@ async fn wait_for_exit(member: &mut Member) -> i32 {
     })
     .await
 }
+
+/// Returns whether `stderr` has nothing but the lines that a command prints when a busy machine makes it wait.
+fn has_only_progress(stderr: &str) -> bool {
+    stderr.lines().all(|line| line == "waiting for the controller...")
+}

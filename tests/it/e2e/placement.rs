@@ -52,10 +52,7 @@ async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
     assert_eq!(plan["summary"]["slots"], 0);
     let plan_id = plan["id"].as_str().unwrap();
     let stdout = m.cli_ok(&["plan", "show", plan_id]);
-    assert!(
-        stdout.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica per shard, spread by zone"),
-        "{stdout}"
-    );
+    assert!(stdout.contains("2 nodes change shard, 1 failover: 1 replica per shard, spread by zone"), "{stdout}");
 
     // The HTTP API and the CLI give the same explanation.
     let shard = id("a1");

@@ -123,7 +123,10 @@ async fn shared_routes_show_only_the_clusters_in_scope() {
     let actions: Vec<_> = records.iter().map(|record| record["action"].as_str().unwrap()).collect();
     assert_eq!(actions, ["cluster.create", "cluster.import", "shard.drain"]);
     let listed = member.cli(&["audit", "list"]);
-    assert!(listed.status.success() && listed.stderr.is_empty(), "{listed:?}");
+    assert!(
+        listed.status.success() && super::has_only_progress(&String::from_utf8_lossy(&listed.stderr)),
+        "{listed:?}"
+    );
 }
 
 #[tokio::test]

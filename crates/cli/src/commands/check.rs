@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Topology, Zone};
 use slotkeeper_core::wire::{DriftItem, DriftView};
+use slotkeeper_render::addresses::Addresses;
 
 use super::cluster::health_problems;
 use crate::api::Api;
@@ -25,7 +26,7 @@ pub fn run(_args: &CheckArgs, settings: &Settings) -> Result<(), CliError> {
     let topology = api.call(api.cluster.topology_linearizable())?;
     let view = api.call(api.cluster.show())?;
     let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
-    let drift = if is_monitored { Some(api.call(api.cluster.drift())?) } else { None };
+    let drift = if is_monitored { Some(api.call_while("checking the nodes", api.cluster.drift())?) } else { None };
     report(&topology, drift.as_ref(), health_problems(&view), settings)
 }
 
@@ -36,6 +37,7 @@ fn report(
     health: &[String],
     settings: &Settings,
 ) -> Result<(), CliError> {
+    let settings = &settings.with_addresses(Addresses::of_topology(topology));
     let mut violations = violations(topology);
     violations.extend_from_slice(health);
     let items = drift.map_or(&[][..], |drift| &drift.drift);
@@ -44,8 +46,8 @@ fn report(
         let mut text = heading(topology, drift, &settings.cluster);
         for moving in &topology.moving {
             let range = moving.range.to_string();
-            let from = moving.from.as_str();
-            let to = moving.to.as_str();
+            let from = settings.addresses.name_shard(moving.from.as_str());
+            let to = settings.addresses.name_shard(moving.to.as_str());
             text.extend(["      slots ", &range, " are migrating from ", from, " to ", to, "\n"]);
         }
         for violation in &violations {
@@ -57,7 +59,7 @@ fn report(
         for warning in warnings {
             let _ = writeln!(report, "warn  {}: {}", warning.name, escape(&warning.message));
         }
-        settings.output.text(&report.render(settings.output))?;
+        settings.output.text(&report.render(settings))?;
     } else {
         let ok = violations.is_empty() && items.is_empty();
         settings
@@ -208,7 +210,7 @@ mod tests {
          200 slots unavailable\n";
         assert_eq!(heading, expected);
 
-        let text = format_drift(&topology, &drift.drift, &settings).render(settings.output);
+        let text = format_drift(&topology, &drift.drift, &settings).render(&settings);
         let hint = "      hint: slotkeeper --cluster prod-07 plan create --repair\n";
         let entry = |kind: &str, message: &str| format!("FAIL  {kind}: {message} is down\n{hint}");
         let mut expected =
@@ -218,7 +220,7 @@ mod tests {
         expected += "      … and 2 more like these (-o wide lists all)\n";
         assert_eq!(text, expected);
         settings.output.format = Format::Wide;
-        let text = format_drift(&topology, &drift.drift, &settings).render(settings.output);
+        let text = format_drift(&topology, &drift.drift, &settings).render(&settings);
         assert_eq!(text.matches("FAIL").count(), 15, "{text}");
     }
 }

@@ -97,12 +97,13 @@ pub fn run(command: MemberCommand, settings: &Settings) -> Result<(), CliError> 
         }
         MemberCommand::Add(args) => add(&args, &api, settings),
         MemberCommand::Promote(args) => {
-            let members = api.call(api.client.promote_member(args.member, args.reason.text()?))?;
+            let members =
+                api.call_while("changing the membership", api.client.promote_member(args.member, args.reason.text()?))?;
             print_result(&format!("Member {} is now a voter.", args.member), &members, settings)
         }
         MemberCommand::Set(args) => {
             let body = MemberPatch { peer_address: args.peer_address, reason: args.reason.text()? };
-            let members = api.call(api.client.change_member(args.member, &body))?;
+            let members = api.call_while("changing the membership", api.client.change_member(args.member, &body))?;
             print_result(
                 &format!("Member {} now has peer address {}.", args.member, body.peer_address),
                 &members,
@@ -111,7 +112,10 @@ pub fn run(command: MemberCommand, settings: &Settings) -> Result<(), CliError> 
         }
         MemberCommand::Remove(args) => remove(&args, &api, settings),
         MemberCommand::Transfer(args) => {
-            let members = api.call(api.client.transfer_leadership(args.member, args.reason.text()?))?;
+            let members = api.call_while(
+                "transferring the leadership",
+                api.client.transfer_leadership(args.member, args.reason.text()?),
+            )?;
             print_result(&format!("Member {} is now the leader.", args.member), &members, settings)
         }
     }
@@ -127,7 +131,10 @@ fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
         }
     }
     confirm(settings, &format!("Permanently remove member {} from the group?", args.member))?;
-    let members = api.call(api.client.remove_member(args.member, args.force, args.reason.text()?))?;
+    let members = api.call_while(
+        "changing the membership",
+        api.client.remove_member(args.member, args.force, args.reason.text()?),
+    )?;
     if args.force && members.iter().any(|member| member.id == args.member) {
         let quorum_warning = quorum_warning(&members, args.member);
         let message =
@@ -184,7 +191,7 @@ fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let file = file
         .map(|path| open_secret(path).map_err(|error| CliError::from(error).context(path.display())))
         .transpose()?;
-    let added = api.call(api.client.add_member(&body))?;
+    let added = api.call_while("changing the membership", api.client.add_member(&body))?;
     if let (Some(file), Some(path)) = (file, &args.join_token_file) {
         write_secret(&file, &added.token).map_err(|error| CliError::from(error).context(path.display()))?;
     }
@@ -263,7 +270,7 @@ fn promote_when_ready(args: &AddArgs, added: &MemberAdded, api: &Api, settings: 
             last_status = status;
         }
         if ready {
-            match api.call(api.client.promote_member(id, args.reason.text()?)) {
+            match api.call_while("changing the membership", api.client.promote_member(id, args.reason.text()?)) {
                 Ok(_) => break,
                 Err(CliError::Exit(Exit::Conflict, message)) => settings.output.note(&message),
                 Err(error) => return Err(error),

@@ -7,10 +7,11 @@ use slotkeeper_core::domain::{Host, NodeState};
 use slotkeeper_core::wire::{
     DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeStatusView, NodeView, PlanSummary, ServerView,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 
-use crate::api::Api;
+use crate::api::{Api, PLANNING};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
@@ -135,11 +136,11 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             confirm(settings, &question)?;
             let propose = if args.no_propose { Some(false) } else { None };
             let body = DrainRequest { lost: args.lost, propose, reason: args.reason.text()? };
-            print_response(&api.call(cluster.drain_node(&node.id, &body))?, outcome, settings)
+            print_response(&api, &api.call_while(PLANNING, cluster.drain_node(&node.id, &body))?, outcome, settings)
         }
         NodeCommand::Undrain(args) => {
             let node = api.node(&args.node)?;
-            print_response(&api.call(cluster.undrain_node(&node))?, "is active again", settings)
+            print_response(&api, &api.call(cluster.undrain_node(&node))?, "is active again", settings)
         }
         NodeCommand::List => list(&api.call(cluster.nodes())?, settings),
         NodeCommand::Show(args) => {
@@ -154,16 +155,18 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;
             let because = args.reason.text()?.map(|reason| cluster.with_reason(reason));
             let handle = because.as_ref().unwrap_or(cluster);
-            let removed = api.call(handle.remove_node(&node.id, node.revision))?;
+            let settings = &api.name_servers(settings);
+            let removed = api.call_while(PLANNING, handle.remove_node(&node.id, node.revision))?;
             if settings.output.is_human_readable() {
                 let text = match &removed.plan {
                     None => format!("Node {} removed; epoch {}.\n", removed.node, removed.epoch),
                     Some(plan) => describe_removal(&node, plan, settings),
                 };
-                settings.output.prose(&(text + &notes(&removed.notes)))
+                settings.prose(&(text + &notes(&removed.notes)))?;
             } else {
-                settings.output.json(&removed)
+                settings.output.json(&removed)?;
             }
+            proposal::require_approvable_summary(removed.plan.as_ref())
         }
     }
 }
@@ -179,8 +182,8 @@ fn describe_removal(node: &NodeView, plan: &PlanSummary, settings: &Settings) ->
 fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let mut body = add_request(args)?;
     body.replica_of = args.replica_of.as_deref().map(|text| api.shard(text).map(Into::into)).transpose()?;
-    let response = api.call(api.cluster.add_node(&body))?;
-    print_response(&response, if response.node.unjoined { "joins when its plan runs" } else { "added" }, settings)
+    let response = api.call_while(PLANNING, api.cluster.add_node(&body))?;
+    print_response(api, &response, if response.node.unjoined { "joins when its plan runs" } else { "added" }, settings)
 }
 
 fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
@@ -216,21 +219,32 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
         return Err(CliError::invalid("nothing to change: pass --host, --port or --zone"));
     }
     let node = api.call(api.cluster.node(&api.node(&args.node)?))?;
-    print_response(&api.call(api.cluster.set_node(&node.id, node.revision, &body))?, "updated", settings)
+    print_response(api, &api.call(api.cluster.set_node(&node.id, node.revision, &body))?, "updated", settings)
 }
 
-fn print_response(response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
-    if !settings.output.is_human_readable() {
-        return settings.output.json(response);
+fn print_response(api: &Api, response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+    if settings.output.is_human_readable() {
+        let settings = &api.name_servers(settings);
+        let node = settings.addresses.name_node(response.node.id.as_str());
+        let shard = settings.addresses.name_shard(response.shard.as_str());
+        let shard = if shard == node { String::new() } else { format!(" of shard {shard}") };
+        let head = format!(
+            "Node {node}{shard} {outcome}; epoch {}.
+",
+            response.epoch
+        );
+        let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
+        settings.prose(&(head + &notes(&response.notes) + &plan))?;
+    } else {
+        settings.output.json(response)?;
     }
-    let head = format!("Node {} of shard {} {outcome}; epoch {}.\n", response.node.id, response.shard, response.epoch);
-    let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
-    settings.output.prose(&(head + &notes(&response.notes) + &plan))
+    proposal::require_approvable_summary(response.plan.as_ref())
 }
 
-/// Formats a node for a prompt. Includes the address because the operator may not recognize the id.
+/// Formats a node for a prompt. Includes the address, and the id if it is a name.
 fn prompt_label(node: &NodeView) -> String {
-    format!("{} ({})", node.id, node.address())
+    let label = format!("{} ({})", node.id, node.address());
+    Addresses::of_nodes(std::slice::from_ref(node)).replace_ids(&label)
 }
 
 const fn state_name(node: &NodeView) -> &'static str {

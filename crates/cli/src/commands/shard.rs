@@ -3,9 +3,10 @@
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
 use slotkeeper_core::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
-use crate::api::Api;
+use crate::api::{Api, PLANNING};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
@@ -31,14 +32,14 @@ pub enum ShardCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct ShardArgs {
-    /// Shard id or unique id prefix
+    /// Shard id, unique id prefix or the HOST:PORT of one of its nodes
     #[arg(value_name = "SHARD")]
     pub shard: String,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct SetArgs {
-    /// Shard id or unique id prefix
+    /// Shard id, unique id prefix or the HOST:PORT of one of its nodes
     #[arg(value_name = "SHARD")]
     pub shard: String,
     /// New weight, 0..=10000
@@ -62,7 +63,7 @@ pub struct SetArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct DrainArgs {
-    /// Shard id or unique id prefix
+    /// Shard id, unique id prefix or the HOST:PORT of one of its nodes
     #[arg(value_name = "SHARD")]
     pub shard: String,
     /// Leave the change pending for the next plan
@@ -79,7 +80,7 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
         ShardCommand::List => {
             let shards = api.call(cluster.shards())?;
             if settings.output.is_human_readable() {
-                settings.output.text(&list(&shards, settings.output.format == Format::Wide))
+                settings.output.text(&list(&shards, &api.addresses(cluster), settings.output.format == Format::Wide))
             } else {
                 settings.output.json_list(&shards)
             }
@@ -87,7 +88,7 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
         ShardCommand::Show(args) => {
             let shard = api.call(cluster.shard(&api.shard(&args.shard)?))?;
             if settings.output.is_human_readable() {
-                settings.output.text(&list(&[shard], true))
+                settings.output.text(&list(&[shard], &api.addresses(cluster), true))
             } else {
                 settings.output.json(&shard)
             }
@@ -95,19 +96,29 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
         ShardCommand::Set(args) => {
             let body = patch(&args)?;
             let shard = api.call(cluster.shard(&api.shard(&args.shard)?))?;
-            print_response(&api.call(cluster.set_shard(&shard.id, shard.revision, &body))?, "updated", settings)
+            print_response(
+                &api,
+                &api.call_while(PLANNING, cluster.set_shard(&shard.id, shard.revision, &body))?,
+                "updated",
+                settings,
+            )
         }
         ShardCommand::Drain(args) => {
             require_interactive(settings)?;
             let shard = api.shard(&args.shard)?;
-            confirm(settings, &format!("Drain shard {shard} of cluster {}?", settings.cluster))?;
+            confirm(&api.name_servers(settings), &format!("Drain shard {shard} of cluster {}?", settings.cluster))?;
             let propose = if args.no_propose { Some(false) } else { None };
             let body = ShardDrainRequest { propose, reason: args.reason.text()? };
-            print_response(&api.call(cluster.drain_shard(&shard, &body))?, "is draining", settings)
+            print_response(
+                &api,
+                &api.call_while(PLANNING, cluster.drain_shard(&shard, &body))?,
+                "is draining",
+                settings,
+            )
         }
         ShardCommand::Undrain(args) => {
             let shard = api.shard(&args.shard)?;
-            print_response(&api.call(cluster.undrain_shard(&shard))?, "is active again", settings)
+            print_response(&api, &api.call(cluster.undrain_shard(&shard))?, "is active again", settings)
         }
     }
 }
@@ -144,17 +155,23 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
     Ok(body)
 }
 
-fn print_response(response: &ShardResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
-    if !settings.output.is_human_readable() {
-        return settings.output.json(response);
+fn print_response(api: &Api, response: &ShardResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+    if settings.output.is_human_readable() {
+        let settings = &api.name_servers(settings);
+        let head = format!(
+            "Shard {} {outcome}; epoch {}.
+",
+            response.shard.id, response.epoch
+        );
+        let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
+        settings.prose(&(head + &plan))?;
+    } else {
+        settings.output.json(response)?;
     }
-    let head = format!("Shard {} {outcome}; epoch {}.\n", response.shard.id, response.epoch);
-    settings
-        .output
-        .prose(&(head + &proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings)))
+    proposal::require_approvable_summary(response.plan.as_ref())
 }
 
-fn list(shards: &[ShardView], wide: bool) -> String {
+fn list(shards: &[ShardView], addresses: &Addresses, wide: bool) -> String {
     let ids = shards.iter().flat_map(|shard| [shard.id.as_str(), shard.primary.as_str()]);
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
     let has_status = shards.iter().any(|shard| shard.status.is_some());
@@ -168,7 +185,7 @@ fn list(shards: &[ShardView], wide: bool) -> String {
             names.show(shard.id.as_str()).to_owned(),
             shard.weight.get().to_string(),
             state.to_owned(),
-            names.show(shard.primary.as_str()).to_owned(),
+            names.show(addresses.name_node(shard.primary.as_str())).to_owned(),
             shard.replicas.len().to_string(),
             shard.slots.to_string(),
         ];

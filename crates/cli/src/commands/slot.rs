@@ -50,14 +50,16 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
                 return output.json(&slot);
             }
             let owner = match (&slot.shard, &slot.primary) {
-                (Some(shard), Some(node)) => format!("{shard}, primary {} at {}:{}", node.id, node.host, node.port),
+                (Some(shard), Some(node)) => {
+                    format!("shard {shard}, primary {} at {}:{}", node.id, node.host, node.port)
+                }
                 (Some(shard), None) => shard.to_string(),
                 (None, _) => "unassigned".to_owned(),
             };
             let moving = slot.moving.as_ref().map(|moving| format!(", moving {} -> {}", moving.from, moving.to));
             let moving = escape(&moving.unwrap_or_default());
             let text = format!("slot {}: {owner}{moving} (epoch {})", slot.slot, slot.epoch);
-            output.prose(&text)
+            api.name_servers(settings).prose(&text)
         }
         SlotCommand::Explain(args) => {
             let api = Api::open(settings)?;
@@ -68,7 +70,7 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
             let owner = explained.owner.as_ref().map_or("unassigned", |owner| owner.as_str());
             let mut explanation = vec![format!("slot {}: {owner}", explained.slot)];
             explanation.extend(explained.explanation);
-            output.text(&format_explanation(&explanation, output))
+            output.text(&format_explanation(&explanation, output, api.addresses(&api.cluster).into()))
         }
         SlotCommand::OfKey(args) => hash_keys(args, output),
     }

@@ -17,6 +17,8 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::{escape, report_error};
 
+const VERIFYING: &str = "verifying the snapshot";
+
 /// The exit code and message of a failed snapshot operation.
 pub type SnapshotError = (u8, String);
 
@@ -46,7 +48,8 @@ pub fn save(
     let temp_path = temp_path(&args.file);
     let saved = Settings::resolve(global).map_err(report_error).and_then(|settings| {
         download(&settings, args, &temp_path).map_err(report_error)?;
-        let summary = inspect(&temp_path).map_err(|error| report_invalid(&args.file, error))?;
+        let summary = settings.output.while_waiting(VERIFYING, || inspect(&temp_path));
+        let summary = summary.map_err(|error| report_invalid(&args.file, error))?;
         let persisted = persist(&temp_path, &args.file).map_err(|error| error.context(args.file.display()));
         persisted.and_then(|()| show(&settings, &args.file, &summary)).map_err(report_error)
     });
@@ -64,7 +67,8 @@ pub fn verify(
     inspect: impl Fn(&Path) -> Result<SnapshotSummary, SnapshotError>,
 ) -> ExitCode {
     let result = Settings::resolve_offline(global).map_err(report_error).and_then(|settings| {
-        let summary = inspect(&args.file).map_err(|error| report_invalid(&args.file, error))?;
+        let summary = settings.output.while_waiting(VERIFYING, || inspect(&args.file));
+        let summary = summary.map_err(|error| report_invalid(&args.file, error))?;
         show(&settings, &args.file, &summary).map_err(report_error)
     });
     result.err().unwrap_or(ExitCode::SUCCESS)
@@ -78,7 +82,8 @@ pub fn create_group<V: Serialize>(
     create: impl FnOnce() -> Result<(Vec<String>, V), SnapshotError>,
 ) -> ExitCode {
     let outcome = Settings::resolve_offline(global).map_err(report_error).and_then(|settings| {
-        let (lines, value) = create().map_err(|(code, message)| {
+        let created = settings.output.while_waiting("creating the group", create);
+        let (lines, value) = created.map_err(|(code, message)| {
             crate::term::output::warn_line(&format!("error: {message}"));
             ExitCode::from(code)
         })?;
@@ -107,7 +112,7 @@ fn download(settings: &Settings, args: &SaveArgs, temp_path: &Path) -> Result<()
         return Err(CliError::conflict("file already exists").context(args.file.display()));
     }
     let api = Api::open(settings)?;
-    let mut download = api.call(api.client.download_snapshot())?;
+    let mut download = api.call_while("taking the snapshot", api.client.download_snapshot())?;
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(0o600).open(temp_path);
     let mut file = file.map_err(|error| CliError::from(error).context(temp_path.display()))?;

@@ -39,6 +39,6 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     if !status.ready {
         text += "warning: no contact with a leader; the following local state may be stale\n";
     }
-    text += &cluster::list(&clusters, &status, settings);
+    text += &cluster::list(&clusters, &status, &cluster::name_servers(&api, &clusters, settings));
     settings.output.text(&text)
 }

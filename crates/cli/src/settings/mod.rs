@@ -3,12 +3,14 @@
 mod tls;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use secrecy::SecretString;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::ClusterName;
+use slotkeeper_render::addresses::Addresses;
 
 use self::tls::Tls;
 use crate::error::CliError;
@@ -23,7 +25,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Controller URL; repeat to fail over between controllers
+    /// Controller URL; repeat for failover
     #[arg(
         long,
         global = true,
@@ -33,7 +35,7 @@ pub struct GlobalArgs {
         value_delimiter = ','
     )]
     pub endpoint: Vec<String>,
-    /// Cluster to operate on [default: default]
+    /// Cluster name [default: default]
     #[arg(long, global = true, env = "SLOTKEEPER_CLUSTER", hide_env_values = true, value_name = "NAME")]
     pub cluster: Option<String>,
     /// File with the bearer token
@@ -114,6 +116,8 @@ pub struct Settings {
     /// longer timeout than `timeout`.
     pub timeout_given: bool,
     pub output: Output,
+    /// The servers that messages name by address. See [`Self::with_addresses`].
+    pub addresses: Arc<Addresses>,
     pub yes: bool,
     pub verbose: bool,
     /// The configuration file that was loaded.
@@ -146,6 +150,26 @@ impl Settings {
     #[must_use]
     pub fn for_cluster(&self, name: &ClusterName) -> Self {
         Self { cluster: name.to_string(), ..self.clone() }
+    }
+
+    /// Returns settings whose messages name these servers by address. `-o wide` and JSON keep the IDs.
+    #[must_use]
+    pub fn with_addresses(&self, addresses: Addresses) -> Self {
+        if self.output.format != Format::Table {
+            return self.clone();
+        }
+        Self { addresses: Arc::new(Addresses::clone(&self.addresses).merge(addresses)), ..self.clone() }
+    }
+
+    /// Replaces the Redis IDs in `text` with known addresses and abbreviates the others, except with `-o wide`.
+    #[must_use]
+    pub fn describe(&self, text: &str) -> String {
+        self.output.names([text], Arc::clone(&self.addresses)).shorten(text)
+    }
+
+    /// Writes text to stdout after applying [`Self::describe`].
+    pub fn prose(&self, text: &str) -> Result<(), CliError> {
+        self.output.text(&self.describe(text))
     }
 
     pub fn resolve(args: &GlobalArgs) -> Result<Self, CliError> {
@@ -217,6 +241,7 @@ impl Settings {
             timeout,
             timeout_given,
             output,
+            addresses: Arc::default(),
             yes: args.yes,
             verbose: args.verbose,
             file: path,

@@ -1,14 +1,13 @@
 //! Formats hints from the controller so that the commands in them can be pasted into a shell.
 
 use std::fmt;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use clap::Subcommand as _;
 use slotkeeper_core::wire::CauseView;
-use slotkeeper_render::short_ids::ShortIds;
 
 use crate::settings::Settings;
-use crate::term::output::{Format, Output, escape};
+use crate::term::output::escape;
 
 static PROGRAM: LazyLock<clap::Command> =
     LazyLock::new(|| crate::Command::augment_subcommands(clap::Command::new("slotkeeper")));
@@ -58,17 +57,17 @@ impl Report {
         self.0.extend(other.0);
     }
 
-    /// Returns the report as one string. Abbreviates long IDs outside hints, except with `-o wide`.
+    /// Returns the report as one string. Shows the IDs outside hints as [`Settings::describe`] does.
     #[must_use]
-    pub fn render(&self, output: Output) -> String {
-        self.render_with(output, str::to_owned)
+    pub fn render(&self, settings: &Settings) -> String {
+        self.render_with(settings, str::to_owned)
     }
 
     /// Like [`Self::render`], and applies `layout` to the text between hints.
     #[must_use]
-    pub fn render_with(&self, output: Output, layout: impl Fn(&str) -> String) -> String {
+    pub fn render_with(&self, settings: &Settings, layout: impl Fn(&str) -> String) -> String {
         let texts = self.0.iter().map(|(Part::Text(text) | Part::Hint(text))| text.as_str());
-        let ids = if output.format == Format::Wide { ShortIds::full() } else { ShortIds::within(texts) };
+        let ids = settings.output.names(texts, Arc::clone(&settings.addresses));
         let parts = self.0.iter().map(|part| match part {
             Part::Text(text) => layout(&ids.shorten(text)),
             Part::Hint(hint) => hint.clone(),
@@ -99,7 +98,7 @@ fn qualify_commands(hint: &str, global_flags: &str) -> String {
         };
         if word.ends_with("`slotkeeper") {
             format!("{word}{global_flags}")
-        } else if is_command && !words[..index].last().is_some_and(|last| last.ends_with("`slotkeeper")) {
+        } else if is_command && words[..index].last().is_none_or(|last| !last.ends_with("`slotkeeper")) {
             format!("{before}slotkeeper{global_flags} {rest}")
         } else {
             (*word).to_owned()
@@ -117,7 +116,7 @@ mod tests {
     fn ids_are_abbreviated_except_in_hints() {
         let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
         let report = Report::entry(&format!("hint: {id}"), Some(&id), &settings);
-        assert_eq!(report.render(settings.output), format!("hint: abababab\n      hint: {id}\n"));
+        assert_eq!(report.render(&settings), format!("hint: abababab\n      hint: {id}\n"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub fn confirm(settings: &Settings, question: &str) -> Result<(), CliError> {
     }
     require_interactive(settings)?;
     let mut stderr = io::stderr().lock();
-    let _ = write!(stderr, "{} [y/N] ", escape(&settings.output.shorten_ids(question)));
+    let _ = write!(stderr, "{} [y/N] ", escape(&settings.describe(question)));
     let _ = stderr.flush();
     let mut response = String::new();
     io::stdin().lock().read_line(&mut response)?;

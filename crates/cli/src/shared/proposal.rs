@@ -7,6 +7,7 @@ use slotkeeper_core::wire::PlanSummary;
 use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_render::format::describe_keys;
 
+use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::{Format, WIDTH, escape, plural, wrap};
 
@@ -22,7 +23,7 @@ pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, setting
             plan.supersedes.as_ref().map_or_else(String::new, |old| {
                 format!("It supersedes {old} and includes its changes. Approvals do not carry over.\n")
             }),
-            failing(&plan.checks, settings.output.format),
+            failing(&plan.checks, settings),
             review_url(plan, settings),
             settings.global_flags(),
             plan.id
@@ -30,6 +31,22 @@ pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, setting
         (None, Some(message)) => format!("No plan is needed: {}.\n", escape(message)),
         (None, None) => String::new(),
     }
+}
+
+/// Fails with exit code 3 if any of a plan's checks has failed.
+pub fn require_approvable(checks: &[CheckView]) -> Result<(), CliError> {
+    let mut failed: Vec<&str> =
+        checks.iter().filter(|check| check.level == CheckLevel::Fail).map(|check| check.name.as_str()).collect();
+    failed.dedup();
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::conflict(format!("the plan cannot be approved; failed checks: {}", failed.join(", "))))
+}
+
+/// Like [`require_approvable`], for the plan that a command may have proposed.
+pub fn require_approvable_summary(plan: Option<&PlanSummary>) -> Result<(), CliError> {
+    plan.map_or(Ok(()), |plan| require_approvable(&plan.checks))
 }
 
 /// Returns the absolute URL of the plan's review page.
@@ -44,16 +61,16 @@ fn moves(plan: &PlanSummary) -> String {
     format!("{} {}{keys}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
 }
 
-fn failing(checks: &[CheckView], format: Format) -> String {
+fn failing(checks: &[CheckView], settings: &Settings) -> String {
     let failing: Vec<&CheckView> = checks.iter().filter(|check| check.level == CheckLevel::Fail).collect();
     let mut text = match failing.len() {
         0 => return String::new(),
         1 => "1 check FAILS; the plan cannot be approved:\n".to_owned(),
         more => format!("{more} checks FAIL; the plan cannot be approved:\n"),
     };
-    let max_width = if format == Format::Wide { usize::MAX } else { WIDTH - 4 };
+    let max_width = if settings.output.format == Format::Wide { usize::MAX } else { WIDTH - 4 };
     for check in failing {
-        let message = escape(&format!("{}: {}", check.name, check.message));
+        let message = escape(&format!("{}: {}", check.name, settings.describe(&check.message)));
         let _ = writeln!(text, "  {}", wrap(&message, max_width).join("\n    "));
     }
     text
@@ -65,6 +82,7 @@ mod tests {
 
     #[test]
     fn summary_lists_only_failing_checks() {
+        let mut settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
         let check = |name: &str, level, text: &str| CheckView {
             name: name.parse().unwrap(),
             level,
@@ -72,19 +90,20 @@ mod tests {
             needs_ack: false,
         };
         let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
-        assert_eq!(failing(&passing, Format::Table), "");
+        assert_eq!(failing(&passing, &settings), "");
         let [ok, warning] = passing;
         let one = [ok, check("memory", CheckLevel::Fail, "h:1 is\u{1b} full"), warning];
         let expected = "1 check FAILS; the plan cannot be approved:\n  memory: h:1 is\\u{1b} full\n";
-        assert_eq!(failing(&one, Format::Table), expected);
+        assert_eq!(failing(&one, &settings), expected);
 
         let two = [check("driver", CheckLevel::Fail, &"word ".repeat(40)), check("nodes", CheckLevel::Fail, "c")];
-        let message = failing(&two, Format::Table);
+        let message = failing(&two, &settings);
         assert!(message.starts_with("2 checks FAIL; the plan cannot be approved:\n  driver: word "), "{message}");
         assert!(
             message.ends_with("\n  nodes: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
             "{message}"
         );
-        assert_eq!(failing(&two, Format::Wide).lines().count(), 3);
+        settings.output.format = Format::Wide;
+        assert_eq!(failing(&two, &settings).lines().count(), 3);
     }
 }

@@ -4,3 +4,4 @@ pub mod prefix;
 pub mod output;
 pub mod table;
 pub mod input;
+mod waiting;

@@ -3,8 +3,10 @@
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use serde::Serialize;
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 pub use slotkeeper_render::text::{Style, WIDTH, escape, escape_lines, plural, wrap};
 
@@ -72,18 +74,9 @@ impl Output {
         Ok(stdout.flush()?)
     }
 
-    /// Writes text to stdout after applying [`Self::shorten_ids`].
-    pub fn prose(self, text: &str) -> Result<(), CliError> {
-        self.text(&self.shorten_ids(text))
-    }
-
-    /// Abbreviates the long node and shard IDs in `text`, except with `-o wide`.
-    #[must_use]
-    pub fn shorten_ids(self, text: &str) -> String {
-        if self.format == Format::Wide {
-            return text.to_owned();
-        }
-        ShortIds::within([text]).shorten(text)
+    /// Returns how to show the Redis IDs in `texts`: by address or abbreviated, and in full with `-o wide`.
+    pub fn names<'a>(self, texts: impl IntoIterator<Item = &'a str>, addresses: Arc<Addresses>) -> ShortIds {
+        if self.format == Format::Wide { ShortIds::full() } else { ShortIds::within(texts).with_addresses(addresses) }
     }
 
     pub fn json(self, value: &impl Serialize) -> Result<(), CliError> {
@@ -132,11 +125,12 @@ pub fn warn_line(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", escape_lines(text));
 }
 
-/// Formats the sentences that explain a planning decision for the terminal. Wraps long lines, abbreviates IDs and
+/// Formats the sentences that explain a planning decision for the terminal. Wraps long lines, names servers and
 /// indents every sentence after the first.
-pub fn format_explanation(explanation: &[String], output: Output) -> String {
+pub fn format_explanation(explanation: &[String], output: Output, addresses: Arc<Addresses>) -> String {
     let mut text = String::new();
-    let joined = output.shorten_ids(&explanation.join("\n"));
+    let joined = explanation.join("\n");
+    let joined = output.names([joined.as_str()], addresses).shorten(&joined);
     for (number, sentence) in joined.lines().enumerate() {
         let indent = if number == 0 { "" } else { "  " };
         let max_width = if output.format == Format::Wide { usize::MAX } else { WIDTH - 4 };

@@ -1,25 +1,23 @@
 //! The names and colours of shards, shared by all pictures and tables of a page.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use slotkeeper_core::domain::{NodeId, ShardId, ShardState, Topology};
 use slotkeeper_core::wire::PlanView;
 use slotkeeper_core::wire::plan::{ActionKindView, ActionView};
 
 use super::text::{Markup, Number, Words, escape};
+use crate::addresses::Addresses;
+use crate::short_ids::ShortIds;
 
 /// CSS classes of the shard colours. If a page has more shards than colours, it colours them by role instead, such as
 /// source or target.
 const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
-/// The length of a Redis node ID.
-const REDIS_ID_BYTES: usize = 40;
 
 #[derive(Default)]
 pub struct Shards<'a> {
-    /// The address of each shard's primary, by shard ID.
-    primaries: BTreeMap<&'a str, String>,
-    /// The address of each node, by node ID.
-    nodes: BTreeMap<&'a str, String>,
+    addresses: Arc<Addresses>,
     classes: BTreeMap<&'a str, &'static str>,
     /// The `(CSS class, legend label)` of each shard role, such as source or target. Empty if every shard has its own
     /// colour.
@@ -34,7 +32,8 @@ impl<'a> Shards<'a> {
     pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
         let roles =
             &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
-        let mut shards = Self { roles, selected, ..Self::default() };
+        let addresses = Arc::new(Addresses::of_plan(plan));
+        let mut shards = Self { addresses, roles, selected, ..Self::default() };
         let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
         let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
         for shard in &plan.shards {
@@ -44,8 +43,7 @@ impl<'a> Shards<'a> {
                 (false, true) => "target",
                 (false, false) => "unchanged",
             };
-            let nodes = shard.nodes.iter().zip(&shard.addresses);
-            shards.insert(&shard.id, class, nodes.map(|(id, address)| (id.as_str(), address.to_string())).collect());
+            shards.classes.insert(shard.id.as_str(), class);
         }
         shards.with_palette()
     }
@@ -53,25 +51,19 @@ impl<'a> Shards<'a> {
     #[must_use]
     pub fn of_topology(topology: &'a Topology, selected: Option<&'a str>) -> Self {
         let roles = &[("active", "Active"), ("source", "Draining")];
-        let mut shards = Self { roles, selected, ..Self::default() };
+        let addresses = Arc::new(Addresses::of_topology(topology));
+        let mut shards = Self { addresses, roles, selected, ..Self::default() };
         for shard in &topology.shards {
             let class = if shard.state == ShardState::Draining { "source" } else { "active" };
-            let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
-            shards.insert(&shard.id, class, nodes.map(|node| (node.id.as_str(), node.to_string())).collect());
+            shards.classes.insert(shard.id.as_str(), class);
         }
         shards.with_palette()
-    }
-
-    fn insert(&mut self, id: &'a ShardId, class: &'static str, nodes: Vec<(&'a str, String)>) {
-        self.classes.insert(id.as_str(), class);
-        self.primaries.extend(nodes.first().map(|(_, address)| (id.as_str(), address.clone())));
-        self.nodes.extend(nodes);
     }
 
     fn with_palette(mut self) -> Self {
         if self.classes.len() <= PALETTE.len() {
             let mut ids: Vec<_> = self.classes.keys().copied().collect();
-            ids.sort_by_key(|id| (!self.primaries.contains_key(id), self.primaries.get(id)));
+            ids.sort_by_key(|id| (self.addresses.shard(id).is_none(), self.addresses.shard(id)));
             self.classes = ids.into_iter().zip(PALETTE).collect();
             self.roles = &[];
         }
@@ -80,12 +72,12 @@ impl<'a> Shards<'a> {
 
     /// Returns the primary's `host:port`, or the shard ID if the address is unknown.
     pub(super) fn name<'b>(&'b self, id: &'b ShardId) -> &'b str {
-        address(&self.primaries, id.as_str())
+        or_id(self.addresses.shard(id.as_str()), id.as_str())
     }
 
     /// Returns the node's `host:port`, or its ID if the address is unknown.
     pub(super) fn node_name<'b>(&'b self, id: &'b NodeId) -> &'b str {
-        address(&self.nodes, id.as_str())
+        or_id(self.addresses.node(id.as_str()), id.as_str())
     }
 
     pub(super) fn contains(&self, id: &ShardId) -> bool {
@@ -134,9 +126,9 @@ impl<'a> Shards<'a> {
         legend.retain(|(role, _)| self.classes.values().any(|class| class == role));
         for (&id, &class) in &self.classes {
             if self.selected == Some(id) {
-                legend.push(("selected", address(&self.primaries, id)));
+                legend.push(("selected", or_id(self.addresses.shard(id), id)));
             } else if self.roles.is_empty() {
-                legend.push((class, address(&self.primaries, id)));
+                legend.push((class, or_id(self.addresses.shard(id), id)));
             }
         }
         legend.sort_by_key(|(_, label)| *label);
@@ -159,27 +151,9 @@ impl<'a> Shards<'a> {
         ))
     }
 
-    /// Replaces each Redis ID in a message with the node's address. If the message already contains that address, the
-    /// ID is abbreviated instead.
+    /// Formats a message as a sentence that names servers by their address.
     pub(super) fn describe(&self, message: &str) -> String {
-        let is_separator = |c: char| !c.is_ascii_alphanumeric();
-        let mut text = String::new();
-        for part in message.split_inclusive(is_separator) {
-            let word = part.trim_end_matches(is_separator);
-            // A shard's ID is usually the node ID of its first primary. After a failover, the ID could mean the shard
-            // (at the new primary's address) or the old primary. Leave such an ambiguous ID unchanged.
-            let name = match (self.primaries.get(word), self.nodes.get(word)) {
-                (Some(primary), Some(node)) if primary != node => None,
-                (primary, node) => primary.or(node),
-            };
-            text += match name.filter(|_| word.len() == REDIS_ID_BYTES) {
-                Some(name) if message.contains(name.as_str()) => &word[..8],
-                Some(name) => name.as_str(),
-                None => word,
-            };
-            text += &part[word.len()..];
-        }
-        text.sentence()
+        ShortIds::within([message]).with_addresses(Arc::clone(&self.addresses)).shorten(message).sentence()
     }
 
     pub(super) fn action(&self, action: &ActionView) -> String {
@@ -207,6 +181,6 @@ impl<'a> Shards<'a> {
     }
 }
 
-fn address<'a>(addresses: &'a BTreeMap<&str, String>, id: &'a str) -> &'a str {
-    addresses.get(id).map_or(if id.len() == REDIS_ID_BYTES { &id[..8] } else { id }, String::as_str)
+fn or_id<'a>(address: Option<&'a str>, id: &'a str) -> &'a str {
+    address.unwrap_or_else(|| ShortIds::of([id]).show(id))
 }

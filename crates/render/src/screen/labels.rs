@@ -1,39 +1,38 @@
 //! Labels shards and nodes with their addresses.
 
-use std::collections::BTreeMap;
-
-use slotkeeper_core::domain::{Address, NodeId, ShardId};
+use slotkeeper_core::domain::{NodeId, ShardId};
 use slotkeeper_core::wire::plan::PlanView;
 
 use super::ShortIds;
+use crate::addresses::Addresses;
 
 pub(super) struct Labels<'a> {
     names: &'a ShortIds,
-    /// The address of each shard's primary.
-    shards: BTreeMap<&'a ShardId, &'a Address>,
-    nodes: BTreeMap<&'a NodeId, &'a Address>,
+    addresses: Addresses,
 }
 
 impl<'a> Labels<'a> {
-    pub(super) fn of(plan: &'a PlanView, names: &'a ShortIds) -> Self {
-        let primary = plan.shards.iter().filter_map(|shard| Some((&shard.id, shard.addresses.first()?)));
-        let nodes = plan.shards.iter().flat_map(|shard| shard.nodes.iter().zip(&shard.addresses));
-        Self { names, shards: primary.collect(), nodes: nodes.collect() }
+    pub(super) fn of(plan: &PlanView, names: &'a ShortIds) -> Self {
+        Self { names, addresses: Addresses::of_plan(plan) }
     }
 
-    /// Returns the shard id, with its primary's address if both fit in `max_width`.
+    /// Labels a shard with its primary's address. See [`label`].
     pub(super) fn shard(&self, id: &ShardId, max_width: usize) -> String {
-        self.label(id.as_str(), self.shards.get(id).copied(), max_width)
+        label(self.names.shard(id.as_str()), self.addresses.shard(id.as_str()), max_width)
     }
 
-    /// Returns the node id, with its address if both fit in `max_width`.
     pub(super) fn node(&self, id: &NodeId, max_width: usize) -> String {
-        self.label(id.as_str(), self.nodes.get(id).copied(), max_width)
+        label(self.names.node(id.as_str()), self.addresses.node(id.as_str()), max_width)
     }
+}
 
-    fn label(&self, id: &str, address: Option<&Address>, max_width: usize) -> String {
-        let name = self.names.show(id);
-        let both = address.map(|address| format!("{name} {address}"));
-        both.filter(|both| both.chars().count() <= max_width).unwrap_or_else(|| name.to_owned())
-    }
+/// Returns `name`, followed by the address if that differs and both fit in `max_width`.
+fn label(name: &str, address: Option<&str>, max_width: usize) -> String {
+    let both = address.filter(|address| *address != name).map(|address| format!("{name} {address}"));
+    both.filter(|both| both.chars().count() <= max_width).unwrap_or_else(|| name.to_owned())
+}
+
+/// Truncates a name to `max_width`. Keeps an address whole, because a truncated one could name several servers.
+pub(super) fn fit_name(name: &str, max_width: usize) -> String {
+    if name.contains(':') { name.to_owned() } else { super::fit(name, max_width) }
 }

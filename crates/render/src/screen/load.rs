@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::{LoadMetric, ShardId, ShardState, Tolerance};
 use slotkeeper_core::wire::plan::{CostView, LoadView, PlanView, ShardChangeView};
 
-use super::{ShortIds, WIDTH, fit};
+use super::labels::fit_name;
+use super::{ShortIds, WIDTH};
 use crate::format::{iec, si};
 use crate::text::{escape, plural, wrap};
 
@@ -72,7 +73,7 @@ pub(super) fn farthest(plan: &PlanView, names: &ShortIds) -> String {
         let shard = plan.shards.iter().find(|shard| deviation(shard, slots(shard)) == Some(excess))?;
         let direction = if excess < 0 { "few" } else { "many" };
         let slots = plural(excess.unsigned_abs(), "slot");
-        Some(format!("{}, {slots} too {direction}", names.show(shard.id.as_str())))
+        Some(format!("{}, {slots} too {direction}", names.shard(shard.id.as_str())))
     };
     let (Some(before), Some(after)) =
         (describe(worst.before, |shard| shard.before), describe(worst.after, |shard| shard.after))
@@ -110,7 +111,7 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortI
             let deviation = |amount| shares.deviation(&shard.shard, amount);
             let before = amount(shard.before);
             let after = amount(shard.after);
-            let name = names.show(shard.shard.as_str()).to_owned();
+            let name = names.shard(shard.shard.as_str()).to_owned();
             [name, before, deviation(shard.before), after, deviation(shard.after), amount(shard.min), amount(shard.max)]
         })
         .collect();
@@ -121,10 +122,11 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortI
     };
     let mut widths: [usize; 7] = std::array::from_fn(widest);
     let numbers_width: usize = widths[1..].iter().map(|width| width + 2).sum();
-    widths[0] = widths[0].min(WIDTH.saturating_sub(numbers_width + NOTE_WIDTH).clamp(8, 30));
+    let max_width = WIDTH.saturating_sub(numbers_width + NOTE_WIDTH).clamp(8, 30);
     for row in &mut rows {
-        row[0] = fit(&row[0], widths[0]);
+        row[0] = fit_name(&row[0], max_width);
     }
+    widths[0] = rows.iter().map(|row| row[0].chars().count()).fold(head[0].len(), usize::max);
     let line = |cells: [&str; 7]| {
         let mut text = format!("{:width$}", cells[0], width = widths[0]);
         for (cell, width) in cells.into_iter().zip(widths).skip(1) {

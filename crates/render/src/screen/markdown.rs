@@ -16,7 +16,7 @@ impl Screen<'_> {
         let plan = self.plan;
         let names = ShortIds::of_plan(self.plan);
         let mut text = format!("# Plan {}: {}\n\n", plan.id, inline(&sections::title(plan, &names)));
-        text += &code_block(&format!("{}{}\n{}", self.header(&names), self.changes(), self.summary(&names)));
+        text += &code_block(&format!("{}{}\n{}", self.header(&names), self.changes(&names), self.summary(&names)));
         text += &self.shard_table(&names);
         if let Some(load) = &plan.load {
             text += "\n## Load\n\n";

@@ -27,7 +27,7 @@ pub struct Screen<'a> {
     /// Flags to include in suggested commands, such as ` --cluster prod`. May be empty.
     pub global_flags: &'a str,
     pub now: Instant,
-    /// List every shard and range.
+    /// List every shard and range, and show the epochs, waves and lower bounds.
     pub full: bool,
     /// Do not truncate or wrap.
     pub wide: bool,
@@ -44,7 +44,7 @@ impl Screen<'_> {
     pub fn render(&self) -> String {
         let names = if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) };
         let mut text = self.header(&names);
-        text += &self.changes();
+        text += &self.changes(&names);
         text.push('\n');
         text += &self.summary(&names);
         if !self.plan.shards.is_empty() {
@@ -56,7 +56,7 @@ impl Screen<'_> {
             text += &load::loads(load, &self.plan.shards, &names, self.full || self.wide);
         }
         text.push('\n');
-        text += &self.checks();
+        text += &self.checks(&names);
         if !self.plan.actions.is_empty() {
             text.push('\n');
             text += &self.moves(&names);
@@ -64,6 +64,11 @@ impl Screen<'_> {
         text.push('\n');
         text += &self.footer();
         text
+    }
+
+    /// Returns whether to show the planner's own terms, such as epochs, waves and lower bounds.
+    const fn is_detailed(&self) -> bool {
+        self.full || self.wide
     }
 
     fn paint(&self, style: Style, text: &str) -> String {
@@ -97,7 +102,10 @@ impl Screen<'_> {
         } else {
             format!(", now {}: {}", freshness.epoch, self.paint(Style::Bad, "STALE"))
         };
-        let _ = writeln!(text, "based on epoch {}{fresh}", plan.base.epoch);
+        let is_stale = !freshness.fresh && !fresh.is_empty();
+        if is_stale || self.is_detailed() {
+            let _ = writeln!(text, "based on epoch {}{fresh}", plan.base.epoch);
+        }
         if !plan.intent.reason.is_empty() {
             // Reviewers need the full reason, so wrap it instead of truncating.
             let reason = format!("reason: {}", names.shorten(&escape(&plan.intent.reason)));
@@ -126,13 +134,13 @@ impl Screen<'_> {
             let _ = writeln!(text, "  to compare: slotkeeper{} plan diff {old} {}", self.global_flags, plan.id);
         }
         for change in freshness.changes.iter().filter(|_| !freshness.fresh) {
-            let message = format!("changed since: {}", escape(change));
+            let message = format!("changed since: {}", names.shorten(&escape(change)));
             let _ = writeln!(text, "  {}", wrap(&message, WIDTH - 4).join("\n    "));
         }
         text
     }
 
-    fn changes(&self) -> String {
+    fn changes(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let mut text = String::new();
         if plan.authors.len() > 1 {
@@ -140,7 +148,7 @@ impl Screen<'_> {
             let _ = writeln!(text, "{}", wrap(&format!("authors: {}", authors.join(", ")), WIDTH).join("\n"));
         }
         for (label, changes) in [("change", &plan.changes), ("discarded", &plan.discarded)] {
-            let names = if self.wide { ShortIds::full() } else { ShortIds::within(changes.iter().map(String::as_str)) };
+            let names = names.for_texts(changes.iter().map(String::as_str));
             let shown = if self.full || self.wide { changes.len() } else { CHANGES_SHOWN };
             for change in changes.iter().take(shown) {
                 let line = format!("{label}: {}", names.shorten(&escape(change)));
@@ -153,7 +161,7 @@ impl Screen<'_> {
         text
     }
 
-    fn checks(&self) -> String {
+    fn checks(&self, names: &ShortIds) -> String {
         let count = |level| self.plan.checks.iter().filter(|check| check.level == level).count();
         let ok = count(CheckLevel::Ok);
         let warn = count(CheckLevel::Warn);
@@ -175,8 +183,7 @@ impl Screen<'_> {
             .collect();
         let width = shown.iter().map(|check| check.name.as_str().len()).max().unwrap_or(0);
         let messages = self.plan.checks.iter().map(|check| check.message.as_str());
-        let ids = self.plan.shards.iter().map(|shard| shard.id.as_str());
-        let names = if self.full || self.wide { ShortIds::full() } else { ShortIds::within(messages.chain(ids)) };
+        let names = names.for_texts(messages);
         for check in shown {
             let (level, style) = match check.level {
                 CheckLevel::Ok => ("ok  ", Style::Good),

@@ -11,7 +11,7 @@ use slotkeeper_core::wire::plan::{
 };
 use slotkeeper_core::wire::timestamp::Timestamp;
 
-use super::labels::Labels;
+use super::labels::{Labels, fit_name};
 use super::{Screen, WIDTH, fit};
 use crate::format::{
     describe_keys, duration, first_ranges, iec, join_ranges, membership_changes, percent, si, signed, span, used_memory,
@@ -35,25 +35,12 @@ impl Screen<'_> {
             let message = format!("nothing to do: {}", names.shorten(&escape(message)));
             return super::wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
         }
-        let verdict = if self.plan.load.as_ref().is_some_and(|load| load.unreached.is_some()) {
-            // Do not compare the move count with the lower bound, which holds only for plans that meet the load
-            // tolerance.
-            self.paint(Style::Warn, "tolerance not reached")
-        } else if summary.minimal {
-            self.paint(Style::Good, "MINIMAL")
-        } else if self.plan.load.as_ref().is_some_and(|load| summary.slots > load.costs.moves.slots) {
-            "fewer ranges preferred".to_owned()
-        } else {
-            let gap = i64::from(summary.slots) - i64::from(summary.lower_bound);
-            self.paint(Style::Warn, &format!("gap {gap}"))
-        };
         let mut text = format!(
-            "  {} of 16384 slots move ({}), ranges {} -> {} | lower bound {}: {verdict}\n",
+            "  {} of 16384 slots move ({}){}
+",
             summary.slots,
             percent(summary.slots),
-            summary.ranges_before,
-            summary.ranges_after,
-            summary.lower_bound,
+            self.minimality()
         );
         let keys = format!(
             "{} (driver {})",
@@ -65,7 +52,7 @@ impl Screen<'_> {
             let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);
         }
         if let Some(placement) = &self.plan.placement {
-            let _ = writeln!(text, "  {}", placement_summary(placement));
+            let _ = writeln!(text, "  {}", placement_summary(placement, self.is_detailed()));
         }
         let mut facts = Vec::new();
         let sizes = [
@@ -76,14 +63,46 @@ impl Screen<'_> {
         if !sizes.is_empty() {
             facts.push(sizes.join(", "));
         }
-        facts.push(format!("{} (bound {})", plural(u64::from(summary.waves), "wave"), summary.waves_lower_bound));
+        if self.is_detailed() {
+            facts.push(format!("{} (bound {})", plural(u64::from(summary.waves), "wave"), summary.waves_lower_bound));
+        }
         facts.extend(self.eta());
-        let _ = writeln!(text, "  {}", facts.join(" | "));
+        if !facts.is_empty() {
+            let _ = writeln!(text, "  {}", facts.join(" | "));
+        }
         text += &super::load::lines(self.plan, names);
         if self.plan.load.is_none() {
             text += &super::load::farthest(self.plan, names);
         }
         text
+    }
+
+    /// Compares the number of moved slots with the lower bound. The result continues the line that states the number.
+    fn minimality(&self) -> String {
+        let summary = &self.plan.summary;
+        let load = self.plan.load.as_ref();
+        let gap = i64::from(summary.slots) - i64::from(summary.lower_bound);
+        let is_detailed = self.is_detailed();
+        let verdict = if load.is_some_and(|load| load.unreached.is_some()) {
+            // The lower bound holds only for plans that meet the load tolerance.
+            self.paint(Style::Warn, "tolerance not reached")
+        } else if summary.minimal {
+            self.paint(Style::Good, if is_detailed { "MINIMAL" } else { "the fewest possible" })
+        } else if load.is_some_and(|load| summary.slots > load.costs.moves.slots) {
+            "fewer ranges preferred".to_owned()
+        } else if is_detailed {
+            self.paint(Style::Warn, &format!("gap {gap}"))
+        } else {
+            self.paint(Style::Warn, &format!("at most {gap} more than necessary"))
+        };
+        if is_detailed {
+            let ranges = format!("ranges {} -> {}", summary.ranges_before, summary.ranges_after);
+            format!(", {ranges} | lower bound {}: {verdict}", summary.lower_bound)
+        } else if summary.slots > 0 || !summary.minimal {
+            format!(", {verdict}")
+        } else {
+            String::new()
+        }
     }
 
     /// Formats the rollout's estimated duration. If the planner gave no estimate, uses the minimum duration that the
@@ -117,7 +136,7 @@ impl Screen<'_> {
         let shown = self.shown_shards();
         let max_width = if self.wide { usize::MAX } else { SHARD_WIDTH };
         let labels = Labels::of(self.plan, names);
-        let name = |shard: &ShardChangeView| fit(&labels.shard(&shard.id, max_width), max_width);
+        let name = |shard: &ShardChangeView| fit_name(&labels.shard(&shard.id, max_width), max_width);
         let deltas: Vec<String> =
             shown.iter().map(|shard| signed(i64::from(shard.after) - i64::from(shard.before))).collect();
         let notes: Vec<String> = shown.iter().map(|shard| self.shard_note(shard)).collect();
@@ -134,7 +153,7 @@ impl Screen<'_> {
         let mut text = format!("{}\n", header.trim_end());
         for (((shard, delta), note), memory) in shown.iter().zip(deltas).zip(notes).zip(memories) {
             let flag = if self.is_new(shard) { "NEW" } else { "" };
-            let note = if self.wide { note } else { fit(&note, WIDTH.saturating_sub(width + digits + 31)) };
+            let note = if self.wide { note } else { fit(&note, WIDTH.saturating_sub(width + digits + 31).max(12)) };
             let weight = shard.weight.get();
             let before = shard.before;
             let after = shard.after;
@@ -202,10 +221,12 @@ impl Screen<'_> {
         };
         let width = plan.moves[..shown].iter().map(|entry| pair(entry).chars().count()).max().unwrap_or(0);
         let start = 2 + width + 3 + digits + 3;
+        // Long addresses overflow the line, and must leave room for some ranges.
+        let ranges_width = WIDTH.saturating_sub(start).max(20);
         for entry in &plan.moves[..shown] {
             let head = format!("  {:width$}   {:>digits$}   ", pair(entry), entry.slots);
             if self.full {
-                let lines = super::wrap(&join_ranges(&entry.ranges).replace(',', ", "), WIDTH.saturating_sub(start));
+                let lines = super::wrap(&join_ranges(&entry.ranges).replace(',', ", "), ranges_width);
                 let _ = writeln!(text, "{head}{}", lines[0]);
                 for line in &lines[1..] {
                     let _ = writeln!(text, "{:start$}{line}", "");
@@ -213,7 +234,7 @@ impl Screen<'_> {
             } else if self.wide {
                 let _ = writeln!(text, "{head}{}", join_ranges(&entry.ranges));
             } else {
-                let _ = writeln!(text, "{head}{}", first_ranges(&entry.ranges, WIDTH.saturating_sub(start)));
+                let _ = writeln!(text, "{head}{}", first_ranges(&entry.ranges, ranges_width));
             }
         }
         if shown < plan.moves.len() {
@@ -245,17 +266,18 @@ fn memory(shard: &ShardChangeView) -> String {
     format!("   {} -> {after}", iec(memory.before_bytes))
 }
 
-fn placement_summary(placement: &PlacementView) -> String {
+fn placement_summary(placement: &PlacementView, is_detailed: bool) -> String {
+    let bound = |bound: u32| if is_detailed { format!(" (bound {bound})") } else { String::new() };
     let spread = match placement.goal.spread {
         SpreadView::Zone => "zone",
         SpreadView::Host => "host",
     };
     format!(
-        "{} change shard (bound {}), {} (bound {}): {} per shard, spread by {spread}",
+        "{} change shard{}, {}{}: {} per shard, spread by {spread}",
         plural(u64::from(placement.changes), "node"),
-        placement.lower_bound,
+        bound(placement.lower_bound),
         plural(u64::from(placement.failovers), "failover"),
-        placement.failovers_lower_bound,
+        bound(placement.failovers_lower_bound),
         plural(u64::from(placement.goal.replicas), "replica"),
     )
 }
@@ -272,11 +294,8 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
             format!("join {} as a replica of {}", labels.node(node, usize::MAX), labels.shard(shard, max_width))
         }
         ActionKindView::Remove { node } => format!("reset and remove {}", labels.node(node, usize::MAX)),
-        ActionKindView::Promote { shard, from, to } => {
-            let from = labels.node(from, max_width);
-            let to = labels.node(to, max_width);
-            // Pass a width of 0 to show only the shard's ID. Its address would repeat that of the old primary, `from`.
-            format!("promote {to} to primary of {} in place of {from}", labels.shard(shard, 0))
+        ActionKindView::Promote { from, to, .. } => {
+            format!("promote {} in place of {}", labels.node(to, max_width), labels.node(from, max_width))
         }
         ActionKindView::RepairNode { node, repair } => {
             format!("{} node {}", repair.as_str(), labels.node(node, max_width))
@@ -317,7 +336,7 @@ fn can_be_reverted(plan: &PlanView) -> bool {
 pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     let list = |ids: Vec<&str>| {
         let more = if ids.len() > 3 { format!(" and {} more", ids.len() - 3) } else { String::new() };
-        let first: Vec<&str> = ids.iter().take(3).map(|id| names.show(id)).collect();
+        let first: Vec<&str> = ids.iter().take(3).map(|id| names.shard(id)).collect();
         format!("{}{more}", first.join(", "))
     };
     let ids = |entries: &[ShardWeight]| entries.iter().map(|entry| entry.shard.to_string()).collect::<Vec<_>>();

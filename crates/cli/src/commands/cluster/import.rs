@@ -51,10 +51,11 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         let name = api.cluster.name();
         confirm(settings, &format!("Replace the topology of cluster {name} with the imported one?"))?;
     }
-    let response = api.call(api.cluster.import(&body))?;
+    let response = api.call_while("importing the cluster", api.cluster.import(&body))?;
     if !settings.output.is_human_readable() {
         return settings.output.json(&response);
     }
+    let settings = &api.name_servers(settings);
     let cluster = &response.cluster;
     let mut text = format!(
         "Cluster {} imported: {} in {}, {} unassigned; epoch {}.\n",
@@ -74,7 +75,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         );
     }
     text += &table::notes(&response.notes);
-    settings.output.prose(&text)?;
+    settings.prose(&text)?;
     if args.seed.is_none() {
         return Ok(());
     }
@@ -91,7 +92,7 @@ fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
              {create}"
         ));
     }
-    let drift = api.call(api.cluster.drift())?.drift;
+    let drift = api.call_while("checking the nodes", api.cluster.drift())?.drift;
     let unassigned = topology.table.unassigned_count();
     if drift.is_empty() && unassigned == 0 {
         return Ok(());
@@ -100,5 +101,5 @@ fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
     if drift.is_empty() {
         return settings.output.text(&create);
     }
-    settings.output.text(&crate::commands::check::format_drift(&topology, &drift, settings).render(settings.output))
+    settings.output.text(&crate::commands::check::format_drift(&topology, &drift, settings).render(settings))
 }

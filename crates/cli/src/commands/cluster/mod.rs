@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use slotkeeper_cluster_nodes as cluster_nodes;
 use slotkeeper_core::domain::{ClusterName, ProbeKind, Topology, Window, format_millis};
 use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
+use slotkeeper_render::short_ids::has_redis_id;
 
 use self::import::ImportArgs;
 use self::stats::StatsArgs;
@@ -90,12 +91,15 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
             let clusters = api.call(api.client.clusters())?;
             if settings.output.is_human_readable() {
                 let status = api.call(api.client.status())?;
-                settings.output.text(&list(&clusters, &status, settings))
+                settings.output.text(&list(&clusters, &status, &name_servers(&api, &clusters, settings)))
             } else {
                 settings.output.json_list(&clusters)
             }
         }
-        ClusterCommand::Show(args) => show(&api.call(select(args.name).show())?, settings),
+        ClusterCommand::Show(args) => {
+            let cluster = api.call(select(args.name).show())?;
+            show(&cluster, &name_servers(&api, std::slice::from_ref(&cluster), settings))
+        }
         ClusterCommand::Set(args) => {
             let cluster = select(args.name);
             let body = ClusterPatch {
@@ -146,6 +150,17 @@ fn create(args: &CreateArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
     } else {
         settings.output.json(&response)
     }
+}
+
+/// Returns settings that name by address the servers which a stalled rollout mentions by ID.
+pub fn name_servers(api: &Api, clusters: &[ClusterView], settings: &Settings) -> Settings {
+    let mentions_id = |cluster: &&ClusterView| {
+        let cause = cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
+        cause.is_some_and(|cause| has_redis_id(&cause.message))
+    };
+    clusters.iter().filter(mentions_id).fold(settings.clone(), |settings, cluster| {
+        settings.with_addresses(api.addresses(&api.client.cluster(&cluster.name)))
+    })
 }
 
 /// Formats the cluster table, followed by node problems and stalled rollouts.
@@ -201,7 +216,7 @@ fn cause(cluster: &ClusterView, settings: &Settings) -> String {
     };
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{}: {state}: {}\n", cluster.name, settings.output.shorten_ids(&detail));
+    let mut text = format!("{}: {state}: {}\n", cluster.name, settings.describe(&detail));
     text += &hints::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
     text

@@ -26,13 +26,13 @@ pub struct StatsArgs {
 }
 
 pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings) -> Result<(), CliError> {
-    let mut sample = api.call(cluster.statistics())?;
+    let mut sample = api.call_while("reading the slot statistics", cluster.statistics())?;
     let mut load = None;
     if let Some(seconds) = args.over {
         let before = cpu_times(&sample)?;
         settings.output.note(&format!("measuring for {}", plural(seconds, "second")));
         std::thread::sleep(Duration::from_secs(seconds));
-        sample = api.call(cluster.statistics())?;
+        sample = api.call_while("reading the slot statistics", cluster.statistics())?;
         load = Some(deltas(&before, &cpu_times(&sample)?));
     }
     let with_bytes = sample.slots.iter().all(|entry| entry.bytes.is_some());

@@ -132,7 +132,7 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
     }
     let scenario = scenario(args, settings)?;
     let sample = keys::sample(&args.keys)?;
-    let comparison = compare(&scenario, &sample);
+    let comparison = settings.output.while_waiting("comparing the hash families", || compare(&scenario, &sample));
     if only_chart {
         return settings.output.text(&hashing::chart(&comparison));
     }

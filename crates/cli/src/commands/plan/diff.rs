@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use slotkeeper_core::domain::{NodeId, Plan, PlanId};
 use slotkeeper_core::wire::plan::MoveView;
 use slotkeeper_core::wire::{FieldDiff, PlanDiff, PlanView, ShardCount};
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
 use super::args::{DiffArgs, is_file};
@@ -46,6 +47,10 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
     let shards = [first, second].into_iter().flat_map(|plan| &plan.shards);
     let ids = shards.flat_map(|shard| shard.nodes.iter().map(NodeId::as_str).chain([shard.id.as_str()]));
     let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let addresses =
+        if wide { Addresses::default() } else { Addresses::of_plan(first).merge(Addresses::of_plan(second)) };
+    // The fields keep their IDs, because the difference may be that an ID has another address.
+    let servers = names.clone().with_addresses(addresses.into());
     let mut text = String::new();
     for FieldDiff { field, first, second } in &diff.fields {
         let _ = writeln!(text, "{}", names.shorten(field));
@@ -61,7 +66,7 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
             let slots = if slots == 1 { "1 slot".to_owned() } else { format!("{slots} slots") };
             let _ = writeln!(text, "moved only by the {which}: {slots}");
             for entry in moves {
-                text += &line(entry, sign, &names);
+                text += &line(entry, sign, &servers);
             }
         }
     }
@@ -74,7 +79,7 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
     }
     let number = |count: Option<u32>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
     let row = |shard: &ShardCount| {
-        vec![names.show(shard.shard.as_str()).to_owned(), number(shard.first), number(shard.second)]
+        vec![servers.shard(shard.shard.as_str()).to_owned(), number(shard.first), number(shard.second)]
     };
     if !diff.shards.is_empty() {
         let columns = [left("SLOTS AFTER"), right("FIRST"), right("SECOND")];
@@ -84,7 +89,7 @@ fn text(diff: &PlanDiff, [first, second]: [&PlanView; 2], wide: bool) -> String 
 }
 
 fn line(entry: &MoveView, sign: char, names: &ShortIds) -> String {
-    let from = entry.from.as_ref().map_or("(unassigned)", |from| names.show(from.as_str()));
+    let from = entry.from.as_ref().map_or("(unassigned)", |from| names.shard(from.as_str()));
     let ranges: Vec<String> = entry.ranges.iter().map(ToString::to_string).collect();
-    format!("  {sign} {from} -> {}  {}  {}\n", names.show(entry.to.as_str()), entry.slots, ranges.join(","))
+    format!("  {sign} {from} -> {}  {}  {}\n", names.shard(entry.to.as_str()), entry.slots, ranges.join(","))
 }

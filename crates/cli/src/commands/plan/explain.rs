@@ -4,7 +4,6 @@ use slotkeeper_core::domain::{Plan, ShardId, Slot, SlotTable};
 use slotkeeper_planner::{self as planner, SlotHistory};
 
 use crate::error::CliError;
-use crate::term::output::{Output, format_explanation};
 
 /// Explains what the plan does with `slot` or `shard` and why, without contacting a controller. `table` is the slot
 /// table that the plan was computed from.
@@ -34,11 +33,4 @@ pub fn offline(
         lines.extend(planner::explain_shard(plan, id.ok_or_else(unknown)?).ok_or_else(unknown)?);
     }
     Ok(lines)
-}
-
-pub fn show(explanation: &[String], output: Output) -> Result<(), CliError> {
-    if output.is_human_readable() {
-        return output.text(&format_explanation(explanation, output));
-    }
-    output.json(&serde_json::json!({ "explanation": explanation }))
 }

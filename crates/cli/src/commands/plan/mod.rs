@@ -21,6 +21,7 @@ use slotkeeper_render::screen::Screen;
 use self::args::{CreateArgs, ShowArgs};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
+use crate::shared::proposal::require_approvable;
 use crate::term::output::Format;
 
 pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
@@ -43,7 +44,7 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
-    let offline::OfflinePlan { plan, table } = offline::create(file, args)?;
+    let offline::OfflinePlan { plan, table } = offline::create(file, args, settings.output)?;
     let view = PlanView::new(&plan, PlanStatus::proposed(&plan));
     if settings.output.format == Format::Html {
         export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
@@ -55,6 +56,7 @@ fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<
     } else {
         settings.output.json(&view)?;
     }
+    require_approvable(&view.checks)?;
     detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
 }
 

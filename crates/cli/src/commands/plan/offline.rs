@@ -16,6 +16,7 @@ use super::cluster_file::ClusterFile;
 use super::statistics;
 use crate::error::CliError;
 use crate::term::input;
+use crate::term::output::Output;
 
 const TTL_MS: u64 = 24 * 3600 * 1000;
 /// Default `--tolerance` with `--metric`: a shard's load may differ from its fair share by 5%. An exact balance is
@@ -32,7 +33,7 @@ pub struct OfflinePlan {
 
 /// Reads the cluster in `file`, applies the shard additions, drains and weight changes in `args`, and computes a plan
 /// for the changed cluster.
-pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
+pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePlan, CliError> {
     let goal = goal(args)?;
     let limits = limits(args)?;
     let files = [args.offline.as_ref(), args.stats.as_ref(), args.zones.zones.as_ref()];
@@ -53,7 +54,8 @@ pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
         .unwrap_or_default();
     let table = desired.source.table.clone();
     let goals = Goals { goal, objective, placement: args.placement() };
-    let plan = desired.plan(goals, statistics.as_ref(), driver, &limits, reason)?;
+    let plan =
+        output.while_waiting("planning", || desired.plan(goals, statistics.as_ref(), driver, &limits, reason))?;
     Ok(OfflinePlan { plan, table })
 }
 

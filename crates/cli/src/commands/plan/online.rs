@@ -9,19 +9,20 @@ use slotkeeper_core::wire::plan::{GoalView, PlanView};
 use slotkeeper_core::wire::{
     ApprovalRequest, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::screen::fit;
 
 use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
 use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
-use crate::api::{self, Api};
+use crate::api::{self, Api, CONTROLLER_WAIT, PLANNING};
 use crate::commands::rollout;
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::{limits_patch, parse_reason};
 use crate::shared::node_spec::{parse_spec, parse_weight};
 use crate::shared::prompt::{confirm, require_interactive};
-use crate::shared::proposal::review_url;
-use crate::term::output::{Format, escape};
+use crate::shared::proposal::{require_approvable, review_url};
+use crate::term::output::{Format, escape, format_explanation};
 use crate::term::table::{left, render, right};
 
 const REASON_SHOWN: usize = 30;
@@ -44,6 +45,10 @@ impl PlanOutput {
             document = Some(api.call(api.cluster.plan(&plan.id).show()).map_err(|error| error.context(context))?);
         }
         Ok(Self { generation, epoch, plan: document, no_plan_reason })
+    }
+
+    fn require_approvable(&self) -> Result<(), CliError> {
+        self.plan.as_ref().map_or(Ok(()), |plan| require_approvable(&plan.checks))
     }
 }
 
@@ -80,18 +85,19 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    let response = api.call(api.cluster.propose(&body, args.dry_run))?;
+    let response = api.call_while(PLANNING, api.cluster.propose(&body, args.dry_run))?;
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let response = PlanOutput::fetch(&api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
     // Print the plan even if `--curve` asks for the chart, because the new plan needs a review.
-    show_response(&response, args.full, !args.dry_run, settings)?;
+    show_response(&api, &response, args.full, !args.dry_run, settings)?;
     if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
         settings.output.text(&format!("Review: {link}"))?;
     }
     if let Some(plan) = response.plan.as_ref().filter(|_| args.curve && settings.output.is_human_readable()) {
         settings.output.text(&format!("\n{}", curve::draw(plan)))?;
     }
+    response.require_approvable()?;
     detailed_exit(args.detailed_exitcode && not_empty)
 }
 
@@ -127,7 +133,13 @@ fn reweight(
     Ok(weights)
 }
 
-fn show_response(response: &PlanOutput, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_response(
+    api: &Api,
+    response: &PlanOutput,
+    full: bool,
+    stored: bool,
+    settings: &Settings,
+) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -135,7 +147,7 @@ fn show_response(response: &PlanOutput, full: bool, stored: bool, settings: &Set
         return show(plan, &ShowOptions { cluster: &settings.cluster, full, stored, file: None }, settings);
     }
     let message = response.no_plan_reason.as_deref().unwrap_or("no slots need to move");
-    settings.output.text(&format!("No plan is needed: {}.", escape(message)))
+    api.name_servers(settings).prose(&format!("No plan is needed: {}.", escape(message)))
 }
 
 pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
@@ -187,7 +199,8 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
         if !settings.output.is_human_readable() {
             return settings.output.json(&response);
         }
-        return super::explain::show(&response.explanation, settings.output);
+        let addresses = api.addresses(&api.cluster).into();
+        return settings.output.text(&format_explanation(&response.explanation, settings.output, addresses));
     }
     let plan = api.call(handle.show())?;
     if settings.output.format == Format::Html {
@@ -206,7 +219,8 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
     let body = ApprovalRequest { digest, acks: args.ack.clone(), reason: parse_reason(args.reason.as_deref())? };
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
-    let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
+    let response =
+        api.try_while(CONTROLLER_WAIT, plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
     show_state(&PlanOutput::fetch(&api, response)?, settings)
 }
 
@@ -252,8 +266,9 @@ fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError
         let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
     }
     text += ".\n";
+    let settings = &settings.with_addresses(Addresses::of_plan(plan));
     for change in &plan.discarded {
-        let _ = writeln!(text, "Discarded: {}.", escape(&settings.output.shorten_ids(change)));
+        let _ = writeln!(text, "Discarded: {}.", escape(&settings.describe(change)));
     }
     for line in slotkeeper_render::screen::next(plan, &settings.global_flags()) {
         let _ = writeln!(text, "{line}");
@@ -264,10 +279,10 @@ fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError
 pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
-    let response = PlanOutput::fetch(&api, api.call(plan.refresh(&ReasonRequest::default()))?)?;
-    show_response(&response, false, true, settings)?;
+    let response = PlanOutput::fetch(&api, api.call_while(PLANNING, plan.refresh(&ReasonRequest::default()))?)?;
+    show_response(&api, &response, false, true, settings)?;
     if response.plan.is_some() || !settings.output.is_human_readable() {
-        return Ok(());
+        return response.require_approvable();
     }
     // The refresh produced no new plan, so the old plan may still be open. Suggest withdrawing it, because an open plan
     // blocks `cluster import` and driver changes.
@@ -287,10 +302,11 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
         let slots = plan.summary.slots + plan.summary.assigned;
         confirm(settings, &format!("Start {} and move {slots} slots in cluster {}?", plan.id, settings.cluster))?;
     }
-    let response = api.wait(handle.start(&body)).or_else(|error| {
-        rollout::retry::already_started(&error, &api, &handle, settings)?
-            .ok_or_else(|| review_error(error, &handle, settings))
-    })?;
+    let response =
+        api.try_while("checking the nodes and rehearsing the moves", handle.start(&body)).or_else(|error| {
+            rollout::retry::already_started(&error, &api, &handle, settings)?
+                .ok_or_else(|| review_error(error, &handle, settings))
+        })?;
     if args.watch {
         return rollout::watch(&api, &handle, settings);
     }

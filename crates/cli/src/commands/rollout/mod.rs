@@ -13,10 +13,11 @@ use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec, si};
 
 pub use self::watch::watch;
-use crate::api::{self, Api};
+use crate::api::{self, Api, CONTROLLER_WAIT};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
@@ -101,7 +102,10 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
         RolloutCommand::Show(args) => {
             let handle = latest_handle(&api, args.plan)?;
             let rollout = if args.full { api.call(handle.rollout_in_full())? } else { api.call(handle.rollout())? };
-            show(&rollout, args.full, settings)
+            // Only the plan has the addresses of the nodes that the rollout has removed.
+            let needs_plan = args.full && settings.output.is_human_readable();
+            let planned = if needs_plan { Addresses::of_plan(&api.call(handle.show())?) } else { Addresses::default() };
+            show(&rollout, args.full, &api.name_servers(&settings.with_addresses(planned)))
         }
         RolloutCommand::Watch(args) => watch(&api, &latest_handle(&api, args.plan)?, settings),
         RolloutCommand::Pause(args) if args.all => pause::all(&api, &args.one.body()?, settings),
@@ -114,7 +118,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
             let body = ThrottleRequest { slots_per_second: args.slots_per_second.0, reason };
             body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
             let response = api.call(handle(&api, args.plan)?.throttle(&body))?;
-            show_response(&response, settings)
+            show_response(&response, &api.name_servers(settings))
         }
     }
 }
@@ -170,11 +174,11 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
         }
         Steer::Pause | Steer::Resume | Steer::RollBack => {}
     }
-    let response = api.wait(handle.steer(verb, &body)).or_else(|error| {
+    let response = api.try_while(CONTROLLER_WAIT, handle.steer(verb, &body)).or_else(|error| {
         retry::already_applied(&error, verb, api, &handle, settings)?
             .ok_or_else(|| steer_error(error, verb, plan, settings))
     })?;
-    show_response(&response, settings)?;
+    show_response(&response, &api.name_servers(settings))?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
         settings.output.text("If the plan was filling a new shard, `max_slots` now keeps it at its current size.")?;
@@ -267,14 +271,18 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
         let failed_at = action.since.filter(|_| is_failed(action.state));
         let when = failed_at.map(|at| format!(" (at {at})")).unwrap_or_default();
         let hint = action_hint(action, rollout.state).filter(|_| action.hint() != rollout.hint());
-        text.append(Report::entry(&format!("  {}{when}", watch::action_line(action)), hint, settings));
+        text.append(Report::entry(
+            &format!("  {}{when}", watch::action_line(action, &settings.addresses)),
+            hint,
+            settings,
+        ));
     }
     if shown < actions.len() {
         let more = actions.len() - shown;
         let global_flags = settings.global_flags();
         let _ = writeln!(text, "  … and {more} more (slotkeeper{global_flags} rollout show --full lists all)");
     }
-    text.render(settings.output)
+    text.render(settings)
 }
 
 /// Returns the advice to show the operator for `action`. Returns `None` for a failed action during an abort or

@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{ClusterName, PlanId};
 use slotkeeper_core::wire::SteerRequest;
 
 use super::steer_error;
-use crate::api::Api;
+use crate::api::{Api, CONTROLLER_WAIT};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::term::output::escape_lines;
@@ -28,7 +28,8 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Cl
     let mut outcomes = Vec::new();
     let mut first_failure = None;
     for (cluster, plan) in clusters.into_iter().filter_map(|cluster| Some((cluster.name, cluster.active_plan?))) {
-        let response = api.wait(api.client.cluster(&cluster).plan(&plan).steer(Steer::Pause, body));
+        let response =
+            api.try_while(CONTROLLER_WAIT, api.client.cluster(&cluster).plan(&plan).steer(Steer::Pause, body));
         let (state, message) = match response {
             Ok(response) => (Some(response.rollout.state.as_str().to_owned()), None),
             Err(error) => match inactive_state(&error) {

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::RolloutState;
+use slotkeeper_core::domain::{NodeId, RolloutState, ShardId};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{RolloutAction, RolloutView};
+use slotkeeper_render::addresses::Addresses;
 
 use super::{format_warnings, is_failed, line, outcome, progress_counts};
 use crate::api::Api;
@@ -35,6 +36,7 @@ const COLUMNS: usize = 80;
 /// [`Exit::RolloutStopped`] if the rollout did not succeed, [`Exit::Interrupted`] on Ctrl-C, and [`Exit::Unavailable`]
 /// if no controller responds for a minute.
 pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    let settings = &api.name_servers(settings);
     api.wait(async {
         tokio::select! {
             ended = follow(handle, settings) => ended,
@@ -125,7 +127,7 @@ impl<'a> View<'a> {
             if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
                 // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
                 let hint = action.hint().filter(|_| action.hint() != rollout.hint());
-                self.print(&Report::entry(&action_line(action), hint, self.settings))?;
+                self.print(&Report::entry(&action_line(action, &self.settings.addresses), hint, self.settings))?;
             }
         }
         let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
@@ -163,10 +165,10 @@ impl<'a> View<'a> {
     /// Prints above the progress bar, or to stdout if there is none.
     fn print(&self, report: &Report) -> Result<(), CliError> {
         if let Some(bar) = &self.bar {
-            bar.println(report.render_with(self.output, wrap_lines).trim_end());
+            bar.println(report.render_with(self.settings, wrap_lines).trim_end());
             return Ok(());
         }
-        self.output.text(&report.render(self.output))
+        self.output.text(&report.render(self.settings))
     }
 
     fn unreachable(&mut self, error: &ClientError) {
@@ -186,7 +188,7 @@ impl<'a> View<'a> {
         match self.output.format {
             Format::Json => self.output.json(rollout),
             Format::Table | Format::Wide if self.bar.is_some() => {
-                self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.output))
+                self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.settings))
             }
             _ => Ok(()),
         }
@@ -263,22 +265,28 @@ fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
         && a.slots_per_second == b.slots_per_second
 }
 
-pub(super) fn action_line(action: &RolloutAction) -> String {
+pub(super) fn action_line(action: &RolloutAction, addresses: &Addresses) -> String {
+    let name_node = |id: &NodeId| addresses.name_node(id.as_str()).to_owned();
+    let name_shard = |id: &ShardId| addresses.name_shard(id.as_str()).to_owned();
     let ranges = |ranges: &[slotkeeper_core::domain::SlotRange]| {
         ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     };
     let description = match &action.action.kind {
-        ActionKindView::MoveSlots { from, to, ranges: slots } => format!("{from} -> {to} {}", ranges(slots)),
-        ActionKindView::AssignSlots { from, to, ranges: slots } => {
-            let from = from.as_ref().map_or("(unassigned)", |from| from.as_str());
-            format!("{from} => {to} {}", ranges(slots))
+        ActionKindView::MoveSlots { from, to, ranges: slots } => {
+            format!("{} -> {} {}", name_shard(from), name_shard(to), ranges(slots))
         }
-        ActionKindView::Join { node, .. } => format!("join {node}"),
-        ActionKindView::Remove { node } => format!("remove {node}"),
-        ActionKindView::Promote { shard, to, .. } => format!("promote {to} in {shard}"),
-        ActionKindView::SetReplicaOf { node, shard } => format!("{node} replica of {shard}"),
-        ActionKindView::RepairNode { node, repair } => format!("{} node {node}", repair.as_str()),
-        ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {owner}"),
+        ActionKindView::AssignSlots { from, to, ranges: slots } => {
+            let from = from.as_ref().map_or_else(|| "(unassigned)".to_owned(), name_shard);
+            format!("{from} => {} {}", name_shard(to), ranges(slots))
+        }
+        ActionKindView::Join { node, .. } => format!("join {}", name_node(node)),
+        ActionKindView::Remove { node } => format!("remove {}", name_node(node)),
+        ActionKindView::Promote { from, to, .. } => {
+            format!("promote {} in place of {}", name_node(to), name_node(from))
+        }
+        ActionKindView::SetReplicaOf { node, shard } => format!("{} replica of {}", name_node(node), name_shard(shard)),
+        ActionKindView::RepairNode { node, repair } => format!("{} node {}", repair.as_str(), name_node(node)),
+        ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {}", name_shard(owner)),
     };
     let state = serde_json::to_value(action.state).ok();
     let state = state.as_ref().and_then(serde_json::Value::as_str).unwrap_or("?").to_owned();
@@ -348,7 +356,7 @@ mod tests {
         let (words, hint_line) = ("a-word-of-15-ch ".repeat(9), format!("      hint: {}", "typed ".repeat(30)));
         let settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
         let report = Report::entry(words.trim_end(), Some(&"typed ".repeat(30)), &settings);
-        let text = report.render_with(settings.output, wrap_lines);
+        let text = report.render_with(&settings, wrap_lines);
         let lines: Vec<&str> = text.lines().collect();
         // Four words take 63 columns and five take 79. Continuation lines are indented.
         assert_eq!(

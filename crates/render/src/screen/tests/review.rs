@@ -92,7 +92,7 @@ fn shards_and_nodes_are_shown_with_addresses() {
         "\nshard-d                        1    4154   3277   -877\n",
         "\n  shard-b 10.0.0.1:7002 -> shard-e 10.0.0.1:7005   980   4000-4979\n",
         "\n  shard-d -> shard-e 10.0.0.1:7005                 877   12230-13106\n",
-        "\n  promote replica-7001 10.0.0.1:7101 to primary of shard-a in place of node-shard-a\n    10.0.0.1:7001\n",
+        "\n  promote replica-7001 10.0.0.1:7101 in place of node-shard-a 10.0.0.1:7001\n",
     ] {
         assert!(text.contains(line), "{line}{text}");
     }
@@ -122,4 +122,40 @@ fn long_replica_action_list_is_truncated() {
     assert!(text.contains("make replica-039 a") && !text.contains("replica-040"), "{text}");
     assert!(text.contains("\n  … and 60 more steps (--full lists all)\n"), "{text}");
     assert!(render(&view, Format::Table, true).contains("replica-099"));
+}
+
+#[test]
+fn redis_ids_appear_only_in_the_wide_view() {
+    let (old, new) = ("e5f88eb0".repeat(5), "b10ff9d9".repeat(5));
+    let mut view = view();
+    view.shards[0].id = old.parse().unwrap();
+    view.shards[0].nodes = vec![old.parse().unwrap(), new.parse().unwrap()];
+    view.shards[0].addresses = vec!["10.0.0.1:6379".parse().unwrap(), "10.0.0.2:6379".parse().unwrap()];
+    view.moves[0].from = Some(old.parse().unwrap());
+    view.intent.drain = vec![old.parse().unwrap()];
+    view.changes = vec![format!("drain node {old}")];
+    view.checks[1].message = format!("replica {new} is behind");
+    let (shard, from, to) = (old.parse().unwrap(), old.parse().unwrap(), new.parse().unwrap());
+    view.actions[0].kind = ActionKindView::Promote { shard, from, to };
+    for full in [false, true] {
+        let text = render(&view, Format::Table, full);
+        assert!(text.contains("\n  promote 10.0.0.2:6379 in place of 10.0.0.1:6379\n"), "{text}");
+        assert!(text.contains("\nchange: drain node 10.0.0.1:6379\n"), "{text}");
+        assert!(!text.contains("e5f88eb0") && !text.contains("b10ff9d9"), "{text}");
+    }
+    let wide = render(&view, Format::Wide, false);
+    assert!(wide.contains(&format!("promote {new} 10.0.0.2:6379 in place of {old} 10.0.0.1:6379\n")), "{wide}");
+}
+
+#[test]
+fn planner_terms_appear_only_on_request() {
+    let brief = render(&view(), Format::Table, false);
+    assert!(brief.contains("  3276 of 16384 slots move (20.0%), the fewest possible\n"), "{brief}");
+    for term in ["based on epoch 41, now 41: FRESH", "lower bound 3276: MINIMAL", "245 waves (bound 245)"] {
+        assert!(render(&view(), Format::Table, true).contains(term), "{term}");
+        assert!(render(&view(), Format::Wide, false).contains(term), "{term}");
+    }
+    for term in ["epoch", "FRESH", "MINIMAL", "wave", "bound"] {
+        assert!(!brief.contains(term), "{term}: {brief}");
+    }
 }

@@ -5,6 +5,7 @@ mod shard_matching;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use serde::Serialize;
 use slotkeeper_core::domain::{
@@ -222,7 +223,7 @@ fn report(report: &Report, output: Output) -> Result<(), CliError> {
         }
         let verdict = if report.ok { "passed" } else { "FAILED" };
         let _ = writeln!(text, "Plan {} {verdict} verification.", report.plan);
-        text += &format_explanation(&report.explanation, output);
+        text += &format_explanation(&report.explanation, output, Arc::default());
         output.text(&text)?;
     } else {
         output.json(report)?;

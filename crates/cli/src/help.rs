@@ -1,0 +1,189 @@
+//! The layout of the help pages.
+//!
+//! `-h` fits on one screen and has an example. `--help` adds the rare options. Only the top level lists the global
+//! options.
+
+use std::fmt::Write as _;
+
+use clap::builder::StyledStr;
+use clap::{Arg, Command};
+
+/// The top-level commands, by task. `-h` lists only the names of the last group.
+pub const GROUPS: [(&str, &[&str]); 5] = [
+    ("Change or check a cluster", &["check"]),
+    ("Review changes as a team", &["plan", "rollout", "node", "shard", "cluster"]),
+    ("Inspect", &["status", "topology", "slot", "audit", "compare"]),
+    ("Run controllers", &["dev", "serve", "member", "token", "cert", "snapshot", "force-new-group"]),
+    ("Other commands", &["config", "whoami", "completions", "man", "version"]),
+];
+
+/// The options that `-h` shows, for each command that has too many. The empty path is the top level.
+const COMMON_OPTIONS: [(&str, &[&str]); 7] = [
+    ("", &["endpoint", "cluster", "output", "yes"]),
+    ("serve", &["config", "data-dir", "listen", "peer-listen", "member-id", "initial-members"]),
+    ("cluster create", &["driver", "approvals", "reason"]),
+    ("cluster set", &["driver", "approvals", "author-may-approve", "slots-per-second", "window", "probe", "reason"]),
+    ("plan create", &["add", "drain", "weight", "replicas", "repair", "revert", "dry-run", "offline", "reason"]),
+    ("plan verify", &["nodes", "stats", "explain-slot"]),
+    ("compare", &["nodes", "current", "to", "add", "drain", "family", "svg", "keys"]),
+];
+
+/// Examples, without the program name. A command shows those that begin with its path. A command that has subcommands
+/// shows only the first of them.
+const EXAMPLES: &[&str] = &[
+    "check --cluster prod-eu",
+    "plan create --add 10.0.4.15:6379 --drain 10.0.4.13:6379",
+    "plan create --offline nodes.txt --add 1",
+    "plan list --state proposed",
+    "plan show p-7q2m4xkz",
+    "plan diff p-7q2m4xkz plan.json",
+    "plan verify plan.json --nodes nodes.txt",
+    "plan approve p-7q2m4xkz --digest sha256:22d6be59…",
+    "plan reject p-7q2m4xkz --reason \"not during the sale\"",
+    "plan withdraw p-7q2m4xkz",
+    "plan refresh p-7q2m4xkz",
+    "plan start p-7q2m4xkz --watch",
+    "rollout watch",
+    "rollout show --full",
+    "rollout pause --reason \"high latency\"",
+    "rollout resume",
+    "rollout abort",
+    "rollout rollback",
+    "rollout throttle --slots-per-second 20",
+    "node add 10.0.4.15:6379",
+    "node add 10.0.4.16:6379 --replica-of 10.0.4.15:6379",
+    "node drain 10.0.4.13:6379",
+    "node undrain 10.0.4.13:6379",
+    "node list -o wide",
+    "node show 10.0.4.13:6379",
+    "node set 10.0.4.13:6379 --zone eu-west-1a",
+    "node remove 10.0.4.13:6379",
+    "shard list",
+    "shard show 10.0.4.13:6379",
+    "shard set 10.0.4.13:6379 --weight 2",
+    "shard drain 10.0.4.13:6379",
+    "shard undrain 10.0.4.13:6379",
+    "cluster import --seed 10.0.4.12:6379",
+    "cluster create prod-eu --driver redis",
+    "cluster list",
+    "cluster show prod-eu",
+    "cluster set prod-eu --approvals 2 --window \"mon-fri 22:00-06:00\"",
+    "cluster stats --over 60",
+    "cluster export prod-eu",
+    "cluster delete staging",
+    "status --endpoint https://10.0.0.1:7373",
+    "topology show -o json",
+    "topology watch --output-file topology.json",
+    "slot of-key user:42",
+    "slot show 4000",
+    "slot explain 4000",
+    "audit list --action plan.approve",
+    "audit tail",
+    "compare --nodes 10 --to 11",
+    "dev --with-redis 3",
+    "serve --config /etc/slotkeeper/slotkeeper.toml",
+    "member list",
+    "member add --advertise-peer-address 10.0.0.4:7474 --voter",
+    "member promote 4",
+    "member set 3 --advertise-peer-address 10.0.0.13:7474",
+    "member remove 3",
+    "member transfer 2",
+    "token create alice --role approver --expires-in 30d",
+    "token list",
+    "token revoke t-4xkz7q2m",
+    "cert generate --dir tls --host 10.0.0.1,10.0.0.2,10.0.0.3",
+    "snapshot save backup.snapshot",
+    "snapshot verify backup.snapshot",
+    "snapshot restore backup.snapshot --data-dir /var/lib/slotkeeper --reason outage",
+    "force-new-group --data-dir /var/lib/slotkeeper --confirm-data-loss --reason outage",
+    "config show",
+    "config verify --client-config client.toml",
+    "whoami --token-file alice.token",
+    "completions bash",
+    "man /usr/local/share/man/man1",
+    "version -o json",
+];
+
+const GLOBAL_OPTIONS_NOTE: &str = "Global options, such as --endpoint and --output: slotkeeper --help";
+
+/// Applies the layout to `program`, the root command.
+#[must_use]
+pub fn with_layout(program: Command) -> Command {
+    // clap does not propagate a global option to a subcommand that already has an option with the same ID. Unlike
+    // `hide`, these two settings keep the copies in completions and man pages.
+    let unlisted = |arg: &Arg| arg.clone().hide_short_help(true).hide_long_help(true);
+    let globals: Vec<Arg> = program.get_arguments().filter(|arg| arg.is_global_set()).map(unlisted).collect();
+    let program = program.mut_subcommands(|command| {
+        let is_missing = |global: &&Arg| command.get_arguments().all(|arg| arg.get_id() != global.get_id());
+        let copies: Vec<&Arg> = globals.iter().filter(is_missing).collect();
+        let note = (!copies.is_empty()).then_some(GLOBAL_OPTIONS_NOTE);
+        let path = command.get_name().to_owned();
+        lay_out(command.args(copies), &path, note)
+    });
+    let header = *program.get_styles().get_header();
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{header}Global options:{header:#}\n\
+         {{options}}{{after-help}}"
+    );
+    let [brief, full] = [true, false].map(|is_brief| list_commands(&program, is_brief));
+    let program = program.help_template(template).before_help(brief).before_long_help(full);
+    with_footer(hide_rare_options(program, ""), "", None)
+}
+
+fn lay_out(command: Command, path: &str, note: Option<&str>) -> Command {
+    let command = command.mut_subcommands(|child| {
+        let path = format!("{path} {}", child.get_name());
+        lay_out(child, &path, note)
+    });
+    with_footer(hide_rare_options(command, path), path, note)
+}
+
+fn hide_rare_options(command: Command, path: &str) -> Command {
+    let Some((_, common)) = COMMON_OPTIONS.iter().find(|(name, _)| *name == path) else { return command };
+    command.mut_args(|arg| match arg.get_long() {
+        Some(long) if !common.contains(&long) => arg.hide_short_help(true),
+        _ => arg,
+    })
+}
+
+/// Ends the page with the command's examples, its own closing text and `note`.
+fn with_footer(command: Command, path: &str, note: Option<&str>) -> Command {
+    let is_own = |example: &&&str| path.is_empty() || format!("{example} ").starts_with(&format!("{path} "));
+    let shown = if command.has_subcommands() { 1 } else { usize::MAX };
+    let examples: Vec<_> = EXAMPLES.iter().filter(is_own).take(shown).collect();
+    let header = command.get_styles().get_header();
+    let mut text = format!("{header}{}:{header:#}", if examples.len() == 1 { "Example" } else { "Examples" });
+    for example in examples {
+        let _ = write!(text, "\n  slotkeeper {example}");
+    }
+    let footer = |own: Option<&StyledStr>| {
+        let own = own.map(ToString::to_string);
+        let parts = [Some(text.as_str()), own.as_deref().map(str::trim_end), note];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(
+            "
+
+",
+        )
+    };
+    let brief = footer(command.get_after_help());
+    let full = footer(command.get_after_long_help().or(command.get_after_help()));
+    command.after_help(brief).after_long_help(full)
+}
+
+fn list_commands(program: &Command, is_brief: bool) -> String {
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
+    let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
+    let line = |name: &&str| {
+        let about = program.find_subcommand(name).and_then(Command::get_about);
+        format!("  {literal}{name:width$}{literal:#}  {}", about.map(ToString::to_string).unwrap_or_default())
+    };
+    let sections = GROUPS.iter().enumerate().map(|(index, (title, names))| {
+        if is_brief && index == GROUPS.len() - 1 {
+            return format!("{header}{title}:{header:#} {}", names.join(", "));
+        }
+        let lines: Vec<String> = names.iter().map(line).collect();
+        format!("{header}{title}:{header:#}\n{}", lines.join("\n"))
+    });
+    sections.collect::<Vec<_>>().join("\n\n")
+}
