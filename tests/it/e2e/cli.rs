@@ -230,7 +230,9 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_eq!(cli_json(m, &["node", "show", "127.0.0.1:21000"])["id"], FIRST);
     assert_eq!(cli_json(m, &["node", "show", &REPLICA[..6]])["shard"], LAST);
     assert_exit(m, &["node", "show", "missing"], 5);
-    assert!(assert_exit(m, &["node", "remove", FIRST, "--yes"], 3).contains("in use"));
+    let error = assert_exit(m, &["node", "remove", FIRST, "--yes"], 3);
+    assert!(error.contains("\"127.0.0.1:21000\" is in use") && !error.contains(FIRST), "{error}");
+    assert!(assert_exit(m, &["node", "remove", FIRST, "--yes", "-o", "wide"], 3).contains(FIRST));
     assert!(assert_exit(m, &["node", "remove", "new-2"], 8).contains("--yes"));
     assert_prints(m, &["node", "remove", "new-2", "--yes"], &["new-2 removed"]);
     assert_exit(m, &["node", "show", "new-2"], 5);

@@ -49,7 +49,10 @@ fn run_printed(member: &Member, output: &str) -> Option<String> {
     let mut lines = output.lines().map(str::trim).filter(|line| line.starts_with("hint:") || line.starts_with("Next:"));
     let command = lines.find_map(|line| line.split_once("slotkeeper ")?.1.split(['`', '#']).next())?;
     let command = command.replace(&format!("--endpoint {}", member.url), "");
-    let output = member.cli_ok(&command.split_whitespace().chain(["--yes"]).collect::<Vec<_>>());
+    let result = member.cli(&command.split_whitespace().chain(["--yes"]).collect::<Vec<_>>());
+    let output = String::from_utf8_lossy(&result.stdout).into_owned();
+    let has_failed_check = output.contains("the plan cannot be approved") || output.contains("\n  FAIL ");
+    assert_eq!(result.status.code(), Some(if has_failed_check { 3 } else { 0 }), "{command}: {result:?}");
     println!("$ slotkeeper {command}\n{output}");
     Some(output)
 }

@@ -62,17 +62,22 @@ async fn drain_requires_synced_replica_and_is_idempotent() {
     let mut fixture = Fixture::new(dir.path(), 3, 1).await;
     let primary = fixture.cluster.servers[1].id();
     fixture.cluster.servers[4].kill_9();
-    let drain = |fixture: &Fixture| {
-        let drained = cli_json(&fixture.member, &["node", "drain", &primary, "--yes"]);
+    let run_drain = |fixture: &Fixture, format: &str, exit_code: i32| {
+        let output = fixture.member.cli(&["node", "drain", &primary, "--yes", "-o", format]);
+        assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let drain = |fixture: &Fixture, exit_code: i32| {
+        let drained: serde_json::Value = serde_json::from_str(&run_drain(fixture, "json", exit_code)).unwrap();
         cli_json(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()])
     };
-    let refused = drain(&fixture);
+    let refused = drain(&fixture, 3);
     let reason = check(&refused, "replica-not-in-sync");
     assert_eq!(reason["level"], "fail", "{reason}");
     let (dead, text) = (fixture.cluster.servers[4].address().to_string(), reason["message"].as_str().unwrap());
     assert!(text.starts_with(&dead) && text.contains("is unavailable (unreachable: "), "{text}");
-    assert_eq!(drain(&fixture)["id"], refused["id"], "an unchanged plan is reused");
-    let output = fixture.member.cli_ok(&["node", "drain", &primary, "--yes", "-o", "wide"]);
+    assert_eq!(drain(&fixture, 3)["id"], refused["id"], "an unchanged plan is reused");
+    let output = run_drain(&fixture, "wide", 3);
     assert!(
         output.contains("the plan cannot be approved:\n") && output.contains("  replica-not-in-sync: "),
         "{output}"
@@ -87,10 +92,10 @@ async fn drain_requires_synced_replica_and_is_idempotent() {
         let info = fixture.cluster.servers[4].query(&["INFO", "replication"]).text();
         if info.contains("master_link_status:up") { Ok(()) } else { Err(info) }
     });
-    let plan = drain(&fixture);
+    let plan = drain(&fixture, 0);
     assert_ne!(plan["id"], refused["id"]);
     assert!(plan["checks"].as_array().unwrap().iter().all(|check| check["level"] != "fail"), "{}", plan["checks"]);
-    assert_eq!(drain(&fixture)["id"], plan["id"]);
+    assert_eq!(drain(&fixture, 0)["id"], plan["id"]);
     approve_and_execute(&fixture.member, &plan);
 }
 

@@ -57,6 +57,14 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     })
     .await;
     // Any plan other than a repair fails preflight.
+    let weight = format!("{}=2", ids[0]);
+    let create = ["plan", "create", "--weight", &weight, "--dry-run"];
+    for args in [&create[..], &[&create[..], &["-o", "json"]].concat(), &["shard", "set", &ids[0], "--weight", "3"]] {
+        let result = fixture.member.cli(args);
+        let (stdout, stderr) = (String::from_utf8_lossy(&result.stdout), String::from_utf8_lossy(&result.stderr));
+        assert_eq!(result.status.code(), Some(3), "{args:?}: {stderr}");
+        assert!(stdout.contains("nodes-disagree") && stderr.contains("cannot be approved"), "{stdout}{stderr}");
+    }
     let reweight = json!({"reweight": {(ids[0].clone()): 2}});
     let plan = fixture.propose(reweight).await;
     let failing = check(&plan, "nodes-disagree");

@@ -20,6 +20,8 @@ const READS: &str = "acl|dryrun acl|getuser acl|list acl|users acl|whoami client
 /// The controller asks whether a server accepts writes with these commands. One has no key, and the other no effect.
 const PROBES: [&str; 2] =
     [r#""migrate" "127.0.0.1" "0" "" "0" "1" "keys""#, r##""eval" "#!lua flags=allow-oom\nreturn 0" "0""##];
+/// Marks the end of a recording.
+const LAST_COMMAND: &str = r#""ping" "last""#;
 
 /// Records the commands that a server executes.
 struct Recorder<'a> {
@@ -43,12 +45,14 @@ impl<'a> Recorder<'a> {
         let statistics = self.server.query(&["INFO", "commandstats"]).text();
         self.server.query(&["PING", "last"]);
         let mut text = String::new();
-        while !text.contains(r#""ping" "last""#) {
+        while !text.contains(LAST_COMMAND) {
             let mut buffer = [0; 4096];
             let length = self.monitor.read(&mut buffer).unwrap();
             assert!(length > 0, "{} closed the connection", self.server.address());
             text += &String::from_utf8_lossy(&buffer[..length]).to_lowercase();
         }
+        // The last read can end in the middle of a later command.
+        text.truncate(text.find(LAST_COMMAND).unwrap() + LAST_COMMAND.len());
         assert!(text.contains(r#""cluster" "nodes""#), "the controller did not query {}", self.server.address());
         let is_read = |name: &str| READS.split_whitespace().any(|read| read == name);
         let monitored = text.lines().filter_map(|line| Some(line.split_once("] ")?.1)).filter(|command| {
