@@ -47,7 +47,11 @@ async fn servers_stop_with_controller_and_keep_their_keys() {
     let imported = wait_for_import(&member).await;
     assert_eq!(imported["driver"], "redis");
     assert_eq!(send_to_owner(&ports, &["SET", "greeting", "hello"]), Reply::Simple("OK".into()));
-    assert!(member.log_text().contains("node add 127.0.0.1:"), "{}", member.log_text());
+    // The controller prints its startup message after the import.
+    until("the startup message", || {
+        let log = member.log_text();
+        if log.contains("node add 127.0.0.1:") { Ok(()) } else { Err(log) }
+    });
 
     // The servers exit even if the controller is killed.
     member.kill_9();

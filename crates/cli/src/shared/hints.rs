@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn only_cli_commands_get_the_global_flags() {
-        let hint = "redis-cli --cluster check h:1 (`check`), check it, then rollout resume; or keep the cluster as it is: rollout abort";
+        let hint = "redis-cli --cluster check h:1 (`check`), check it, then rollout resume; \
+                    or keep the cluster as it is: rollout abort";
         assert_eq!(
             qualify_commands("CLUSTER RESET it, then run `rollout resume`", ""),
             "CLUSTER RESET it, then run `slotkeeper rollout resume`"

@@ -357,7 +357,8 @@ mod tests {
     }
 
     fn status(role: &str, unreachable: &[&str]) -> StatusView {
-        let brief = |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unreachable", "hint": "`slotkeeper check`"});
+        let message = "2 of 4 nodes are unreachable";
+        let brief = |name: &&str| json!({"cluster": name, "message": message, "hint": "`slotkeeper check`"});
         let status = json!({
             "version": "1", "member_id": 3, "group_id": "g", "leader": 2, "role": role, "term": 1, "committed": 1, "applied": 1,
             "state_hash": "", "state_hash_index": 1, "stale_ms": null, "ready": true, "waiting": 0, "clusters": 2, "members": [],
