@@ -5,6 +5,7 @@ mod config;
 mod descriptors;
 mod dev_welcome;
 mod listeners;
+mod local;
 mod options;
 mod recovery;
 mod redis_servers;
@@ -18,6 +19,7 @@ mod webhook;
 
 pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
 pub use config::{Config, InitialToken, JoinConfig};
+pub use local::start as start_local;
 pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
 pub use redis::RedisTable;
 pub use redis_servers::tether;

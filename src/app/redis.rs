@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{
-    Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls,
+    Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls, Trust,
 };
 use tracing::{error, info};
 
@@ -170,7 +170,8 @@ impl TlsTable {
             (None, None) => None,
             _ => return Err(ConfigError::Inconsistent(format!("{section} tls: cert and key must be set together"))),
         };
-        let tls = Tls { ca: file(section, "tls.ca", &self.ca)?, identity, server_name: self.server_name.clone() };
+        let trust = Trust::Ca(file(section, "tls.ca", &self.ca)?);
+        let tls = Tls { trust, identity, server_name: self.server_name.clone() };
         tls.validate().map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
         Ok(tls)
     }
@@ -212,7 +213,7 @@ fn secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> 
 /// `PLACE[:N]:hold=FILE`, and takes effect the N-th time that the driver reaches the failpoint named `PLACE`. `die`
 /// kills the process. `hold` creates `FILE` and waits until the test removes it.
 #[cfg(feature = "test-util")]
-fn failpoints() -> Failpoints {
+pub(super) fn failpoints() -> Failpoints {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     let Ok(text) = std::env::var("SLOTKEEPER_FAILPOINT") else { return Failpoints::default() };
@@ -251,7 +252,7 @@ async fn hold(file: &Path) {
 }
 
 #[cfg(not(feature = "test-util"))]
-fn failpoints() -> Failpoints {
+pub(super) fn failpoints() -> Failpoints {
     Failpoints::default()
 }
 

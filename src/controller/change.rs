@@ -44,13 +44,21 @@ impl PreparedChange {
     /// Detects a request whose changes are already in effect, such as a repeated drain. Returns the cluster's open
     /// (proposed or approved) plan if it is equivalent to the new plan, so that the plan keeps its approvals. Returns
     /// `None` if the open plan is expired or stale, or if only the new plan could start.
-    fn find_duplicate(&self, now: Instant, observations: Option<&Observations>) -> Option<Arc<PlanRecord>> {
+    fn find_duplicate(
+        &self,
+        propose: &Propose,
+        now: Instant,
+        observations: Option<&Observations>,
+    ) -> Option<Arc<PlanRecord>> {
         let before = &self.before;
         let new = self.draft.plan.as_ref()?;
         let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
         let has_no_effect = self.after.shards.values().map(|shard| &shard.value).eq(&shards)
             && self.after.nodes.values().map(|node| &node.value).eq(before.nodes.values().map(|node| &node.value));
-        if self.changes.is_empty() && !new.body.is_removal() || !has_no_effect {
+        // Any other request without changes asks for a fresh plan.
+        let states_desired_state = propose.node_actions.is_some() && propose.supersedes.is_none();
+        let is_repeatable = !self.changes.is_empty() || new.body.is_removal() || states_desired_state;
+        if !is_repeatable || !has_no_effect {
             return None;
         }
         let can_start = |plan: &Plan| {
@@ -308,7 +316,7 @@ impl ChangeRequest<'_> {
         if self.dry_run {
             return None;
         }
-        let plan = prepared.find_duplicate(self.controller.now(), self.observations)?;
+        let plan = prepared.find_duplicate(self.propose?, self.controller.now(), self.observations)?;
         let cluster = Arc::clone(&prepared.before);
         Some(ChangeResult {
             receipt: None,

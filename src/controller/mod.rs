@@ -38,6 +38,7 @@ pub use self::nodes::monitor::Observed;
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::survey::{DriftReport, Drivers};
+pub use self::planning::desired::{Desired, DesiredShard, Members, Reconciliation};
 pub use self::planning::explain::Subject;
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
@@ -107,6 +108,17 @@ pub struct Propose {
     pub repair: bool,
     /// Nodes to remove. If there are any, the plan does nothing else, and the goal is ignored.
     pub remove: Vec<NodeId>,
+    /// What the plan does besides reaching its goal. It is set for a request that states a desired state.
+    pub node_actions: Option<NodeActions>,
+}
+
+/// The actions on nodes that follow from a desired state, but not from the cluster's pending changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeActions {
+    /// Replicas to move before any slot does, each with its new shard.
+    pub replica_moves: Vec<(NodeId, ShardId)>,
+    /// Drained nodes to remove last.
+    pub removals: Vec<NodeId>,
 }
 
 /// How a plan selects slots, after the goal has determined how many move.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, HealthStatus, Instant,
-    Moving, NodeId, NodeState, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard,
-    ShardId, SharedMap, SlotTable, TokenId, Version,
+    Moving, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout,
+    Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
@@ -263,8 +263,9 @@ impl PlanRecord {
     /// Creates the record of a plan that is proposed for `cluster`.
     #[must_use]
     pub fn new(cluster: &Cluster, plan: Arc<Plan>) -> Self {
-        let (changes, mut authors) = if plan.body.owns_pending_changes() {
-            (cluster.pending_changes(), cluster.undo.authors.clone())
+        let pending = cluster.pending_changes();
+        let (changes, mut authors) = if plan.body.implements_desired_state() || removes_all(&plan.body, &pending) {
+            (pending, cluster.undo.authors.clone())
         } else {
             (Vec::new(), BTreeSet::new())
         };
@@ -285,6 +286,18 @@ impl PlanRecord {
             rollout: None,
         }
     }
+
+    /// Whether the cluster's pending changes end with this plan. Otherwise, they are left for the next plan.
+    #[must_use]
+    pub fn owns_pending_changes(&self) -> bool {
+        self.plan.body.implements_desired_state() || !self.changes.is_empty()
+    }
+}
+
+/// Whether every one of `changes` drains a node that the plan removes, so that the plan completes them.
+fn removes_all(body: &PlanBody, changes: &[PendingChange]) -> bool {
+    let is_removed = |id: &NodeId| body.removed_nodes().any(|removed| removed == id);
+    changes.iter().all(|change| matches!(change, PendingChange::SetState { node, .. } if is_removed(node)))
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]

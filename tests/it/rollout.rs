@@ -184,6 +184,7 @@ async fn rollout_continues_after_the_leader_stops() {
         placement: None,
         repair: false,
         remove: Vec::new(),
+        node_actions: None,
     };
     let changed =
         retry_until_leader(|| follower.change(&root, &name, vec![add.clone()], Some(propose.clone()), false)).await;

@@ -55,7 +55,11 @@ impl Api {
                 settings.cluster
             ));
         }
-        let cluster = client.cluster(&ClusterName::new(&settings.cluster)?);
+        Self::with_client(client, &settings.cluster, settings)
+    }
+
+    pub fn with_client(client: Client, cluster: &str, settings: &Settings) -> Result<Self, CliError> {
+        let cluster = client.cluster(&ClusterName::new(cluster)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { runtime, client, cluster, output: settings.output })
     }

@@ -10,7 +10,7 @@ use clap::{Arg, Command};
 
 /// The top-level commands, by task. `-h` lists only the names of the last group.
 pub const GROUPS: [(&str, &[&str]); 5] = [
-    ("Change or check a cluster", &["check"]),
+    ("Change or check a cluster", &["apply", "check"]),
     ("Review changes as a team", &["plan", "rollout", "node", "shard", "cluster"]),
     ("Inspect", &["status", "topology", "slot", "audit", "compare"]),
     ("Run controllers", &["dev", "serve", "member", "token", "cert", "snapshot", "force-new-group"]),
@@ -18,8 +18,11 @@ pub const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The options that `-h` shows, for each command that has too many. The empty path is the top level.
-const COMMON_OPTIONS: [(&str, &[&str]); 7] = [
+const COMMON_OPTIONS: [(&str, &[&str]); 10] = [
     ("", &["endpoint", "cluster", "output", "yes"]),
+    ("apply", &["seed", "add", "drain", "drain-shard", "repair", "file", "prune", "dry-run", "pass", "tls"]),
+    ("check", &["seed", "user", "pass", "tls"]),
+    ("cluster export", &["seed", "user", "pass", "tls"]),
     ("serve", &["config", "data-dir", "listen", "peer-listen", "member-id", "initial-members"]),
     ("cluster create", &["driver", "approvals", "reason"]),
     ("cluster set", &["driver", "approvals", "author-may-approve", "slots-per-second", "window", "probe", "reason"]),
@@ -31,6 +34,9 @@ const COMMON_OPTIONS: [(&str, &[&str]); 7] = [
 /// Examples, without the program name. A command shows those that begin with its path. A command that has subcommands
 /// shows only the first of them.
 const EXAMPLES: &[&str] = &[
+    "apply --seed 10.0.4.12:6379 --add 10.0.4.15:6379",
+    "apply -f cluster.toml --prune",
+    "check --seed 10.0.4.12:6379",
     "check --cluster prod-eu",
     "plan create --add 10.0.4.15:6379 --drain 10.0.4.13:6379",
     "plan create --offline nodes.txt --add 1",
@@ -69,7 +75,7 @@ const EXAMPLES: &[&str] = &[
     "cluster show prod-eu",
     "cluster set prod-eu --approvals 2 --window \"mon-fri 22:00-06:00\"",
     "cluster stats --over 60",
-    "cluster export prod-eu",
+    "cluster export --seed 10.0.4.12:6379",
     "cluster delete staging",
     "status --endpoint https://10.0.0.1:7373",
     "topology show -o json",

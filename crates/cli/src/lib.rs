@@ -7,6 +7,7 @@ mod api;
 mod shared;
 mod commands;
 pub mod help;
+pub mod local;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -18,10 +19,11 @@ pub use self::commands::snapshot::{
     SaveArgs, SnapshotError, VerifyArgs, create_group, save as save_snapshot, verify as verify_snapshot,
 };
 use self::commands::{
-    audit, cert, check, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
-    whoami,
+    apply, audit, cert, check, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token,
+    topology, whoami,
 };
 use self::error::CliError;
+use self::local::StartLocal;
 pub use self::settings::GlobalArgs;
 use self::settings::Settings;
 pub use self::shared::args::Driver;
@@ -30,6 +32,8 @@ use self::term::output::{Format, report_error};
 /// Client and offline commands.
 #[derive(Subcommand, Clone, Debug)]
 pub enum Command {
+    /// Add or drain servers, repair a cluster, or make it match a file
+    Apply(Box<apply::ApplyArgs>),
     /// Check slot coverage, node health and drift; exits with 3 on a problem
     Check(check::CheckArgs),
     /// Show the status of a controller, its Raft group and its clusters
@@ -91,24 +95,29 @@ pub enum Command {
 }
 
 /// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
+/// `start` provides the controller for a command that names a Redis server.
 #[must_use]
-pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> ExitCode {
+pub fn run(global: &GlobalArgs, command: Command, program: clap::Command, start: StartLocal) -> ExitCode {
     // Do not load TLS files for `cert`: the client configuration may name a CA file that this command will create.
     let resolve = if matches!(command, Command::Cert(_)) { Settings::resolve_offline } else { Settings::resolve };
-    let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program));
+    let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program, start));
     outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)
 }
 
-fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Result<(), CliError> {
+fn dispatch(command: Command, settings: &Settings, program: clap::Command, start: StartLocal) -> Result<(), CliError> {
     if settings.output.format == Format::Html && !matches!(&command, Command::Plan(plan) if plan::supports_html(plan)) {
         return Err(CliError::invalid(
             "-o html renders an entire plan; use it with `plan show` or `plan create --offline`",
         ));
     }
+    if settings.output.format == Format::Markdown && !matches!(&command, Command::Apply(args) if args.dry_run) {
+        return Err(CliError::invalid("-o markdown renders a plan for a pull request; use it with `apply --dry-run`"));
+    }
     match command {
-        Command::Check(args) => check::run(&args, settings),
+        Command::Apply(args) => apply::run(&args, settings, start),
+        Command::Check(args) => check::run(&args, settings, start),
         Command::Status => status::run(settings),
-        Command::Cluster(command) => cluster::run(command, settings),
+        Command::Cluster(command) => cluster::run(command, settings, start),
         Command::Node(command) => node::run(command, settings),
         Command::Shard(command) => shard::run(command, settings),
         Command::Plan(command) => plan::run(command, settings),

@@ -44,7 +44,9 @@ mod topology_file;
 
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
-pub use http::{Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer};
+pub use http::{
+    Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer, Transport,
+};
 pub use keyslot::slot_of_key;
 pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};

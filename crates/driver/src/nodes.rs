@@ -25,6 +25,20 @@ pub trait NodeAdmin: Send + Sync {
     /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
 
+    /// Returns the IP addresses of a host name, with the port. Opens no connection.
+    fn resolve<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>>;
+
+    /// Returns the node ID that the server at `address` reports. Fails if it is a duplicate of a node in `topology`.
+    fn identify<'a>(
+        &'a self,
+        topology: &'a Topology,
+        address: &'a Address,
+    ) -> BoxFuture<'a, Result<NodeId, NodesError>>;
+
+    /// Looks for a migration by another tool or controller on the primaries, and returns one message per server that
+    /// shows one. Takes a few seconds if a migration has just ended. Changes nothing.
+    fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Vec<String>>;
+
     /// Queries every node of the cluster. Errors are recorded per node.
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey>;
 
@@ -69,7 +83,8 @@ pub trait NodeAdmin: Send + Sync {
     ) -> BoxFuture<'a, Result<Candidate, NodesError>>;
 
     /// Checks that the joins and removals among `actions` can run in this order. `planned` is `topology` with the nodes
-    /// that have not joined. Returns one error per server that cannot join or leave. Changes nothing.
+    /// that have not joined. After an action of another kind, checks only what that action cannot change. Returns one
+    /// error per server that cannot join or leave. Changes nothing.
     fn check_membership<'a>(
         &'a self,
         topology: &'a Topology,

@@ -51,6 +51,18 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         unreachable!("unexpected discover")
     }
 
+    fn resolve<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>> {
+        unreachable!("unexpected resolve")
+    }
+
+    fn identify<'a>(&'a self, _: &'a Topology, _: &'a Address) -> BoxFuture<'a, Result<NodeId, NodesError>> {
+        unreachable!("unexpected identify")
+    }
+
+    fn find_other_migrations<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
         self.record_depth(depth);
         ObserveOnlyDriver::survey(self, topology)

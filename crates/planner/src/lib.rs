@@ -43,7 +43,7 @@ pub use error::{Change, PlacementError, PlanError, Remedy, Setting};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use repair::repair;
-pub use revert::{revert, with_leading_waves};
+pub use revert::{revert, with_leading_waves, with_removals};
 pub use review::facts::Facts;
 pub use review::preflight::{obstacles, unacknowledged};
 pub use review::standing::standing_warnings;

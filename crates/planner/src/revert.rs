@@ -1,7 +1,7 @@
 //! Builds plans that undo another plan's slot moves. Also inserts other actions, such as failovers, at the start of a
 //! plan.
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, Limits, PlanBody, ShardId, Slot};
+use slotkeeper_core::domain::{Action, ActionId, ActionKind, Limits, NodeId, PlanBody, ShardId, Slot};
 
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
@@ -80,6 +80,20 @@ pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> 
         let first: Vec<Action> = (1..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();
         body.waves.insert(0, first.iter().map(|action| action.id).collect());
         body.actions.splice(0..0, first);
+        body.summary.waves += 1;
+        body.summary.waves_lower_bound += 1;
+        body.no_plan_reason = None;
+    }
+    body
+}
+
+/// Appends one wave per node that removes it, in the given order.
+#[must_use]
+pub fn with_removals(mut body: PlanBody, nodes: Vec<NodeId>) -> PlanBody {
+    for node in nodes {
+        let id = ActionId(body.actions.last().map_or(1, |last| last.id.0 + 1));
+        body.actions.push(Action { id, kind: ActionKind::Remove { node } });
+        body.waves.push(vec![id]);
         body.summary.waves += 1;
         body.summary.waves_lower_bound += 1;
         body.no_plan_reason = None;

@@ -336,6 +336,7 @@ impl HealthChecker {
             placement: None,
             repair: false,
             remove: Vec::new(),
+            node_actions: None,
         };
         let now = self.controller.now();
         let random = &*self.controller.inner.random;

@@ -68,10 +68,9 @@ async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<Ro
 /// Asks the nodes whether the plan's joins, removals, slot moves (in both directions) and slot repairs can run. Stores
 /// the answers in `facts` for the preflight checks.
 pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
-    let kinds = body.actions.iter().map(|action| &action.kind);
-    let membership: Vec<ActionKind> = kinds.filter(|kind| kind.changes_membership()).cloned().collect();
-    if !membership.is_empty() {
-        let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), &membership).await;
+    if body.actions.iter().any(|action| action.kind.changes_membership()) {
+        let kinds: Vec<ActionKind> = body.actions.iter().map(|action| action.kind.clone()).collect();
+        let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), &kinds).await;
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
     }
     let reachable = reachable_shards(cluster, facts);

@@ -1,6 +1,7 @@
 //! Operations that query the data nodes.
 
 pub(super) mod address;
+mod identify;
 pub(super) mod import;
 mod leader_call;
 pub(super) mod membership;

@@ -6,12 +6,12 @@ use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, Node, NodeId, NodeRepair,
     NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardMemory, ShardState, Slot, Statistics,
-    Weight,
+    Weight, plural,
 };
-use slotkeeper_planner::{self as planner, AssemblyError, AssemblyInput, Facts, Input, PlanError, ReviewInput};
+use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput};
 
 use super::history;
-use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
+use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, ids};
 use crate::raft::run_blocking;
 use crate::state::PendingChange;
 
@@ -153,7 +153,7 @@ fn plan_goal(
     propose: &Propose,
     limits: &Limits,
     facts: Option<&Facts>,
-) -> Result<PlanBody, AssemblyError> {
+) -> Result<PlanBody, ControlError> {
     let body = planner::assemble(&AssemblyInput {
         input,
         nodes,
@@ -164,7 +164,58 @@ fn plan_goal(
         history: &history::owner_history(cluster, None),
         promotions: &promotions(cluster, facts),
     })?;
-    Ok(planner::with_leading_waves(body, joins(cluster)))
+    let NodeActions { replica_moves, removals } = propose.node_actions.clone().unwrap_or_default();
+    let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
+    let body = planner::with_leading_waves(body, joins(cluster));
+    let removals = order_removals(cluster, &body, &removals)?;
+    Ok(planner::with_removals(body, removals))
+}
+
+/// Groups the moves into waves. Skips those that are done or have become impossible since an earlier plan had them.
+fn order_replica_moves(cluster: &Cluster, mut moves: Vec<(NodeId, ShardId)>) -> Vec<Vec<ActionKind>> {
+    moves.retain(|(node, to)| {
+        let is_elsewhere = |shard: &Shard| shard.id != *to && shard.primary != *node;
+        cluster.shards.contains_key(to) && cluster.shard_of(node).is_some_and(|shard| is_elsewhere(&shard.value))
+    });
+    if moves.is_empty() {
+        return Vec::new();
+    }
+    let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
+    let is_active = |node: &NodeId| rank(cluster, node) == 2;
+    planner::order_replica_moves(&shards, is_active, |shard| is_active(&shard.primary), moves)
+}
+
+/// Returns those of `nodes` that are drained members, in the order in which they can leave after the actions of `body`:
+/// replicas first. The replicas of a primary leave with it.
+///
+/// # Errors
+/// Fails if one of them still serves slots after `body`.
+fn order_removals(cluster: &Cluster, body: &PlanBody, nodes: &[NodeId]) -> Result<Vec<NodeId>, Rejection> {
+    let is_drained = |node: &&NodeId| cluster.has_joined(node) && rank(cluster, node) < 2;
+    let promoted = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Promote { shard, to, .. } => Some((shard, to)),
+        _ => None,
+    });
+    let promoted: BTreeMap<&ShardId, &NodeId> = promoted.collect();
+    let mut ordered = BTreeSet::new();
+    for node in nodes.iter().filter(is_drained) {
+        let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+        let primary = promoted.get(&shard.id).copied().unwrap_or(&shard.primary);
+        if primary != node {
+            ordered.insert((false, node));
+            continue;
+        }
+        let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
+        if slots > 0 {
+            return Err(Rejection::conflict(format!(
+                "cannot remove {}: it would keep {}, because they are pinned or the goal limits the moves",
+                cluster.nodes[node].value,
+                plural(slots as usize, "slot")
+            )));
+        }
+        ordered.extend(shard.nodes().filter(is_drained).map(|member| (member == primary, member)));
+    }
+    Ok(ordered.into_iter().map(|(_, node)| node.clone()).collect())
 }
 
 /// Returns the waves of actions that join the new nodes: the primaries, then the replicas. The first node of a cluster
@@ -193,7 +244,7 @@ pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
 /// # Errors
 /// Fails if slots or replicas depend on one of the nodes.
 pub fn removals(cluster: &Cluster, propose: &Propose) -> Result<Vec<ActionKind>, Rejection> {
-    let open = cluster.open_plan().filter(|_| !propose.remove.is_empty());
+    let open = cluster.open_plan().filter(|open| open.plan.body.is_removal() && !propose.remove.is_empty());
     let inherited = open.into_iter().flat_map(|open| open.plan.body.removed_nodes());
     let is_primary = |node: &NodeId| cluster.shard_of(node).is_some_and(|shard| shard.value.primary == *node);
     let nodes = inherited.chain(&propose.remove).filter(|node| cluster.has_joined(node));

@@ -1,5 +1,6 @@
 //! Connects the replicated state to the planner.
 
+pub(super) mod desired;
 pub(super) mod draft;
 pub(super) mod explain;
 mod history;

@@ -118,6 +118,7 @@ fn balance() -> Propose {
         placement: None,
         repair: false,
         remove: Vec::new(),
+        node_actions: None,
     }
 }
 

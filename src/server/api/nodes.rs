@@ -48,6 +48,7 @@ pub fn rebalance_proposal(propose: Option<bool>, reason: Option<&Text>) -> Optio
         placement: None,
         repair: false,
         remove: Vec::new(),
+        node_actions: None,
     })
 }
 

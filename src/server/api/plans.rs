@@ -10,7 +10,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
 use slotkeeper_core::wire::{
-    FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema,
+    DesiredState, FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView,
+    schema,
 };
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
@@ -18,7 +19,8 @@ use utoipa::IntoParams;
 use super::node_spec::InspectedNodes;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, with_etag};
 use crate::controller::{
-    Caller, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Resource, Subject,
+    Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredShard, Members, PlanRecord, Propose,
+    Reconciliation, Resource, Subject,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
@@ -79,7 +81,7 @@ impl HasConsistency for ExplainQuery {
 
 /// Converts the request to a list of changes: node additions, then drains, then new weights. Queries the servers of
 /// the new nodes for their IDs.
-async fn desired_changes(
+async fn requested_changes(
     app: &App,
     caller: &Caller,
     cluster: &ClusterName,
@@ -107,6 +109,25 @@ async fn desired_changes(
     Ok(changes)
 }
 
+fn convert_desired(desired: &DesiredState) -> Desired {
+    let members = if desired.nodes.is_empty() {
+        let shards =
+            desired.shards.iter().map(|shard| DesiredShard { nodes: shard.nodes.clone(), weight: shard.weight });
+        Members::Shards(shards.collect())
+    } else {
+        Members::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
+    };
+    let zones = desired.zones.iter().flat_map(|(zone, nodes)| nodes.iter().map(|node| (node.clone(), zone.clone())));
+    Desired {
+        members,
+        zones: zones.collect(),
+        prune: desired.prune,
+        drain: desired.drain.clone(),
+        drain_shards: desired.drain_shards.clone(),
+        lost: desired.lost,
+    }
+}
+
 /// Validates the request's planning options, such as its goal and limits, and converts them to a `Propose`.
 fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiError> {
     let goal = match request.goal {
@@ -130,7 +151,18 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
         placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
     let reverts = request.revert.clone();
     let repair = request.repair;
-    Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair, remove: Vec::new() })
+    Ok(Propose {
+        goal,
+        reason,
+        limits,
+        choice,
+        supersedes: None,
+        reverts,
+        placement,
+        repair,
+        remove: Vec::new(),
+        node_actions: None,
+    })
 }
 
 /// Attributes an error about the resulting weights to the field of `request` that caused it.
@@ -138,6 +170,7 @@ fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
             let fields = [
+                ("desired", usize::from(request.desired.is_some())),
                 ("reweight", request.reweight.len()),
                 ("drain", request.drain.len()),
                 ("drain_shards", request.drain_shards.len()),
@@ -182,12 +215,15 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
         plan: changed.plan.as_ref().map(|record| views::plan_summary(&app.config, cluster, record)),
         document,
         no_plan_reason: changed.no_plan_reason.clone(),
+        notes: Vec::new(),
+        unlisted: Vec::new(),
     }
 }
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
-pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
-    let body = plan_response(app, changed, dry_run);
+pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Reconciliation) -> Response {
+    let Reconciliation { notes, unlisted, .. } = reconciled;
+    let body = PlanResponse { notes, unlisted, ..plan_response(app, changed, dry_run) };
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
@@ -219,15 +255,23 @@ pub async fn propose_plan(
     request.validate()?;
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&name)?;
-    let propose = build_proposal(request, &cluster)?;
+    let mut propose = build_proposal(request, &cluster)?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
-    let desired = desired_changes(&app, &caller, &name, request).await?;
-    let changed = app.controller.change(&caller, &name, desired, Some(propose), input.query.dry_run).await;
+    let mut reconciled = Reconciliation::default();
+    let requested = if let Some(desired) = &request.desired {
+        let result = app.controller.reconcile(&caller, &name, &convert_desired(desired)).await;
+        reconciled = result.map_err(|error| app.cluster_error(&name, error))?;
+        propose.node_actions = Some(reconciled.node_actions.clone());
+        reconciled.changes.clone()
+    } else {
+        requested_changes(&app, &caller, &name, request).await?
+    };
+    let changed = app.controller.change(&caller, &name, requested, Some(propose), input.query.dry_run).await;
     let changed = changed.map_err(|error| match find_missing_reference(&error, request) {
         Some(field) => ApiError::from(error).field(field),
         None => app.cluster_error(&name, map_field_name(error, request)),
     })?;
-    Ok(respond(&app, &changed, input.query.dry_run))
+    Ok(respond(&app, &changed, input.query.dry_run, reconciled))
 }
 
 /// List plans.

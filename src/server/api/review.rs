@@ -3,12 +3,12 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use slotkeeper_core::domain::{ClusterName, Plan, PlanId};
+use slotkeeper_core::domain::{ActionKind, ClusterName, NodeId, Plan, PlanId};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::respond;
 use super::{ConditionalHeaders, PlanPath, with_etag};
-use crate::controller::{Caller, Choice, Cluster, Op, Propose, Resource};
+use crate::controller::{Caller, Choice, Cluster, NodeActions, Op, Propose, Reconciliation, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
@@ -27,6 +27,8 @@ impl App {
             plan: Some(views::plan_summary(&self.config, &cluster, &record)),
             document: None,
             no_plan_reason: None,
+            notes: Vec::new(),
+            unlisted: Vec::new(),
         };
         Ok(with_etag(StatusCode::OK, record.revision, response))
     }
@@ -111,7 +113,7 @@ pub async fn refresh_plan(
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
     let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(respond(&app, &changed, false))
+    Ok(respond(&app, &changed, false, Reconciliation::default()))
 }
 
 /// Returns the proposal that replaces `plan` and keeps its options.
@@ -120,6 +122,14 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
     // propose a new plan and supply them again.
     let objective = plan.body.figures.objective();
     let choice = Choice { objective, statistics: None };
+    let removed: Vec<NodeId> = plan.body.removed_nodes().cloned().collect();
+    let (remove, removals) = if plan.body.is_removal() { (removed, Vec::new()) } else { (Vec::new(), removed) };
+    // A placement goal or a revert derives its replica moves again.
+    let requested = plan.body.actions.iter().filter(|_| plan.intent.placement.is_none() && plan.reverts.is_none());
+    let replica_moves = requested.filter_map(|action| match &action.kind {
+        ActionKind::SetReplicaOf { node, shard } => Some((node.clone(), shard.clone())),
+        _ => None,
+    });
     Propose {
         goal: plan.intent.goal,
         reason: plan.intent.reason.clone(),
@@ -129,6 +139,7 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
         reverts: plan.reverts.clone(),
         placement: plan.intent.placement,
         repair: plan.body.is_repair(),
-        remove: plan.body.removed_nodes().cloned().collect(),
+        remove,
+        node_actions: Some(NodeActions { replica_moves: replica_moves.collect(), removals }),
     }
 }

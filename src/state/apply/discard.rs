@@ -13,7 +13,7 @@ use crate::state::{AuditEvent, Cluster, PendingChange, ShardSettings, UndoLog};
 /// leaves them pending. The plan must have just ended.
 pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
-    if !cluster.plans[id].plan.body.owns_pending_changes() {
+    if !cluster.plans[id].owns_pending_changes() {
         return Vec::new();
     }
     if matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss) {

@@ -390,7 +390,7 @@ impl Cluster {
         self.table.remove_shard(id).expect("the shard exists and is empty");
     }
 
-    fn ensure_no_rollout(&self) -> Result<(), Rejection> {
+    pub(crate) fn ensure_no_rollout(&self) -> Result<(), Rejection> {
         match &self.active {
             None => Ok(()),
             Some(plan) => Err(Rejection::RolloutActive { cluster: self.name.to_string(), plan: plan.to_string() }),

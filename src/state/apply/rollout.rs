@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Ack, ActionState, Cause, CauseCode, CheckName, Checkpoint, DataLossReport, Migrated, NodeId, PlanId, PlanVerb,
-    Rejection, Rollout, RolloutState, RolloutVerb, ShardId,
+    Ack, Action, ActionKind, ActionState, Cause, CauseCode, CheckName, Checkpoint, DataLossReport, Migrated, NodeId,
+    PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId,
 };
 
 use super::active::{
@@ -88,6 +88,15 @@ pub(super) fn steer(
     // can also be waiting for such a node.
     let unchanged = (verb == RolloutVerb::Resume && !lost.is_empty()).then_some(rollout.state);
     let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
+    let body = &cluster.plans[id].plan.body;
+    let removes = |action: &Action| matches!(action.kind, ActionKind::Remove { .. });
+    let has_removed = body.actions.iter().any(|action| removes(action) && rollout.state_of(action.id).is_some());
+    if verb == RolloutVerb::RollBack && has_removed && !body.is_removal() {
+        return Err(Rejection::conflict(format!(
+            "cannot roll back plan {id}: it has begun to reset the drained nodes; let the rollout finish, or run \
+             `rollout abort`"
+        )));
+    }
     let has_progress =
         rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
     let exposes_stale_cache = has_progress && !cluster.driver.capabilities().moves_data;

@@ -20,7 +20,7 @@ impl Cluster {
     #[must_use]
     pub fn stale_reasons(&self, plan: &Plan) -> Vec<String> {
         let mut changes = self.base_changes(plan);
-        let reviewed = self.plans.get(&plan.id).filter(|_| changes.is_empty() && plan.body.owns_pending_changes());
+        let reviewed = self.plans.get(&plan.id).filter(|record| changes.is_empty() && record.owns_pending_changes());
         if reviewed.is_some_and(|record| *record.changes != self.pending_changes()) {
             changes.push("a node or shard was changed after the proposal".to_owned());
         }
@@ -43,7 +43,10 @@ impl Cluster {
         changes.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
         changes.extend(self.action_conflicts(plan));
         changes.extend(self.changed_addresses(plan));
-        changes.extend(self.check_removals(plan.body.removed_nodes()).err().map(|rejection| rejection.to_string()));
+        // Removals that follow other actions are checked when they begin.
+        if plan.body.is_removal() {
+            changes.extend(self.check_removals(plan.body.removed_nodes()).err().map(|rejection| rejection.to_string()));
+        }
         if plan.driver != self.driver {
             changes.push(format!("the driver changed from {} to {}", plan.driver.as_str(), self.driver.as_str()));
         }
@@ -143,9 +146,7 @@ impl Cluster {
         let id = action.id;
         match &action.kind {
             ActionKind::Join { node, replica_of } => self.join_conflict(node, replica_of.as_ref()),
-            ActionKind::Remove { node } => {
-                self.unjoined.contains_key(node).then(|| format!("node {node} has not joined"))
-            }
+            ActionKind::Remove { node } => (!self.has_joined(node)).then(|| format!("node {node} is not a member")),
             ActionKind::MoveSlots { from, to, ranges } => self
                 .target_conflict(to)
                 .or_else(|| self.owner_conflict(ranges, Some(from)))

@@ -161,7 +161,7 @@ async fn cluster_member_token_and_config_commands_work() {
 
     // Export followed by import preserves slot ownership.
     let exported = temp_dir.path().join("exported.txt");
-    std::fs::write(&exported, m.cli_ok(&["cluster", "export"])).unwrap();
+    std::fs::write(&exported, m.cli_ok(&["cluster", "export", "--cluster-nodes"])).unwrap();
     assert_prints(
         m,
         &["--cluster", "other", "cluster", "import", exported.to_str().unwrap()],

@@ -2,77 +2,171 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::time::{Duration, Instant};
 
 use clap::Args;
+use serde_json::json;
 use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Topology, Zone};
-use slotkeeper_core::wire::{DriftItem, DriftView};
+use slotkeeper_core::wire::{DriftItem, DriftView, NodeRole, NodeStatusView, NodeView};
 use slotkeeper_render::addresses::Addresses;
 
 use super::cluster::health_problems;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
+use crate::local::StartLocal;
 use crate::settings::Settings;
-use crate::shared::hints::Report;
+use crate::shared::hints::{self, Report};
+use crate::shared::load;
+use crate::shared::session::{ServerArgs, Session, StateUse};
 use crate::term::output::{Format, escape, plural};
+use crate::term::table::{left, render, right};
 
 /// Maximum number of drift items of one kind listed without `-o wide`.
 const MAX_ITEMS: usize = 5;
+const CHECKING: &str = "checking the nodes";
+/// How long a controller in this process may take for its first poll of the nodes.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Args, Clone, Debug)]
-pub struct CheckArgs {}
-
-pub fn run(_args: &CheckArgs, settings: &Settings) -> Result<(), CliError> {
-    let api = Api::open(settings)?;
-    let topology = api.call(api.cluster.topology_linearizable())?;
-    let view = api.call(api.cluster.show())?;
-    let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
-    let drift = if is_monitored { Some(api.call_while("checking the nodes", api.cluster.drift())?) } else { None };
-    report(&topology, drift.as_ref(), health_problems(&view), settings)
+pub struct CheckArgs {
+    #[command(flatten)]
+    servers: ServerArgs,
 }
 
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem. Warnings do not count.
-fn report(
-    topology: &Topology,
-    drift: Option<&DriftView>,
-    health: &[String],
-    settings: &Settings,
-) -> Result<(), CliError> {
-    let settings = &settings.with_addresses(Addresses::of_topology(topology));
-    let mut violations = violations(topology);
-    violations.extend_from_slice(health);
-    let items = drift.map_or(&[][..], |drift| &drift.drift);
-    let warnings = drift.map_or(&[][..], |drift| &drift.warnings);
-    if settings.output.is_human_readable() {
-        let mut text = heading(topology, drift, &settings.cluster);
-        for moving in &topology.moving {
-            let range = moving.range.to_string();
-            let from = settings.addresses.name_shard(moving.from.as_str());
-            let to = settings.addresses.name_shard(moving.to.as_str());
-            text.extend(["      slots ", &range, " are migrating from ", from, " to ", to, "\n"]);
-        }
-        for violation in &violations {
-            text.extend(["FAIL  ", &escape(violation), "\n"]);
-        }
-        let mut report = Report::default();
-        report.push_str(&text);
-        report.append(format_drift(topology, items, settings));
-        for warning in warnings {
-            let _ = writeln!(report, "warn  {}: {}", warning.name, escape(&warning.message));
-        }
-        settings.output.text(&report.render(settings))?;
-    } else {
-        let ok = violations.is_empty() && items.is_empty();
-        settings
-            .output
-            .json(&serde_json::json!({"ok": ok, "violations": violations, "drift": items, "warnings": warnings}))?;
-    }
-    if violations.is_empty() && items.is_empty() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
+pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?.run(|session| {
+        session.read_cluster()?;
+        session.local.iter().for_each(|local| local.start_monitor());
+        let health = Health::read(&session.api)?;
+        // A controller group shows the nodes with `node list`.
+        let nodes = session.local.as_ref().map(|_| read_nodes(&session.api)).transpose()?;
+        health.report(nodes.as_deref(), &health.name_servers(&session.settings))?;
+        if health.is_ok() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
+    })
 }
 
-fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> String {
+/// Returns the nodes once the controller has polled them, each primary followed by its replicas.
+fn read_nodes(api: &Api) -> Result<Vec<NodeView>, CliError> {
+    let deadline = Instant::now() + STATUS_TIMEOUT;
+    let is_polled = |node: &NodeView| node.status.as_ref().is_some_and(|status| status.condition != Condition::Unknown);
+    let mut nodes = api.call_while(CHECKING, async {
+        loop {
+            let nodes = api.cluster.nodes().await?;
+            if nodes.iter().all(is_polled) || Instant::now() >= deadline {
+                return Ok(nodes);
+            }
+            tokio::time::sleep(STATUS_POLL_INTERVAL).await;
+        }
+    })?;
+    let primaries = nodes.iter().filter(|node| node.role == NodeRole::Primary);
+    let primaries: BTreeMap<_, _> = primaries.map(|node| (node.shard.clone(), node.address())).collect();
+    nodes.sort_by_cached_key(|node| (primaries.get(&node.shard), node.role != NodeRole::Primary, node.address()));
+    Ok(nodes)
+}
+
+/// The problems and risks of a cluster.
+pub struct Health {
+    topology: Topology,
+    /// `None` if the driver does not query nodes.
+    drift: Option<DriftView>,
+    violations: Vec<String>,
+}
+
+impl Health {
+    pub fn read(api: &Api) -> Result<Self, CliError> {
+        let topology = api.call(api.cluster.topology_linearizable())?;
+        let view = api.call(api.cluster.show())?;
+        let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
+        let drift = is_monitored.then(|| api.call_while(CHECKING, api.cluster.drift())).transpose()?;
+        let mut violations = violations(&topology);
+        violations.extend_from_slice(health_problems(&view));
+        Ok(Self { topology, drift, violations })
+    }
+
+    pub fn is_ok(&self) -> bool {
+        self.violations.is_empty() && self.items().is_empty()
+    }
+
+    pub fn name_servers(&self, settings: &Settings) -> Settings {
+        settings.with_addresses(Addresses::of_topology(&self.topology))
+    }
+
+    /// Returns a phrase such as `3 shards and 6 nodes`.
+    pub fn size(&self) -> String {
+        let (shards, nodes) = (self.topology.shards.len(), self.topology.nodes().count());
+        format!("{} and {}", plural(shards as u64, "shard"), plural(nodes as u64, "node"))
+    }
+
+    /// Returns one entry per problem, with its hint.
+    pub fn problems(&self, settings: &Settings) -> String {
+        let mut report = Report::default();
+        for violation in &self.violations {
+            let _ = writeln!(report, "FAIL  {}", escape(violation));
+        }
+        report.append(format_drift(&self.topology, self.items(), settings));
+        report.render(settings)
+    }
+
+    fn items(&self) -> &[DriftItem] {
+        self.drift.as_ref().map_or(&[], |drift| &drift.drift)
+    }
+
+    fn report(&self, nodes: Option<&[NodeView]>, settings: &Settings) -> Result<(), CliError> {
+        let warnings = self.drift.as_ref().map_or(&[][..], |drift| &drift.warnings);
+        if !settings.output.is_human_readable() {
+            let (ok, violations, drift) = (self.is_ok(), &self.violations, self.items());
+            let mut report = json!({"ok": ok, "violations": violations, "drift": drift, "warnings": warnings});
+            if let Some(nodes) = nodes {
+                report["nodes"] = json!(nodes);
+            }
+            return settings.output.json(&report);
+        }
+        let mut text = heading(&self.topology, self.drift.as_ref(), settings);
+        text.extend(nodes.map(|nodes| format!("\n{}\n", format_nodes(nodes, &self.topology))));
+        for moving in &self.topology.moving {
+            let from = settings.addresses.name_shard(moving.from.as_str());
+            let to = settings.addresses.name_shard(moving.to.as_str());
+            let _ = writeln!(text, "      slots {} are migrating from {from} to {to}", moving.range);
+        }
+        text += &self.problems(settings);
+        for warning in warnings {
+            let message = settings.describe(&escape(&hints::adapt(&warning.message, settings)));
+            let _ = writeln!(text, "warn  {}: {message}", warning.name);
+        }
+        settings.output.text(text.trim_end())
+    }
+}
+
+fn format_nodes(nodes: &[NodeView], topology: &Topology) -> String {
+    let row = |node: &NodeView| {
+        let status = node.status.as_ref();
+        let is_primary = node.role == NodeRole::Primary;
+        let mut cells = vec![
+            format!("{}{}", if is_primary { "" } else { "  " }, node.address()),
+            node.role.as_str().to_owned(),
+            if is_primary { topology.table.count_of(&node.shard).to_string() } else { String::new() },
+            status.map_or("-", |status| status.condition.as_str()).to_owned(),
+        ];
+        cells.extend(load::cells(status.and_then(NodeStatusView::current_load)));
+        let server = status.and_then(|status| status.server.as_ref());
+        cells.push(server.map_or_else(|| "-".to_owned(), |server| format!("{} {}", server.product, server.version)));
+        cells
+    };
+    let mut columns = vec![left("NODE"), left("ROLE"), right("SLOTS"), left("CONDITION")];
+    columns.extend(load::COLUMNS);
+    columns.push(left("SERVER"));
+    render(&columns, &nodes.iter().map(row).collect::<Vec<_>>())
+}
+
+fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) -> String {
+    // Only a controller group publishes its epochs.
+    let epoch =
+        if settings.seed_flags.is_some() { String::new() } else { format!(", epoch {}", topology.version.epoch) };
     let mut text = format!(
-        "cluster {cluster}, epoch {}: {}, {}, {} of 16384 slots assigned",
-        topology.version.epoch,
+        "cluster {}{epoch}: {}, {}, {} of 16384 slots assigned",
+        settings.cluster,
         plural(topology.shards.len() as u64, "shard"),
         plural(topology.table.range_count() as u64, "range"),
         16384 - topology.table.unassigned_count()
@@ -205,7 +299,7 @@ mod tests {
         let drift =
             DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift, warnings: Vec::new() };
         let topology = topology();
-        let heading = heading(&topology, Some(&drift), &settings.cluster);
+        let heading = heading(&topology, Some(&drift), &settings);
         let expected = "cluster prod-07, epoch 41: 8 shards, 1 range, 16384 of 16384 slots assigned; 8 of 16 nodes reachable; \
          200 slots unavailable\n";
         assert_eq!(heading, expected);

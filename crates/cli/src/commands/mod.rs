@@ -4,6 +4,7 @@ pub mod rollout;
 pub mod plan;
 pub mod cluster;
 pub mod compare;
+pub mod apply;
 pub mod audit;
 pub mod cert;
 pub mod check;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::ClusterName;
 use slotkeeper_render::addresses::Addresses;
 
-use self::tls::Tls;
+use self::tls::{Tls, TlsFiles};
 use crate::error::CliError;
 use crate::term::input;
 use crate::term::output::{Color, Format, Output};
@@ -48,7 +48,7 @@ pub struct GlobalArgs {
         value_name = "FILE"
     )]
     pub token_file: Option<PathBuf>,
-    /// CA certificates (PEM) for verifying controllers, instead of the system roots
+    /// CA certificates (PEM) for verifying controllers or servers, instead of the system roots
     #[arg(long, global = true, env = "SLOTKEEPER_CACERT", hide_env_values = true, value_name = "FILE")]
     pub cacert: Option<PathBuf>,
     /// Client certificate (PEM); requires --key
@@ -110,7 +110,12 @@ pub struct Settings {
     pub endpoints: Vec<String>,
     pub cluster: String,
     pub token: Option<SecretString>,
+    pub endpoint_source: EndpointSource,
     pub tls: Tls,
+    /// The TLS files that flags and variables name. Those of the configuration file are only for controllers.
+    pub given_tls: TlsFiles,
+    /// The flags with which `apply` and `check` reach the same servers, if the controller runs in this process.
+    pub seed_flags: Option<String>,
     pub timeout: Duration,
     /// Whether the user set `timeout`. If not, API requests that make the controller query the cluster's nodes get a
     /// longer timeout than `timeout`.
@@ -130,6 +135,15 @@ pub struct Settings {
     implied_cluster: String,
     /// The endpoints that a command without flags would use.
     implied_endpoints: Vec<String>,
+}
+
+/// Where the controller URLs come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndpointSource {
+    /// A flag or a variable.
+    Given,
+    File,
+    Default,
 }
 
 /// Settings as `config show` prints them.
@@ -209,12 +223,21 @@ impl Settings {
             }
             endpoints
         };
+        let endpoint_source = match (args.endpoint.is_empty(), file.endpoints.is_empty()) {
+            (false, _) => EndpointSource::Given,
+            (true, false) => EndpointSource::File,
+            (true, true) => EndpointSource::Default,
+        };
         let configured = or_default(file.endpoints);
         let endpoints = if args.endpoint.is_empty() { configured.clone() } else { args.endpoint.clone() };
-        let or = |flag: &Option<PathBuf>, file: Option<PathBuf>| flag.clone().or(file);
+        let given_tls = TlsFiles { cacert: args.cacert.clone(), cert: args.cert.clone(), key: args.key.clone() };
         let ((token, token_from), tls) = if online {
             let token = token(args.token_file.as_deref(), file.token_file.as_deref())?;
-            (token, Tls::read(or(&args.cacert, file.cacert), or(&args.cert, file.cert), or(&args.key, file.key))?)
+            let TlsFiles { cacert, cert, key } = given_tls.clone();
+            (
+                token,
+                TlsFiles { cacert: cacert.or(file.cacert), cert: cert.or(file.cert), key: key.or(file.key) }.read()?,
+            )
         } else {
             ((None, None), Tls::default())
         };
@@ -237,7 +260,10 @@ impl Settings {
             endpoints,
             cluster,
             token,
+            endpoint_source,
             tls,
+            given_tls,
+            seed_flags: None,
             timeout,
             timeout_given,
             output,

@@ -16,8 +16,23 @@ pub struct Tls {
     pub identity: Option<(String, SecretString)>,
 }
 
-impl Tls {
-    pub fn read(cacert: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Self, CliError> {
+#[derive(Clone, Debug, Default)]
+pub struct TlsFiles {
+    pub cacert: Option<PathBuf>,
+    pub cert: Option<PathBuf>,
+    pub key: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    /// Returns the flags that name the files, each after a space.
+    #[must_use]
+    pub fn flags(&self) -> String {
+        let files = [("cacert", &self.cacert), ("cert", &self.cert), ("key", &self.key)].into_iter();
+        files.filter_map(|(flag, path)| Some(format!(" --{flag} {}", path.as_ref()?.display()))).collect()
+    }
+
+    pub fn read(&self) -> Result<Tls, CliError> {
+        let Self { cacert, cert, key } = self.clone();
         let authorities = cacert.map(|path| pem(&path, "CERTIFICATE")).transpose()?;
         let identity = match (cert, key) {
             (None, None) => None,
@@ -32,9 +47,11 @@ impl Tls {
                 Some((format!("{name} with {key_name}"), SecretString::from(format!("{}\n{key}", cert.trim_end()))))
             }
         };
-        Ok(Self { authorities, identity })
+        Ok(Tls { authorities, identity })
     }
+}
 
+impl Tls {
     #[must_use]
     pub fn apply(&self, mut builder: ClientBuilder) -> ClientBuilder {
         if let Some((_, pem)) = &self.authorities {

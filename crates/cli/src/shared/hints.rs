@@ -6,11 +6,38 @@ use std::sync::{Arc, LazyLock};
 use clap::Subcommand as _;
 use slotkeeper_core::wire::CauseView;
 
+use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape;
 
 static PROGRAM: LazyLock<clap::Command> =
     LazyLock::new(|| crate::Command::augment_subcommands(clap::Command::new("slotkeeper")));
+
+/// The commands and settings that need a controller group, and what takes their place. The first match counts.
+const LOCAL_ADVICE: &[(&str, &str)] = &[
+    ("plan create --repair", "APPLY --repair"),
+    ("plan create", "APPLY"),
+    ("`plan refresh`, or start the plan again if it is approved", "this command again"),
+    ("`plan refresh PLAN`", "your `apply` command again"),
+    ("`plan refresh`", "your `apply` command again"),
+    ("rollout resume", "APPLY"),
+    ("rollout abort", "APPLY --abort"),
+    ("rollout rollback", "APPLY --rollback"),
+    ("node drain --lost", "APPLY --lost --drain"),
+    ("node drain", "APPLY --drain"),
+    ("node remove", "APPLY --drain"),
+    ("node add ADDRESS --replica-of SHARD", "APPLY --add ADDRESS,replica-of=ADDRESS"),
+    ("node add", "APPLY --add"),
+    ("node undrain", "APPLY"),
+    ("cluster import --replace --seed HOST:PORT", "APPLY"),
+    ("cluster import --replace", "APPLY"),
+    ("cluster import --seed", "slotkeeper apply --seed"),
+    ("`slotkeeper check`", "`slotkeeper checkFLAGS`"),
+    ("`check`", "`slotkeeper checkFLAGS`"),
+    ("set tls in [redis]", "pass --tls"),
+    ("remove tls from [redis]", "omit --tls"),
+    ("the credentials in [redis]", "REDISCLI_AUTH and --user"),
+];
 
 /// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one line, with
 /// control characters escaped. Returns `None` if neither is set.
@@ -23,9 +50,37 @@ pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Opti
 /// Formats a hint as an indented line. Returns an empty string for `None`.
 #[must_use]
 pub fn line(hint: Option<&str>, settings: &Settings) -> String {
-    hint.filter(|hint| !hint.is_empty()).map_or_else(String::new, |hint| {
-        format!("      hint: {}\n", escape(&qualify_commands(hint, &settings.global_flags())))
-    })
+    let Some(hint) = hint.filter(|hint| !hint.is_empty()) else { return String::new() };
+    let is_local = settings.seed_flags.is_some();
+    let hint = if is_local { adapt(hint, settings) } else { qualify_commands(hint, &settings.global_flags()) };
+    format!("      hint: {}\n", escape(&hint))
+}
+
+/// Rewrites the controller's advice for a user who has no controller group. Returns `text` itself for other users.
+#[must_use]
+pub fn adapt(text: &str, settings: &Settings) -> String {
+    let Some(flags) = &settings.seed_flags else { return text.to_owned() };
+    let mut adapted = String::new();
+    let mut rest = text;
+    while let Some(next) = rest.chars().next() {
+        if let Some((advice, local)) = LOCAL_ADVICE.iter().find(|(advice, _)| rest.starts_with(advice)) {
+            adapted += &local.replace("APPLY", "slotkeeper applyFLAGS").replace("FLAGS", flags);
+            rest = &rest[advice.len()..];
+        } else {
+            adapted.push(next);
+            rest = &rest[next.len_utf8()..];
+        }
+    }
+    adapted
+}
+
+/// Applies [`adapt`] to an error's message.
+#[must_use]
+pub fn adapt_error(error: CliError, settings: &Settings) -> CliError {
+    match error {
+        CliError::Exit(exit, message) => CliError::Exit(exit, adapt(&message, settings)),
+        CliError::ClosedPipe => CliError::ClosedPipe,
+    }
 }
 
 /// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
@@ -117,6 +172,17 @@ mod tests {
         let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
         let report = Report::entry(&format!("hint: {id}"), Some(&id), &settings);
         assert_eq!(report.render(&settings), format!("hint: abababab\n      hint: {id}\n"));
+    }
+
+    #[test]
+    fn advice_without_a_group_names_apply() {
+        let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let hint = "run `rollout abort`, then `node drain --lost h:2` — or `check`";
+        assert_eq!(adapt(hint, &settings), hint);
+        settings.seed_flags = Some(" --seed h:1".to_owned());
+        let expected = "run `slotkeeper apply --seed h:1 --abort`, then `slotkeeper apply --seed h:1 --lost --drain h:2` \
+                        — or `slotkeeper check --seed h:1`";
+        assert_eq!(adapt(hint, &settings), expected);
     }
 
     #[test]

@@ -7,3 +7,5 @@ pub mod args;
 pub mod load;
 pub mod node_spec;
 pub mod zones;
+pub mod cluster_toml;
+pub mod session;

@@ -16,18 +16,32 @@ pub fn require_interactive(settings: &Settings) -> Result<(), CliError> {
 
 /// Prompts for confirmation unless `--yes` is set.
 pub fn confirm(settings: &Settings, question: &str) -> Result<(), CliError> {
-    if settings.yes {
+    if settings.yes || matches!(ask(settings, &format!("{question} [y/N]"))?.as_str(), "y" | "yes") {
         return Ok(());
     }
-    require_interactive(settings)?;
-    let mut stderr = io::stderr().lock();
-    let _ = write!(stderr, "{} [y/N] ", escape(&settings.describe(question)));
-    let _ = stderr.flush();
-    let mut response = String::new();
-    io::stdin().lock().read_line(&mut response)?;
-    if matches!(response.trim(), "y" | "Y" | "yes" | "Yes") {
-        Ok(())
-    } else {
-        Err(CliError::Exit(Exit::Declined, "cancelled; nothing was changed".to_owned()))
+    Err(cancelled())
+}
+
+/// Prompts for one of `options`, by its name or its first letter. `--yes` selects the first.
+pub fn choose<T: Copy>(settings: &Settings, question: &str, options: &[(&str, T)]) -> Result<T, CliError> {
+    if settings.yes {
+        return Ok(options[0].1);
     }
+    let letters: Vec<&str> = options.iter().map(|(name, _)| &name[..1]).collect();
+    let answer = ask(settings, &format!("{question} [{}]", letters.join("/")))?;
+    let is_chosen = |name: &str| answer == name[..1] || answer.replace(' ', "") == name.replace(' ', "");
+    options.iter().find(|(name, _)| is_chosen(name)).map(|(_, value)| *value).ok_or_else(cancelled)
+}
+
+/// Returns the user's answer in lower case.
+fn ask(settings: &Settings, prompt: &str) -> Result<String, CliError> {
+    require_interactive(settings)?;
+    let _ = write!(io::stderr(), "{} ", escape(&settings.describe(prompt)));
+    let mut answer = String::new();
+    io::stdin().lock().read_line(&mut answer)?;
+    Ok(answer.trim().to_lowercase())
+}
+
+fn cancelled() -> CliError {
+    CliError::Exit(Exit::Declined, "cancelled; nothing was changed".to_owned())
 }

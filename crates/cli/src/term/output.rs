@@ -25,6 +25,8 @@ pub enum Format {
     Jsonl,
     /// The review page, for `plan show` and `plan create --offline`
     Html,
+    /// The plan, for `apply --dry-run`
+    Markdown,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

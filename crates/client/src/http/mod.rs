@@ -14,6 +14,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 pub use cluster::{Cluster, PollResponse};
+use futures::future::BoxFuture;
 pub use plans::{PlanHandle, Steer};
 pub(crate) use send::Failure;
 pub use send::{RawResponse, Request};
@@ -29,6 +30,10 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the client drops a connection to a controller that no longer acknowledges TCP packets.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Answers requests in place of a network connection.
+#[doc(hidden)]
+pub type Transport = Arc<dyn Fn(reqwest::Request) -> BoxFuture<'static, reqwest::Response> + Send + Sync>;
+
 /// A client of one group of controllers. Cheap to clone; clones share connections.
 #[derive(Clone)]
 pub struct Client {
@@ -43,10 +48,12 @@ pub struct ClientBuilder {
     timeout: Option<Duration>,
     authorities: Vec<Vec<u8>>,
     identity: Option<Vec<u8>>,
+    transport: Option<Transport>,
 }
 
 pub(super) struct Inner {
     http: reqwest::Client,
+    transport: Option<Transport>,
     /// Base URLs without a trailing slash. Never empty.
     pub(super) endpoints: Vec<String>,
     /// Index of the last successful endpoint, which is tried first.
@@ -76,6 +83,7 @@ impl Client {
             timeout: None,
             authorities: Vec::new(),
             identity: None,
+            transport: None,
         }
     }
 
@@ -122,6 +130,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Passes the requests to `transport`. The `slotkeeper` binary uses this for a controller in its own process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn transport(mut self, transport: Transport) -> Self {
+        self.transport = Some(transport);
+        self
+    }
+
     /// Builds the client. It ignores proxy variables and redirects, so the token is sent only to the configured
     /// endpoints.
     ///
@@ -154,6 +170,7 @@ impl ClientBuilder {
         let authorization = self.token.as_deref().map(authorization).transpose()?;
         let inner = Inner {
             http: http.build().map_err(|error| config_error("TLS", root_cause(&error)))?,
+            transport: self.transport,
             endpoints,
             preferred: AtomicUsize::new(0),
             authorization,

@@ -300,7 +300,11 @@ impl Client {
         if let Some(body) = &request.body {
             outgoing = outgoing.header(CONTENT_TYPE, "application/json").body(body.clone());
         }
-        outgoing.send().await.map_err(|error| connection_failure(endpoint, &error))
+        let outgoing = outgoing.build().map_err(|error| connection_failure(endpoint, &error))?;
+        match &self.inner.transport {
+            Some(transport) => Ok(transport(outgoing).await),
+            None => self.inner.http.execute(outgoing).await.map_err(|error| connection_failure(endpoint, &error)),
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 
 mod audit;
 mod cluster;
+mod desired;
 mod drift;
 mod duration;
 mod health;
@@ -41,6 +42,7 @@ mod topology;
 pub use audit::{AuditView, PrincipalBody};
 pub use cause::{CauseView, DataLossView};
 pub use cluster::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Receipt, RolloutBrief};
+pub use desired::{DESIRED_NODES_MAX, DesiredShard, DesiredState};
 pub use drift::{DriftItem, DriftView};
 pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHealthView};
 pub use import::{ImportRequest, ImportResponse};

@@ -7,14 +7,22 @@ use serde::{Deserialize, Serialize};
 use super::plan::{GoalView, PlacementGoalView, PlanView};
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp};
-use crate::domain::{Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight};
+use super::{
+    DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp,
+};
+use crate::domain::{
+    Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight,
+};
 
 /// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PlanRequest {
+    /// The state that the cluster should reach. Cannot be combined with `add`, `drain`, `drain_shards`, `reweight` or
+    /// `placement`. If an equivalent plan is open, it is returned with its approvals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub desired: Option<DesiredState>,
     /// Nodes to add.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(max_items = 4096))]
@@ -84,6 +92,13 @@ pub struct PlanResponse {
     /// Explains why no plan was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
+    /// Warnings about the servers of `desired`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+    /// The `HOST:PORT` of each node that `desired` neither lists nor drains.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub unlisted: Vec<Address>,
 }
 
 /// A brief description of a plan, used in plan lists and event streams.
@@ -147,14 +162,23 @@ impl PlanRequest {
         check_unique("drain", drain.iter().map(String::as_str).collect())?;
         check_unique("drain_shards", self.drain_shards.iter().map(ShardId::as_str).collect())?;
         check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
-        let has_changes = !(self.add.is_empty()
+        let changes_nodes = !(self.add.is_empty()
             && self.drain.is_empty()
             && self.drain_shards.is_empty()
             && self.reweight.is_empty()
-            && self.goal.is_none()
-            && self.objective.is_none()
-            && self.statistics.is_none()
             && self.placement.is_none());
+        if let Some(desired) = &self.desired {
+            if changes_nodes {
+                let reason = "cannot be combined with add, drain, drain_shards, reweight or placement";
+                return Err(FieldError::new("desired", reason));
+            }
+            desired.validate()?;
+        }
+        let has_changes = changes_nodes
+            || self.desired.is_some()
+            || self.goal.is_some()
+            || self.objective.is_some()
+            || self.statistics.is_some();
         if self.revert.is_some() && has_changes {
             return Err(FieldError::new("revert", "can only be combined with reason and limits"));
         }

@@ -47,11 +47,24 @@ pub struct Credentials {
     pub password: Secret,
 }
 
+/// The server certificates that the driver accepts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Trust {
+    /// Those that one of these PEM certificates has issued for the server's name.
+    Ca(Vec<u8>),
+    /// Those that one of these PEM certificates has issued for any name, as `redis-cli --cacert` does.
+    CaForAnyName(Vec<u8>),
+    /// Those that the system's roots have issued for the server's name.
+    SystemRoots,
+    /// All of them. The connection is encrypted, but the server is not authenticated.
+    Any,
+}
+
 /// TLS settings. Certificates and keys are PEM-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Tls {
-    /// The CA certificates that verify the servers.
-    pub ca: Vec<u8>,
+    /// How to verify the servers.
+    pub trust: Trust,
     /// The client certificate and key for mutual TLS.
     pub identity: Option<(Vec<u8>, Secret)>,
     /// The expected name in server certificates. Defaults to the node's host.
@@ -404,7 +417,11 @@ mod tests {
     #[test]
     fn secrets_are_not_printed() {
         let credentials = Credentials { username: Some("mover".into()), password: Secret::new("canary") };
-        let tls = Tls { ca: b"canary".to_vec(), identity: Some((vec![], Secret::new("canary"))), server_name: None };
+        let tls = Tls {
+            trust: Trust::Ca(b"canary".to_vec()),
+            identity: Some((vec![], Secret::new("canary"))),
+            server_name: None,
+        };
         let settings = Settings { credentials: Some(credentials), tls: Some(tls), ..Settings::default() };
         let debug = format!("{settings:?}");
         assert!(!debug.contains("canary") && debug.contains("mover"), "{debug}");

@@ -44,7 +44,7 @@ use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
 use self::actions::{arrivals, membership, roles};
 pub use self::config::{
-    Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls,
+    Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls, Trust,
 };
 pub use self::conn::connection::Connection;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};

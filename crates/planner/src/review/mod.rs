@@ -323,7 +323,7 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Check> {
             _ => {}
         }
     }
-    let removed = review.body.removed_nodes().count();
+    let removed = if review.body.is_removal() { review.body.actions.len() } else { 0 };
     let parts = [(assigned, "assigned without a move"), (repaired, "repaired")];
     let parts: Vec<String> = parts
         .iter()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift, DriftKind,
-    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, ServerVersion, Shard, ShardId, Slot,
+    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, ServerVersion, Shard, ShardId, ShardState, Slot,
     max_safe_key_bytes,
 };
 
@@ -45,6 +45,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     let participants = Participants::of(body, shards, facts);
     let mut findings =
         vec![reachable(&participants, shards, facts), agreement(body, shards, facts), permissions(&participants)];
+    findings.extend(other_migration(facts));
     findings.extend(membership(body, facts));
     findings.extend(writable(&participants, body, facts));
     findings.extend(less_durable(&participants, body, facts));
@@ -65,6 +66,12 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings
 }
 
+/// Fails while another tool or controller migrates slots, because neither would know about the other's moves.
+fn other_migration(facts: &Facts) -> Option<Check> {
+    let text = format!("{}; wait until that migration ends, or stop it", facts.other_migrations.first()?);
+    Some(Check::fail(CheckName::OtherMigration, text))
+}
+
 /// Fails if a server cannot join or leave.
 fn membership(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let applies = body.actions.iter().any(|action| action.kind.changes_membership());
@@ -72,6 +79,10 @@ fn membership(body: &PlanBody, facts: &Facts) -> Option<Check> {
         [] if body.is_removal() => {
             Check::ok(CheckName::Membership, "no slot or replica depends on the nodes to remove")
         }
+        [] if body.removed_nodes().next().is_some() => Check::ok(
+            CheckName::Membership,
+            "the drained nodes are reset and removed last; a rollback is possible until then",
+        ),
         [] => Check::ok(CheckName::Membership, "every new server is unused and compatible with the cluster"),
         errors => Check::fail(CheckName::Membership, summarize(errors)),
     })
@@ -145,7 +156,14 @@ fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -
         ([(_, first), ..], _) => {
             let fix = first.condition.hint().unwrap_or("run `slotkeeper check`");
             let retry = "then run `plan refresh`, or start the plan again if it is approved";
-            Check::fail(CheckName::Reachable, format!("unavailable primaries: {}: {fix}; {retry}", names(&primaries)))
+            let is_drained = |shard: &Shard| shard.state == ShardState::Draining && outage(&shard.primary).is_some();
+            let lost = if shards.iter().any(is_drained) {
+                "; if a drained node is gone for good, run `node drain --lost ADDRESS`"
+            } else {
+                ""
+            };
+            let text = format!("unavailable primaries: {}: {fix}; {retry}{lost}", names(&primaries));
+            Check::fail(CheckName::Reachable, text)
         }
     }
 }
@@ -573,7 +591,10 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
     let migrates = |node: &&NodeFacts| node.replica_migration != Some(false);
     let primary =
         |id: &ShardId| facts.nodes.get(&participants.shards.get(id)?.primary).filter(|node| node.outage().is_none());
-    let nodes = emptied.filter_map(|change| primary(&change.id)).filter(migrates);
+    let stays = |id: &ShardId| {
+        participants.shards.get(id).is_some_and(|shard| body.removed_nodes().all(|node| *node != shard.primary))
+    };
+    let nodes = emptied.filter(|change| stays(&change.id)).filter_map(|change| primary(&change.id)).filter(migrates);
     let names: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let names = format_list(names.iter().copied());

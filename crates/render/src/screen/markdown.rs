@@ -17,17 +17,31 @@ impl Screen<'_> {
         let names = ShortIds::of_plan(self.plan);
         let mut text = format!("# Plan {}: {}\n\n", plan.id, inline(&sections::title(plan, &names)));
         text += &code_block(&format!("{}{}\n{}", self.header(&names), self.changes(&names), self.summary(&names)));
-        text += &self.shard_table(&names);
+        text + &self.markdown_effects(&names) + "\n## Next steps\n\n" + &code_block(&self.footer())
+    }
+
+    /// Renders the same sections as [`Self::render_proposal`]. The text has no ID or time, so it changes only with the
+    /// plan.
+    #[must_use]
+    pub fn markdown_proposal(&self) -> String {
+        let names = ShortIds::of_plan(self.plan);
+        let title = format!("# Plan: {}\n\n", inline(&sections::title(self.plan, &names)));
+        title + &code_block(&(self.provenance(&names) + &self.summary(&names))) + &self.markdown_effects(&names)
+    }
+
+    fn markdown_effects(&self, names: &ShortIds) -> String {
+        let plan = self.plan;
+        let mut text = self.shard_table(names);
         if let Some(load) = &plan.load {
             text += "\n## Load\n\n";
-            text += &code_block(&super::load::loads(load, &plan.shards, &names, self.full));
+            text += &code_block(&super::load::loads(load, &plan.shards, names, self.full));
         }
-        text += &self.check_table(&names);
+        text += &self.check_table(names);
         if !plan.actions.is_empty() {
             text += "\n## Moves\n\n";
-            text += &code_block(&self.moves(&names));
+            text += &code_block(&self.moves(names));
         }
-        text + "\n## Next steps\n\n" + &code_block(&self.footer())
+        text
     }
 
     fn shard_table(&self, names: &ShortIds) -> String {
@@ -69,7 +83,8 @@ impl Screen<'_> {
 }
 
 /// Escapes untrusted text for a heading or table cell.
-fn inline(text: &str) -> String {
+#[must_use]
+pub fn inline(text: &str) -> String {
     escape(text).chars().flat_map(|c| r"\`*_[]<>|&~$".contains(c).then_some('\\').into_iter().chain([c])).collect()
 }
 

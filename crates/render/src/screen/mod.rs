@@ -9,6 +9,7 @@ mod tests;
 
 use std::fmt::Write as _;
 
+pub use markdown::inline;
 pub use sections::next;
 use slotkeeper_core::domain::{CheckLevel, CheckName, Instant, PlanState};
 use slotkeeper_core::wire::plan::PlanView;
@@ -18,6 +19,7 @@ use crate::text::{Style, WIDTH, escape, wrap};
 
 /// Maximum number of changes listed without `--full`.
 const CHANGES_SHOWN: usize = 10;
+const DRY_RUN: &str = "Dry run: nothing was changed or stored.";
 
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
@@ -42,27 +44,55 @@ pub struct Screen<'a> {
 impl Screen<'_> {
     #[must_use]
     pub fn render(&self) -> String {
-        let names = if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) };
-        let mut text = self.header(&names);
-        text += &self.changes(&names);
-        text.push('\n');
-        text += &self.summary(&names);
+        let names = self.names();
+        format!("{}{}{}{}", self.header(&names), self.changes(&names), self.effects(&names), self.footer())
+    }
+
+    /// Renders what the plan does, for a user who decides at once. Leaves out its review state and the next command.
+    #[must_use]
+    pub fn render_proposal(&self) -> String {
+        let names = self.names();
+        let title = wrap(&format!("Plan: {}", sections::title(self.plan, &names)), WIDTH).join("\n");
+        let title = self.paint(Style::Bold, &title);
+        let last = if self.stored { sections::describe_undo(self.plan.rollback) } else { DRY_RUN };
+        format!("{title}\n{}{}{last}\n", self.provenance(&names), self.effects(&names))
+    }
+
+    fn names(&self) -> ShortIds {
+        if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) }
+    }
+
+    /// Lists the changes if some may come from another plan, and the limits that the summary does not show.
+    fn provenance(&self, names: &ShortIds) -> String {
+        let superseded = self.plan.supersedes.iter().map(|id| format!("supersedes {id}\n"));
+        let is_inherited = self.plan.supersedes.is_some() || self.plan.authors.len() > 1;
+        self.windows() + &superseded.chain(is_inherited.then(|| self.changes(names))).collect::<String>()
+    }
+
+    fn windows(&self) -> String {
+        let windows: Vec<String> = self.plan.limits.windows.iter().map(ToString::to_string).collect();
+        let message = format!("maintenance windows: {} UTC", windows.join(", "));
+        if windows.is_empty() { String::new() } else { wrap(&message, WIDTH).join("\n") + "\n" }
+    }
+
+    /// Renders the summary, the shards, the checks and the moves, with an empty line before and after.
+    fn effects(&self, names: &ShortIds) -> String {
+        let mut text = format!("\n{}", self.summary(names));
         if !self.plan.shards.is_empty() {
             text.push('\n');
-            text += &self.shards(&names);
+            text += &self.shards(names);
         }
         if let Some(load) = &self.plan.load {
             text.push('\n');
-            text += &load::loads(load, &self.plan.shards, &names, self.full || self.wide);
+            text += &load::loads(load, &self.plan.shards, names, self.full || self.wide);
         }
         text.push('\n');
-        text += &self.checks(&names);
+        text += &self.checks(names);
         if !self.plan.actions.is_empty() {
             text.push('\n');
-            text += &self.moves(&names);
+            text += &self.moves(names);
         }
         text.push('\n');
-        text += &self.footer();
         text
     }
 
@@ -118,11 +148,7 @@ impl Screen<'_> {
             let reason = ended.reason.as_deref().map(|reason| format!(": {}", escape(reason))).unwrap_or_default();
             let _ = writeln!(text, "ended by {} {}{reason}", ended.by, sections::minute(ended.at));
         }
-        if !plan.limits.windows.is_empty() {
-            let windows: Vec<String> = plan.limits.windows.iter().map(ToString::to_string).collect();
-            let message = format!("maintenance windows: {} UTC", windows.join(", "));
-            let _ = writeln!(text, "{}", wrap(&message, WIDTH).join("\n"));
-        }
+        text += &self.windows();
         for (label, other) in
             [("supersedes", &plan.supersedes), ("superseded by", &plan.superseded_by), ("reverts", &plan.reverts)]
         {
@@ -206,8 +232,7 @@ impl Screen<'_> {
     fn footer(&self) -> String {
         let mut text = sections::totals(self.plan);
         if !self.stored {
-            text += "Dry run: nothing was changed or stored.\n";
-            return text;
+            return format!("{text}{DRY_RUN}\n");
         }
         if let Some(file) = self.file {
             let file = if file == "-" { "FILE" } else { file };
@@ -220,6 +245,12 @@ impl Screen<'_> {
         }
         text
     }
+}
+
+/// Returns what a plan does, such as `add 10.0.4.15:6379`.
+#[must_use]
+pub fn plan_title(plan: &PlanView) -> String {
+    sections::title(plan, &ShortIds::of_plan(plan))
 }
 
 const fn state_style(state: PlanState) -> Style {

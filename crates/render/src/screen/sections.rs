@@ -16,7 +16,7 @@ use super::{Screen, WIDTH, fit};
 use crate::format::{
     describe_keys, duration, first_ranges, iec, join_ranges, membership_changes, percent, si, signed, span, used_memory,
 };
-use crate::short_ids::ShortIds;
+use crate::short_ids::{ShortIds, has_redis_id};
 use crate::text::{Style, escape, plural};
 
 /// Maximum number of shards listed without `--full`.
@@ -35,13 +35,11 @@ impl Screen<'_> {
             let message = format!("nothing to do: {}", names.shorten(&escape(message)));
             return super::wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
         }
-        let mut text = format!(
-            "  {} of 16384 slots move ({}){}
-",
-            summary.slots,
-            percent(summary.slots),
-            self.minimality()
-        );
+        let mut text = String::new();
+        if summary.slots > 0 || summary.assigned == 0 || self.is_detailed() {
+            let (slots, share) = (summary.slots, percent(summary.slots));
+            let _ = writeln!(text, "  {slots} of 16384 slots move ({share}){}", self.minimality());
+        }
         let keys = format!(
             "{} (driver {})",
             describe_keys(self.plan.driver, self.plan.migrates_keys),
@@ -71,7 +69,7 @@ impl Screen<'_> {
             let _ = writeln!(text, "  {}", facts.join(" | "));
         }
         text += &super::load::lines(self.plan, names);
-        if self.plan.load.is_none() {
+        if self.plan.load.is_none() && (self.is_detailed() || summary.worst_deviation.after != 0) {
             text += &super::load::farthest(self.plan, names);
         }
         text
@@ -125,11 +123,13 @@ impl Screen<'_> {
     pub(super) fn shown_shards(&self) -> Vec<&ShardChangeView> {
         let all = self.full || self.wide || self.plan.shards.len() <= SHARDS_SHOWN;
         let changed = |shard: &&ShardChangeView| shard.before != shard.after || self.is_new(shard);
-        if all {
-            self.plan.shards.iter().collect()
-        } else {
-            self.plan.shards.iter().filter(changed).take(SHARDS_SHOWN).collect()
-        }
+        let mut shards: Vec<&ShardChangeView> = self.plan.shards.iter().collect();
+        // Redis IDs are random, and the table shows addresses in their place.
+        shards.sort_by_key(|shard| {
+            let address = shard.addresses.first().filter(|_| has_redis_id(shard.id.as_str()));
+            (address.is_none(), address)
+        });
+        if all { shards } else { shards.into_iter().filter(changed).take(SHARDS_SHOWN).collect() }
     }
 
     pub(super) fn shards(&self, names: &ShortIds) -> String {
@@ -211,6 +211,13 @@ impl Screen<'_> {
         }
         let digits = plan.moves.first().map_or(0, |entry| entry.slots.to_string().len());
         let labels = Labels::of(plan, names);
+        let step_width = if self.wide { usize::MAX } else { STEP_WIDTH };
+        // Removals run last, and all other steps before the moves.
+        let kinds = plan.actions.iter().map(|action| &action.kind);
+        let (removals, leading): (Vec<_>, Vec<_>) =
+            kinds.partition(|kind| matches!(kind, ActionKindView::Remove { .. }));
+        let describe = |kind| other_action(kind, &labels, step_width);
+        text += &self.steps(leading.into_iter().filter_map(describe).chain(repairs(plan, &labels, step_width)));
         // Limit the width of the source and target labels, so that at least 20 columns remain for the slot ranges.
         let max_width = if self.wide { usize::MAX } else { (WIDTH - 32 - digits) / 2 };
         let pair = |entry: &MoveView| {
@@ -243,17 +250,19 @@ impl Screen<'_> {
         if !lossy_pairs.is_empty() {
             text += "  => slots are reassigned without their keys\n";
         }
-        let max_width = if self.wide { usize::MAX } else { STEP_WIDTH };
-        let mut others: Vec<String> =
-            plan.actions.iter().filter_map(|action| other_action(&action.kind, &labels, max_width)).collect();
-        others.extend(repairs(plan, &labels, max_width));
-        let shown = if everything { others.len() } else { others.len().min(MOVES_SHOWN) };
-        for line in &others[..shown] {
+        text + &self.steps(removals.into_iter().filter_map(describe))
+    }
+
+    fn steps(&self, steps: impl Iterator<Item = String>) -> String {
+        let steps: Vec<String> = steps.collect();
+        let shown = if self.is_detailed() { steps.len() } else { steps.len().min(MOVES_SHOWN) };
+        let mut text = String::new();
+        for line in &steps[..shown] {
             let lines = if self.wide { vec![line.clone()] } else { super::wrap(line, WIDTH - 4) };
             let _ = writeln!(text, "  {}", lines.join("\n    "));
         }
-        if shown < others.len() {
-            let _ = writeln!(text, "  … and {} more steps (--full lists all)", others.len() - shown);
+        if shown < steps.len() {
+            let _ = writeln!(text, "  … and {} more steps (--full lists all)", steps.len() - shown);
         }
         text
     }
@@ -389,17 +398,21 @@ pub(super) fn totals(plan: &PlanView) -> String {
         plural(warnings as u64, "warning"),
     );
     if !plan.actions.is_empty() && !plan.state.is_final() {
-        text += match plan.rollback {
-            Rollback::Full => " Abort keeps moved slots; rollback returns them.",
-            Rollback::StaleCache => " Abort keeps moved slots; rollback returns them and may expose stale values.",
-            Rollback::Partial => {
-                " Abort keeps moved slots; rollback returns them, but not those assigned or repaired (one-way)."
-            }
-            Rollback::Ineffective => " Abort keeps completed actions, and a rollback does not undo them (one-way).",
-            Rollback::Refused => " Abort keeps moved slots; rollback is refused, because they cannot move back.",
-        };
+        text.extend([" ", describe_undo(plan.rollback)]);
     }
     super::wrap(&text, WIDTH).join("\n") + "\n"
+}
+
+pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
+    match rollback {
+        Rollback::Full => "Abort keeps moved slots; rollback returns them.",
+        Rollback::StaleCache => "Abort keeps moved slots; rollback returns them and may expose stale values.",
+        Rollback::Partial => {
+            "Abort keeps moved slots; rollback returns them, but not those assigned or repaired (one-way)."
+        }
+        Rollback::Ineffective => "Abort keeps completed actions, and a rollback does not undo them (one-way).",
+        Rollback::Refused => "Abort keeps moved slots; rollback is refused, because they cannot move back.",
+    }
 }
 
 /// Returns the command that verifies the plan in `file`.

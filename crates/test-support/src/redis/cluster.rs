@@ -70,6 +70,12 @@ impl Cluster {
         Self { servers, dir: dir.to_owned(), options: options.clone(), skip_check_reason: OnceLock::new() }
     }
 
+    /// Starts `count` empty servers that do not know each other.
+    pub fn unformed(dir: &Path, count: usize, options: &Options) -> Self {
+        let servers = (0..count).map(|_| Server::start(dir, options)).collect();
+        Self { servers, dir: dir.to_owned(), options: options.clone(), skip_check_reason: OnceLock::new() }
+    }
+
     /// Starts an empty server without joining it to the cluster. Returns its index.
     pub fn add_server(&mut self) -> usize {
         self.servers.push(Server::start(&self.dir, &self.options));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::join3;
 use slotkeeper_core::domain::{
     Action, ActionKind, Check, ClusterName, Condition, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric,
     NodeFacts, NodeId, NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics, Topology,
@@ -202,8 +202,10 @@ async fn collect_observations(
     let expected_changes = Arc::new(expected_changes(cluster));
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
-    // Query the nodes' state and sample the keys concurrently, because each may wait for unreachable nodes.
-    let ((survey, drift), sample) = join(survey(inspector, &topology, &expected_changes), sampled).await;
+    // Send these queries concurrently, because each may wait for unreachable nodes.
+    let surveyed = survey(inspector, &topology, &expected_changes);
+    let ((survey, drift), sample, other_migrations) =
+        join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
     let cluster = cluster.clone();
     let (nodes, repairs, node_repairs) = compare_off_thread(move || {
@@ -215,7 +217,8 @@ async fn collect_observations(
     })
     .await;
     let big_key_bytes = inspector.nodes().big_key_bytes();
-    Observations { facts: Facts { nodes, drift, sample, big_key_bytes, ..Facts::default() }, repairs, node_repairs }
+    let facts = Facts { nodes, drift, sample, big_key_bytes, other_migrations, ..Facts::default() };
+    Observations { facts, repairs, node_repairs }
 }
 
 /// Queries the new servers that the next plan joins.

@@ -1,6 +1,7 @@
 //! Import, drift detection, preflight, repair and node membership on real servers.
 
 mod addresses;
+mod apply;
 mod blocked_rollouts;
 mod compatibility;
 mod conditions;

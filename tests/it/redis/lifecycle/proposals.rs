@@ -10,27 +10,32 @@ use slotkeeper_test_support::{Flavor, test_on};
 use super::{CLUSTER, Fixture, controller};
 use crate::e2e::cli_json;
 use crate::redis::cluster::Cluster;
+use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server};
 
 /// The commands that change no key, setting or cluster state, according to the Redis command reference.
-const READS: &str = "acl|dryrun acl|getuser acl|list acl|users acl|whoami client|setinfo client|setname \
-    cluster|countkeysinslot cluster|getkeysinslot cluster|getslotmigrations cluster|help cluster|info cluster|myid \
-    cluster|nodes cluster|slot-stats command|info command|list config|get config|resetstat function|dump \
-    function|list hello info memory|usage module|list monitor ping replconf select";
+const READS: &str = "acl|dryrun acl|getuser acl|list acl|users acl|whoami client|list client|setinfo \
+    client|setname cluster|countkeysinslot cluster|getkeysinslot cluster|getslotmigrations cluster|help cluster|info \
+    cluster|myid cluster|nodes cluster|slot-stats command|info command|list config|get config|resetstat \
+    function|dump function|list hello info memory|usage module|list monitor ping replconf select";
 /// The controller asks whether a server accepts writes with these commands. One has no key, and the other no effect.
-const PROBES: [&str; 2] =
-    [r#""migrate" "127.0.0.1" "0" "" "0" "1" "keys""#, r##""eval" "#!lua flags=allow-oom\nreturn 0" "0""##];
+/// The third only lists tasks, but the statistics count it together with the subcommands that start one.
+const PROBES: [&str; 3] = [
+    r#""migrate" "127.0.0.1" "0" "" "0" "1" "keys""#,
+    r##""eval" "#!lua flags=allow-oom\nreturn 0" "0""##,
+    r#""cluster" "migration" "status" "all""#,
+];
 /// Marks the end of a recording.
 const LAST_COMMAND: &str = r#""ping" "last""#;
 
 /// Records the commands that a server executes.
-struct Recorder<'a> {
+pub(super) struct Recorder<'a> {
     server: &'a Server,
     monitor: TcpStream,
 }
 
 impl<'a> Recorder<'a> {
-    fn start(server: &'a Server) -> Self {
+    pub(super) fn start(server: &'a Server) -> Self {
         server.query(&["CONFIG", "RESETSTAT"]);
         let mut monitor = TcpStream::connect(server.address()).unwrap();
         monitor.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -41,7 +46,7 @@ impl<'a> Recorder<'a> {
 
     /// Returns the commands that are neither reads nor probes. `MONITOR` leaves out administrative commands such as
     /// `CLUSTER MEET`, so the command statistics are read too.
-    fn finish(mut self) -> Vec<String> {
+    pub(super) fn finish(mut self) -> Vec<String> {
         let statistics = self.server.query(&["INFO", "commandstats"]).text();
         self.server.query(&["PING", "last"]);
         let mut text = String::new();
@@ -60,7 +65,9 @@ impl<'a> Recorder<'a> {
             !is_read(words[0]) && !is_read(&words.join("|")) && !PROBES.contains(command)
         });
         let counted = statistics.lines().filter_map(|line| Some(line.strip_prefix("cmdstat_")?.split_once(':')?.0));
-        let counted = counted.filter(|name| !is_read(name) && !["migrate", "eval"].contains(name));
+        let counted = counted.filter(|name| !is_read(name) && !["migrate", "eval", "cluster|migration"].contains(name));
+        let tasks = self.server.call(&["CLUSTER", "MIGRATION", "STATUS", "ALL"]).unwrap();
+        assert!(!matches!(&tasks, Reply::Array(tasks) if !tasks.is_empty()), "{tasks:?}");
         monitored.chain(counted).map(str::to_owned).collect()
     }
 }

@@ -48,7 +48,7 @@ async fn stats_report_keys_and_bytes_per_slot() {
     let file = dir.path().join("slots.csv");
     std::fs::write(&file, &csv).unwrap();
     let nodes = dir.path().join("nodes.txt");
-    std::fs::write(&nodes, fixture.member.cli_ok(&["cluster", "export"])).unwrap();
+    std::fs::write(&nodes, fixture.member.cli_ok(&["cluster", "export", "--cluster-nodes"])).unwrap();
     let (nodes, file) = (nodes.to_str().unwrap(), file.to_str().unwrap());
     let plan = ["plan", "create", "--offline", nodes, "--metric", "keys", "--tolerance", "50", "--stats", file];
     let output = fixture.member.cli(&plan);

@@ -5,7 +5,7 @@ mod stats;
 
 use clap::{Args, Subcommand};
 use slotkeeper_cluster_nodes as cluster_nodes;
-use slotkeeper_core::domain::{ClusterName, ProbeKind, Topology, Window, format_millis};
+use slotkeeper_core::domain::{ClusterName, ProbeKind, Window, format_millis};
 use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
 use slotkeeper_render::short_ids::has_redis_id;
 
@@ -13,10 +13,12 @@ use self::import::ImportArgs;
 use self::stats::StatsArgs;
 use crate::api::Api;
 use crate::error::CliError;
+use crate::local::StartLocal;
 use crate::settings::Settings;
 use crate::shared::args::{Driver, PolicyArgs, ReasonArgs};
-use crate::shared::hints;
 use crate::shared::prompt::{confirm, require_interactive};
+use crate::shared::session::{ServerArgs, Session, StateUse};
+use crate::shared::{cluster_toml, hints};
 use crate::term::output::{escape, plural};
 use crate::term::table::{left, render, right};
 
@@ -34,8 +36,8 @@ pub enum ClusterCommand {
     Import(ImportArgs),
     /// Print per-slot statistics as CSV for plan create --stats
     Stats(StatsArgs),
-    /// Print a cluster in CLUSTER NODES format
-    Export(NameArgs),
+    /// Print the cluster file for apply -f
+    Export(ExportArgs),
     /// Delete a cluster and its history
     Delete(DeleteArgs),
 }
@@ -82,7 +84,18 @@ pub struct DeleteArgs {
     pub name: ClusterName,
 }
 
-pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError> {
+#[derive(Args, Clone, Debug)]
+pub struct ExportArgs {
+    #[command(flatten)]
+    cluster: NameArgs,
+    /// Print the CLUSTER NODES format instead, for plan create --offline
+    #[arg(long)]
+    cluster_nodes: bool,
+    #[command(flatten)]
+    servers: ServerArgs,
+}
+
+pub fn run(command: ClusterCommand, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let select = |name: Option<ClusterName>| name.map_or_else(|| api.cluster.clone(), |name| api.client.cluster(&name));
     match command {
@@ -120,7 +133,7 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
         }
         ClusterCommand::Import(args) => import::import(&args, &api, settings),
         ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),
-        ClusterCommand::Export(args) => export(&api.call(select(args.name).topology_linearizable())?, settings),
+        ClusterCommand::Export(args) => export(&args, settings, start),
         ClusterCommand::Delete(args) => {
             require_interactive(settings)?;
             let cluster = api.client.cluster(&args.name);
@@ -318,12 +331,17 @@ fn windows(windows: &[Window]) -> String {
     if texts.is_empty() { "any time".to_owned() } else { format!("{} (UTC)", texts.join(", ")) }
 }
 
-fn export(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
-    if settings.output.is_human_readable() {
-        settings.output.text(&cluster_nodes::print(topology))
-    } else {
-        settings.output.json(&TopologyBody::from(topology))
+fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    let settings = &args.cluster.name.as_ref().map_or_else(|| settings.clone(), |name| settings.for_cluster(name));
+    let topology = Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?.run(|session| {
+        session.read_cluster()?;
+        session.api.call(session.api.cluster.topology_linearizable())
+    })?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&TopologyBody::from(&topology));
     }
+    let write = if args.cluster_nodes { cluster_nodes::print } else { cluster_toml::write };
+    settings.output.text(&write(&topology))
 }
 
 #[cfg(test)]

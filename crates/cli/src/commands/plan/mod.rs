@@ -119,7 +119,7 @@ struct ShowOptions<'a> {
     file: Option<&'a str>,
 }
 
-fn now() -> Instant {
+pub fn now() -> Instant {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Instant(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

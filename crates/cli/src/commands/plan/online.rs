@@ -39,7 +39,7 @@ struct PlanOutput {
 
 impl PlanOutput {
     fn fetch(api: &Api, response: PlanResponse) -> Result<Self, CliError> {
-        let PlanResponse { generation, epoch, plan, mut document, no_plan_reason } = response;
+        let PlanResponse { generation, epoch, plan, mut document, no_plan_reason, .. } = response;
         if let (Some(plan), None) = (plan, &document) {
             let context = format!("plan {} is {}, but it could not be read back", plan.id, plan.state.as_str());
             document = Some(api.call(api.cluster.plan(&plan.id).show()).map_err(|error| error.context(context))?);

@@ -16,7 +16,7 @@ use slotkeeper_core::wire::{
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec, si};
 
-pub use self::watch::watch;
+pub use self::watch::{RETRY_TIMEOUT, follow, is_transient, stopped_watching, watch};
 use crate::api::{self, Api, CONTROLLER_WAIT};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
@@ -240,6 +240,18 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Cl
     settings.output.text(&render(rollout, full, settings))
 }
 
+/// Formats the rollout's state and progress, its failed actions and its warnings.
+pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
+    let mut text = Report::entry(&line(rollout), rollout.hint(), settings);
+    for action in rollout.actions.iter().filter(|action| is_failed(action.state)).take(ACTIONS_SHOWN) {
+        text.append(Report::entry(&watch::action_line(action, &settings.addresses), None, settings));
+    }
+    for warning in format_warnings(rollout, settings) {
+        text.append(warning);
+    }
+    text.render(settings)
+}
+
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
     let mut text = Report::entry(&heading, rollout.hint(), settings);
@@ -330,7 +342,7 @@ const fn progress_counts(rollout: &RolloutView) -> (&'static str, [u32; 3]) {
 }
 
 /// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
-fn line(rollout: &RolloutView) -> String {
+pub fn line(rollout: &RolloutView) -> String {
     let progress = &rollout.progress;
     let (unit, [done, in_flight, total]) = progress_counts(rollout);
     let state = rollout.state.as_str().replace('_', " ");

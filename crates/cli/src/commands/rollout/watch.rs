@@ -24,7 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(15);
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
 /// How long `rollout watch` keeps retrying while no controller responds. Giving up does not stop the rollout.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Without a terminal, progress alone gets at most one line in this time.
+const LINE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum observation time before estimating an ETA.
 const MIN_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
 /// Assumed terminal width; the progress bar does not expose the real one.
@@ -37,18 +39,26 @@ const COLUMNS: usize = 80;
 /// if no controller responds for a minute.
 pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
     let settings = &api.name_servers(settings);
-    api.wait(async {
+    let rollout = api.wait(async {
         tokio::select! {
             ended = follow(handle, settings) => ended,
-            _ = tokio::signal::ctrl_c() => {
-                let message = format!("the rollout continues; slotkeeper{} rollout watch {}", settings.global_flags(), handle.id());
-                Err(CliError::Exit(Exit::Interrupted, message))
-            }
+            _ = tokio::signal::ctrl_c() => Err(stopped_watching(handle, settings)),
         }
-    })
+    })?;
+    if settings.output.format == Format::Json {
+        settings.output.json(&rollout)?;
+    }
+    outcome(rollout.state).unwrap_or(Ok(()))
 }
 
-async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+/// Returns the error for a watch that the user has interrupted.
+pub fn stopped_watching(handle: &PlanHandle, settings: &Settings) -> CliError {
+    let message = format!("the rollout continues; slotkeeper{} rollout watch {}", settings.global_flags(), handle.id());
+    CliError::Exit(Exit::Interrupted, message)
+}
+
+/// Shows the rollout's progress, and returns the rollout once it has ended or is blocked.
+pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutView, CliError> {
     let mut view = View::new(settings);
     let mut last_response = Instant::now();
     let mut finishing_since: Option<Instant> = None;
@@ -58,9 +68,9 @@ async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<(), CliError
                 last_response = Instant::now();
                 finishing_since = is_finishing(&rollout).then(|| finishing_since.unwrap_or(last_response));
                 view.update(&rollout)?;
-                if let Some(outcome) = outcome(rollout.state) {
+                if outcome(rollout.state).is_some() {
                     view.end(&rollout)?;
-                    return outcome;
+                    return Ok(rollout);
                 }
             }
             Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => view.unreachable(&error),
@@ -77,7 +87,7 @@ fn is_finishing(rollout: &RolloutView) -> bool {
     rollout.state == RolloutState::Running && progress.slots_done + progress.slots_in_flight >= progress.slots_total
 }
 
-fn is_transient(error: &ClientError) -> bool {
+pub fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } | ClientError::Timeout { .. } => true,
         ClientError::Problem(problem) => matches!(problem.status, 429 | 502 | 503 | 504),
@@ -92,6 +102,7 @@ struct View<'a> {
     estimator: EtaEstimator,
     /// The most recently printed state.
     last: Option<RolloutView>,
+    printed_at: Option<Instant>,
     /// Failures already printed, as (action id, attempt).
     reported: BTreeSet<(u32, u32)>,
     /// Whether the current controller outage has been reported.
@@ -116,6 +127,7 @@ impl<'a> View<'a> {
             bar,
             estimator: EtaEstimator::default(),
             last: None,
+            printed_at: None,
             reported: BTreeSet::new(),
             unreachable: false,
         }
@@ -151,9 +163,15 @@ impl<'a> View<'a> {
         }
         match self.output.format {
             Format::Jsonl => self.output.json(rollout)?,
-            Format::Json | Format::Html => {}
+            Format::Json | Format::Html | Format::Markdown => {}
             Format::Table | Format::Wide => {
+                let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL)
+                    || self.last.as_ref().is_some_and(|last| !displays_same(&with_progress(last, rollout), rollout));
+                if self.bar.is_none() && !is_due {
+                    return Ok(());
+                }
                 if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
+                    self.printed_at = Some(Instant::now());
                     self.print(&Report::entry(&line(&timed), rollout.hint(), self.settings))?;
                 }
             }
@@ -182,16 +200,9 @@ impl<'a> View<'a> {
     }
 
     fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-        match self.output.format {
-            Format::Json => self.output.json(rollout),
-            Format::Table | Format::Wide if self.bar.is_some() => {
-                self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.settings))
-            }
-            _ => Ok(()),
-        }
+        let Some(bar) = &self.bar else { return Ok(()) };
+        bar.finish_and_clear();
+        self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.settings))
     }
 }
 
@@ -251,6 +262,10 @@ fn message(rollout: &RolloutView) -> String {
     let (state, rest) = status.split_once(", ").unwrap_or((&status, ""));
     let rest = rest.split_once(", ").map_or("", |(_, rest)| rest);
     wrap_lines(&format!("{state}, {rest}"))
+}
+
+fn with_progress(rollout: &RolloutView, of: &RolloutView) -> RolloutView {
+    RolloutView { progress: of.progress, ..rollout.clone() }
 }
 
 /// Returns whether `a` and `b` are equal in the fields that `rollout watch` displays.

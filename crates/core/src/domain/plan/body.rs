@@ -474,15 +474,15 @@ impl PlanBody {
         })
     }
 
-    /// Whether the plan removes nodes instead of implementing the desired state.
+    /// Whether the plan only removes nodes. Other plans can end with the removal of the nodes that they drain.
     #[must_use]
     pub fn is_removal(&self) -> bool {
-        self.removed_nodes().next().is_some()
+        !self.actions.is_empty() && self.removed_nodes().count() == self.actions.len()
     }
 
-    /// Whether the plan implements the cluster's pending changes. A repair or a removal leaves them for the next plan.
+    /// Whether the plan implements the desired state, which a repair or a removal does not.
     #[must_use]
-    pub fn owns_pending_changes(&self) -> bool {
+    pub fn implements_desired_state(&self) -> bool {
         !self.is_repair() && !self.is_removal()
     }
 

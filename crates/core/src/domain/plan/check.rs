@@ -60,6 +60,7 @@ check_names! {
     OffBalance = "off-balance",
     OneWay = "one-way",
     OpenSlots = "open-slots",
+    OtherMigration = "other-migration",
     PartialStatistics = "partial-statistics",
     Placement = "placement",
     Promotion = "promotion",

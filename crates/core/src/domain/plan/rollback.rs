@@ -31,7 +31,9 @@ impl Plan {
             | ActionKind::SetReplicaOf { .. } => false,
             // The planner adds `one-way` only if the driver assigns slots on the servers, not just in the slot table.
             ActionKind::AssignSlots { .. } => self.has_check(CheckName::OneWay),
-            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => true,
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => true,
+            // Any other plan removes nodes last, and refuses a rollback from then on.
+            ActionKind::Remove { .. } => self.body.is_removal(),
         };
         let actions = &self.body.actions;
         if self.has_check(CheckName::NoRollback) {

@@ -217,6 +217,10 @@ impl SlotAssignment<'_> {
         let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
         if !unassigned.is_empty() {
             self.check_no_stray_keys(&unassigned, &target, &others).await?;
+            // `ADDSLOTS` reaches the other nodes only with the next ping, whereas the end of an import is broadcast.
+            // The last slot is therefore imported. If that fails, it is the only one left, and the next step adds it.
+            let source = others.first().filter(|_| unassigned.len() > 1);
+            let announced = source.and_then(|source| Some(claim_commands(unassigned.pop()?, &source.id, &target.id)));
             for chunk in unassigned.chunks(ADDSLOTS_MAX) {
                 let mut add = command(&["CLUSTER", "ADDSLOTS"]);
                 for slot in chunk {
@@ -227,6 +231,7 @@ impl SlotAssignment<'_> {
             // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
             // remember.
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
+            commands.extend(announced.into_iter().flatten());
         }
         authorize_claim(self.pool, self.job, &target, &Vec::from_iter(&others), slots).await?;
         self.execute(&target, commands).await?;

@@ -13,6 +13,14 @@ use super::error::ConnectionError;
 use super::reply::{client_field, command, text};
 use crate::Lease;
 
+const NAME_PREFIX: &str = "slotkeeper:";
+
+/// Returns the cluster ID in a connection name, if a leader has set that name.
+pub(crate) fn parse_cluster_id(name: &str) -> Option<&str> {
+    let (cluster, term) = name.strip_prefix(NAME_PREFIX)?.rsplit_once(':')?;
+    term.parse::<u64>().is_ok().then_some(cluster)
+}
+
 /// The right of one leader to send commands to the servers of one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Fence {
@@ -23,7 +31,7 @@ pub(crate) struct Fence {
 
 impl Fence {
     pub(crate) fn new(cluster: &ClusterId, lease: &Lease) -> Self {
-        Self { prefix: format!("slotkeeper:{cluster}:"), lease: lease.clone() }
+        Self { prefix: format!("{NAME_PREFIX}{cluster}:"), lease: lease.clone() }
     }
 
     pub(crate) fn name(&self) -> String {

@@ -8,3 +8,4 @@ pub(super) mod pool;
 pub(super) mod reply;
 mod stream;
 pub(crate) mod tcp;
+mod tls;

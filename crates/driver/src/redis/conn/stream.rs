@@ -14,11 +14,10 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::error::ErrorReply;
+use super::tls::config;
 use crate::redis::config::Tls;
 
 /// The timeout for detecting whether a server uses TLS.
@@ -101,32 +100,6 @@ impl Stream {
         let transport = Transport::Tls(Box::new(connected.map_err(|error| format!("TLS: {error}"))?));
         Ok(Self { transport, budget })
     }
-}
-
-impl Tls {
-    /// Checks that the certificates and the key can be used together.
-    ///
-    /// # Errors
-    /// Returns a message that names the invalid setting.
-    pub fn validate(&self) -> Result<(), String> {
-        config(self).map(drop)
-    }
-}
-
-pub(crate) fn config(tls: &Tls) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&tls.ca) {
-        roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
-    }
-    if roots.is_empty() {
-        return Err("no certificate in tls.ca".to_owned());
-    }
-    let builder = ClientConfig::builder().with_root_certificates(roots);
-    let Some((certificate, key)) = &tls.identity else { return Ok(builder.with_no_client_auth()) };
-    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>();
-    let chain = chain.map_err(|error| format!("tls.cert: {error}"))?;
-    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|error| format!("tls.key: {error}"))?;
-    builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {error}"))
 }
 
 /// Returns the error with which the server closes new connections, such as `ERR max number of clients reached`. A

@@ -1,12 +1,31 @@
 //! Discovers a running cluster from a seed node.
 
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
-use slotkeeper_core::domain::{Address, Durability, NodeFacts, NodeId, ServerVersion, inflect};
+use slotkeeper_core::domain::{Address, Durability, Host, NodeFacts, NodeId, ServerVersion, Topology, inflect};
+use tokio::net::lookup_host;
+use tokio::time::sleep;
 
-use super::{CONCURRENCY, Servers};
+use super::join::check_duplicate;
+use super::{CONCURRENCY, Servers, other_migrations};
 use crate::nodes::{Discovery, NodesError};
+
+const ATTEMPTS_MAX: u32 = 8;
+const RETRY_DELAY: Duration = Duration::from_millis(30);
+
+/// The result of querying every node once.
+enum Reading {
+    Consistent(Discovery),
+    /// The views cannot be merged. `is_complete` says whether every node replied.
+    Ambiguous {
+        reason: String,
+        primaries: Vec<Address>,
+        is_complete: bool,
+    },
+}
 
 struct NodeStatus {
     at: Address,
@@ -23,18 +42,33 @@ impl NodeStatus {
 /// Queries the seed and every node that it knows. Another node that does not reply is not an error here; drift
 /// detection reports it later.
 pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discovery, NodesError> {
-    let server = servers.client(seed);
-    let (text, facts) = server.status().await?;
-    if !facts.cluster {
-        return Err(NodesError::Refused(format!("{seed} is not in cluster mode (cluster-enabled no)")));
-    }
-    let view = server.parse_view(&text)?;
-    let me = view.myself().ok_or_else(|| NodesError::Refused(format!("{seed} does not report its node ID")))?;
+    let mut attempts = 1;
+    let (reason, primaries) = loop {
+        match read_cluster(servers, seed).await? {
+            Reading::Consistent(discovery) => return Ok(discovery),
+            // The nodes reply at different times, so a slot that is changing hands can seem to have two owners.
+            Reading::Ambiguous { is_complete: true, .. } if attempts < ATTEMPTS_MAX => attempts += 1,
+            Reading::Ambiguous { reason, primaries, .. } => break (reason, primaries),
+        }
+        sleep(RETRY_DELAY).await;
+    };
+    let reason = match other_migrations::find(servers, None, &primaries).await.first() {
+        Some(evidence) => format!("{evidence}; wait until that migration ends, or stop it"),
+        None => reason,
+    };
+    Err(NodesError::Refused(format!("cannot import from {seed}: {reason}")))
+}
+
+async fn read_cluster(servers: &Servers, seed: &Address) -> Result<Reading, NodesError> {
+    let (text, facts) = servers.client(seed).status().await?;
+    let view = parse_own_view(servers, seed, &text, &facts)?;
+    let me = view.myself().expect("`parse_own_view` checked the entry");
     let mut queries = Vec::new();
     for node in view.nodes.iter().filter(|node| !node.myself && node.role != Role::Handshake && node.port > 0) {
         queries.extend(node.host.clone().map(|host| query(servers, &node.id, Address { host, port: node.port })));
     }
     let replies: Vec<Option<NodeStatus>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    let is_complete = replies.iter().all(Option::is_some);
     // Use a node's `CLUSTER NODES` output only if it lists the seed. A matching node ID does not prove membership,
     // because a node keeps its ID when it joins another cluster.
     let (mut statuses, separated): (Vec<_>, Vec<_>) =
@@ -47,13 +81,56 @@ pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discov
         )));
     }
     let others: Vec<&View> = statuses.iter().map(|node| &node.view).collect();
-    let mut imported = cluster_nodes::adopt_running(&text, Some(&seed.host), &others)
-        .map_err(|error| NodesError::Refused(format!("cannot import from {seed}: {error}")))?;
+    let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others);
     statuses.insert(0, NodeStatus { at: seed.clone(), view, facts });
     statuses.retain(|node| node.view.myself().is_some_and(|me| me.role == Role::Master));
+    let mut imported = match adopted {
+        Ok(imported) => imported,
+        Err(error) => {
+            let primaries = statuses.into_iter().map(|node| node.at).collect();
+            return Ok(Reading::Ambiguous { reason: error.to_string(), primaries, is_complete });
+        }
+    };
     imported.notes.extend(operator_notes(&statuses));
     let keys = statuses.iter().map(|node| node.facts.keys).sum();
-    Ok(Discovery { imported, keys })
+    Ok(Reading::Consistent(Discovery { imported, keys }))
+}
+
+/// Parses a server's `CLUSTER NODES` output, which must have an entry for the server itself.
+fn parse_own_view(servers: &Servers, address: &Address, text: &[u8], facts: &NodeFacts) -> Result<View, NodesError> {
+    if !facts.cluster {
+        return Err(NodesError::Refused(format!("{address} is not in cluster mode (cluster-enabled no)")));
+    }
+    let view = servers.client(address).parse_view(text)?;
+    if view.myself().is_none() {
+        return Err(NodesError::Refused(format!("{address} does not report its node ID")));
+    }
+    Ok(view)
+}
+
+impl Servers {
+    /// Returns the nodes that one server knows, including itself.
+    ///
+    /// # Errors
+    /// Fails if the server does not reply or is not in cluster mode.
+    pub async fn read_view(&self, address: &Address) -> Result<View, NodesError> {
+        let (text, facts) = self.client(address).status().await?;
+        parse_own_view(self, address, &text, &facts)
+    }
+}
+
+pub(super) async fn identify(servers: &Servers, topology: &Topology, address: &Address) -> Result<NodeId, NodesError> {
+    let (text, facts) = servers.client(address).status().await?;
+    let view = parse_own_view(servers, address, &text, &facts)?;
+    check_duplicate(servers, topology, address, &view, &facts).await?;
+    Ok(view.myself().expect("`parse_own_view` checked the entry").id.clone())
+}
+
+pub(super) async fn resolve(address: &Address) -> Result<Vec<Address>, NodesError> {
+    let found = lookup_host((address.host.as_str(), address.port)).await;
+    let found = found.map_err(|error| NodesError::Unavailable(format!("cannot resolve {address}: {error}")))?;
+    let hosts = found.filter_map(|socket| Host::new(&socket.ip().to_canonical().to_string()).ok());
+    Ok(hosts.map(|host| Address { host, port: address.port }).collect())
 }
 
 /// Queries the status of node `id` at the address `at`. Returns `None` if the query fails or the server has another ID.

@@ -62,7 +62,7 @@ pub(super) async fn inspect(
 }
 
 /// Refuses a server that has the ID of a member and is not that member's process.
-async fn check_duplicate(
+pub(super) async fn check_duplicate(
     servers: &Servers,
     topology: &Topology,
     address: &Address,

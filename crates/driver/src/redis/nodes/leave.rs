@@ -16,6 +16,9 @@ use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
 /// The time limit for making all nodes forget a node. It must be well below 60 s, because `CLUSTER FORGET` stops gossip
 /// from adding the node back only for that long.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long news may take to reach every node. Each node pings each peer within half of the default node timeout of
+/// 15 s.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Removes a node that owns no slots. Returns warnings for the operator.
@@ -26,8 +29,7 @@ async fn forget(
     id: &NodeId,
 ) -> Result<Vec<String>, NodesError> {
     let address = address_of(topology, id)?;
-    let mut survey = servers.survey_cluster(topology, Depth::Views).await;
-    check(topology, &survey, id)?;
+    let mut survey = wait_until_removable(servers, topology, id).await?;
     let mut warnings = Vec::new();
     if is_member(topology, &survey, id) {
         // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
@@ -62,6 +64,19 @@ async fn forget(
     }
     forget_everywhere(servers, guard, topology, &survey, id).await?;
     Ok(warnings)
+}
+
+/// Returns the first survey in which nothing depends on the node. The nodes may not have heard yet of the move or the
+/// promotion that came just before the removal.
+async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeId) -> Result<Survey, NodesError> {
+    let deadline = Instant::now() + GOSSIP_TIMEOUT;
+    loop {
+        let survey = servers.survey_cluster(topology, Depth::Views).await;
+        match check(topology, &survey, id) {
+            Err(NodesError::Refused(_)) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            result => return result.map(|()| survey),
+        }
+    }
 }
 
 impl Servers {
@@ -152,14 +167,13 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId) -> Result
     check_after(topology, survey, id, &[])
 }
 
-/// Like [`check`], for a node that leaves after the nodes in `removed`.
-pub(super) fn check_after(
+/// Checks that every node that remains after `removed` can be made to forget node `id`.
+pub(super) fn check_others(
     topology: &Topology,
     survey: &Survey,
     id: &NodeId,
     removed: &[&NodeId],
 ) -> Result<(), NodesError> {
-    let address = &address_of(topology, id)?;
     let remaining = topology.nodes().filter(|node| node.id != *id && !removed.contains(&&node.id));
     for node in remaining.filter(|node| node.state != NodeState::Lost) {
         let (reason, hint) = match survey.nodes.get(&node.id).map(|node| &node.report) {
@@ -177,6 +191,18 @@ pub(super) fn check_after(
              {at}`"
         )));
     }
+    Ok(())
+}
+
+/// Like [`check`], for a node that leaves after the nodes in `removed`.
+pub(super) fn check_after(
+    topology: &Topology,
+    survey: &Survey,
+    id: &NodeId,
+    removed: &[&NodeId],
+) -> Result<(), NodesError> {
+    let address = &address_of(topology, id)?;
+    check_others(topology, survey, id, removed)?;
     let is_lost = topology.nodes().any(|node| node.id == *id && node.state == NodeState::Lost);
     // Ignore the node's own view if it has joined another cluster.
     let in_cluster = is_member(topology, survey, id);

@@ -9,6 +9,7 @@ mod facts;
 mod join;
 mod leave;
 mod members;
+mod other_migrations;
 mod sample;
 mod slot_stats;
 mod vitals;
@@ -151,6 +152,23 @@ impl NodeAdmin for Servers {
         Box::pin(discover::discover(self, seed))
     }
 
+    fn resolve<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>> {
+        Box::pin(discover::resolve(address))
+    }
+
+    fn identify<'a>(
+        &'a self,
+        topology: &'a Topology,
+        address: &'a Address,
+    ) -> BoxFuture<'a, Result<NodeId, NodesError>> {
+        Box::pin(discover::identify(self, topology, address))
+    }
+
+    fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Vec<String>> {
+        let primaries: Vec<Address> = members::live_shards(topology).map(|shard| (&shard.primary).into()).collect();
+        Box::pin(async move { other_migrations::find(self, Some(&topology.cluster_id), &primaries).await })
+    }
+
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
         Box::pin(self.survey_cluster(topology, depth))
     }
@@ -213,14 +231,16 @@ impl NodeAdmin for Servers {
             let mut joins = Vec::new();
             let mut removed = Vec::new();
             let mut errors = Vec::new();
+            let mut changes_roles_or_slots = false;
             for action in actions {
                 match action {
                     ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, &survey, node)),
                     ActionKind::Remove { node } => {
-                        errors.extend(leave::check_after(topology, &survey, node, &removed).err());
+                        let check = if changes_roles_or_slots { leave::check_others } else { leave::check_after };
+                        errors.extend(check(topology, &survey, node, &removed).err());
                         removed.push(node);
                     }
-                    _ => {}
+                    _ => changes_roles_or_slots = true,
                 }
             }
             let joins: Vec<_> = stream::iter(joins).buffered(CONCURRENCY).collect().await;

@@ -8,7 +8,7 @@ use redis::cmd;
 use slotkeeper_core::domain::{ClusterName, Host, Node, NodeId, NodeState};
 
 use super::fixture::Server;
-use crate::redis::{ConnectionError, ConnectionPool, Credentials, Networks, Secret, Settings, Tls};
+use crate::redis::{ConnectionError, ConnectionPool, Credentials, Networks, Secret, Settings, Tls, Trust};
 
 fn pem(name: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/tls").join(name).to_str().unwrap().to_owned()
@@ -55,15 +55,20 @@ async fn tls_and_passwords_are_verified_without_leaking_secrets() {
     let read = |name: &str| std::fs::read(pem(name)).unwrap();
     let identity = || Some((read("client.pem"), Secret::new(&String::from_utf8(read("client.key")).unwrap())));
     let settings = |tls| Settings { tls: Some(tls), ..Settings::default() };
-    let tls = Tls { ca: read("ca.pem"), identity: identity(), server_name: None };
+    let tls = Tls { trust: Trust::Ca(read("ca.pem")), identity: identity(), server_name: None };
     ping(settings(tls.clone()), port).await.unwrap();
     ping(settings(Tls { server_name: Some("localhost".to_owned()), ..tls.clone() }), port).await.unwrap();
     for (wrong, case) in [
         (Tls { server_name: Some("elsewhere".to_owned()), ..tls.clone() }, "wrong server name"),
         (Tls { identity: None, ..tls.clone() }, "no client certificate"),
-        (Tls { ca: read("server.pem"), ..tls }, "wrong CA"),
+        (Tls { trust: Trust::Ca(read("server.pem")), ..tls.clone() }, "wrong CA"),
+        (Tls { trust: Trust::CaForAnyName(read("server.pem")), ..tls.clone() }, "wrong CA for any name"),
+        (Tls { trust: Trust::SystemRoots, ..tls.clone() }, "not a public CA"),
     ] {
         assert!(ping(settings(wrong), port).await.is_err(), "{case}");
+    }
+    for trust in [Trust::CaForAnyName(read("ca.pem")), Trust::Any] {
+        ping(settings(Tls { trust, server_name: Some("elsewhere".to_owned()), ..tls.clone() }), port).await.unwrap();
     }
 }
 

@@ -105,7 +105,8 @@ async fn tls_mismatch_and_auth_errors_name_the_cause() {
         "--tls-auth-clients",
         "no",
     ]);
-    let tls = Some(Tls { ca: std::fs::read(&ca).unwrap(), identity: None, server_name: None });
+    let tls =
+        Some(Tls { trust: crate::redis::Trust::Ca(std::fs::read(&ca).unwrap()), identity: None, server_name: None });
     ping(Settings { tls: tls.clone(), ..Settings::default() }, tls_port).await.unwrap();
     let plain = ping(Settings { tls, ..Settings::default() }, server.port).await.unwrap_err().to_string();
     assert!(plain.contains("the server does not use TLS"), "{plain}");

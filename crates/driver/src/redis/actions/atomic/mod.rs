@@ -27,6 +27,7 @@ use self::capability::DialectCache;
 use self::fallback::FailedRoutes;
 use self::protocol::{Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task};
 use self::status::TaskList;
+pub(crate) use self::status::list_running_tasks;
 use super::loss_check::LossCheck;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::connection::Connection;

@@ -1,6 +1,8 @@
 //! Reads the servers' lists of atomic migration tasks.
 
-use redis::Value;
+use std::time::Duration;
+
+use redis::{Cmd, Value};
 use slotkeeper_core::domain::{Node, SlotSet};
 
 use super::protocol::{self, Dialect, Task};
@@ -28,10 +30,7 @@ pub(super) async fn tasks(
     node: &Node,
 ) -> Result<TaskList, NodeError> {
     let conn = pool.shared(&job.cluster, node).await?;
-    let (query, side) = match dialect {
-        Dialect::Valkey => (command(&["CLUSTER", "GETSLOTMIGRATIONS"]), "EXPORT"),
-        Dialect::Redis => (command(&["CLUSTER", "MIGRATION", "STATUS", "ALL"]), "import"),
-    };
+    let (query, side) = list_command(dialect);
     let reply = conn.call(&query).await?;
     let entries = list(&reply).ok_or_else(|| NodeError::from(conn.unexpected("list of tasks")))?;
     let mut listing = TaskList { tasks: Vec::new(), others: Vec::new(), busy: false };
@@ -41,6 +40,27 @@ pub(super) async fn tasks(
         if operation == side { &mut listing.tasks } else { &mut listing.others }.push(task);
     }
     Ok(listing)
+}
+
+/// Returns the command that lists the tasks, and the operation of those that the server drives.
+fn list_command(dialect: Dialect) -> (Cmd, &'static str) {
+    match dialect {
+        Dialect::Valkey => (command(&["CLUSTER", "GETSLOTMIGRATIONS"]), "EXPORT"),
+        Dialect::Redis => (command(&["CLUSTER", "MIGRATION", "STATUS", "ALL"]), "import"),
+    }
+}
+
+/// Returns the tasks that a server drives and that have not ended. A server that lists none in either dialect has none.
+pub(crate) async fn list_running_tasks(conn: &Connection, time_limit: Duration) -> Vec<Task> {
+    let mut running = Vec::new();
+    for dialect in [Dialect::Valkey, Dialect::Redis] {
+        let (query, side) = list_command(dialect);
+        let Ok(Ok(reply)) = conn.request(&query, time_limit).await else { continue };
+        let tasks = list(&reply).into_iter().flatten().filter_map(|entry| task(dialect, entry, conn).ok());
+        let tasks = tasks.filter(|(operation, task)| operation == side && !dialect.has_ended(task));
+        running.extend(tasks.map(|(_, task)| task));
+    }
+    running
 }
 
 /// Returns a Valkey target's error for the latest failed import of `slots`. The source reports only a lost connection,

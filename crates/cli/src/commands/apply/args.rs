@@ -1,0 +1,114 @@
+//! Arguments of `slotkeeper apply`, and the request that they state.
+
+use clap::Args;
+use slotkeeper_core::domain::{Ack, Address};
+use slotkeeper_core::wire::{DesiredShard, DesiredState, PlanRequest, ShardRef};
+
+use crate::error::CliError;
+use crate::shared::args::{LimitArgs, ReasonArgs, limits_patch};
+use crate::shared::cluster_toml;
+use crate::shared::node_spec::parse_spec;
+use crate::shared::session::ServerArgs;
+
+#[expect(clippy::struct_excessive_bools, reason = "one field per command line flag")]
+#[derive(Args, Clone, Debug)]
+pub struct ApplyArgs {
+    /// Add a server: HOST:PORT[,replica-of=HOST:PORT][,weight=W][,zone=Z]
+    #[arg(long, value_name = "SPEC", num_args = 1..)]
+    add: Vec<String>,
+    /// Drain and remove a node; a replica takes over if its shard has one
+    #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
+    drain: Vec<Address>,
+    /// Drain and remove the entire shard of a node
+    #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
+    drain_shard: Vec<Address>,
+    /// The drained nodes are gone for good: give up the keys that only they have
+    #[arg(long)]
+    lost: bool,
+    /// Close open slots, and assign those without an owner
+    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "file"])]
+    pub repair: bool,
+    /// Make the cluster match a file (- for stdin); `cluster export` writes one
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["add", "drain", "drain_shard"])]
+    pub file: Option<String>,
+    /// Drain and remove the nodes that the file does not list
+    #[arg(long, requires = "file")]
+    prune: bool,
+    /// Show the plan and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// List every shard, range and check
+    #[arg(long)]
+    pub full: bool,
+    /// Acknowledge a warning by its name
+    #[arg(long, value_name = "NAME")]
+    pub ack: Vec<Ack>,
+    /// Abort the unfinished rollout, which keeps the moved slots, and do nothing else
+    #[arg(long, conflicts_with = "dry_run")]
+    pub abort: bool,
+    /// Roll the unfinished rollout back, and do nothing else
+    #[arg(long, conflicts_with_all = ["abort", "dry_run"])]
+    pub rollback: bool,
+    /// Serve the web console on this loopback port while the command runs [default: a free port]
+    #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "0", conflicts_with = "dry_run")]
+    pub console: Option<u16>,
+    /// Exit with 10 if the cluster was changed, or would be by a dry run
+    #[arg(long)]
+    pub detailed_exitcode: bool,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+    #[command(flatten)]
+    pub servers: ServerArgs,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+impl ApplyArgs {
+    /// Reads the file, if there is one, and returns the plan request. Without any change, it asks for a rebalance.
+    pub fn request(&self) -> Result<PlanRequest, CliError> {
+        let listed = match &self.file {
+            Some(path) => cluster_toml::read(path)?,
+            None => self.added_servers().map_err(|error| error.context("--add"))?,
+        };
+        if self.lost && !self.prune && self.drain.is_empty() && self.drain_shard.is_empty() {
+            return Err(CliError::invalid("--lost needs --drain, --drain-shard or --prune"));
+        }
+        let (drain, drain_shards) = (self.drain.clone(), self.drain_shard.clone());
+        let desired = DesiredState { prune: self.prune, drain, drain_shards, lost: self.lost, ..listed };
+        desired.validate().map_err(|error| CliError::invalid(error.reason))?;
+        Ok(PlanRequest {
+            desired: Some(desired).filter(|_| !self.repair),
+            repair: self.repair,
+            limits: limits_patch(&self.limits),
+            reason: self.reason.text()?,
+            ..PlanRequest::default()
+        })
+    }
+
+    /// Converts `--add` to the shards that should have the servers.
+    fn added_servers(&self) -> Result<DesiredState, CliError> {
+        let mut specs = self.add.iter().map(|text| parse_spec(text)).collect::<Result<Vec<_>, _>>()?;
+        specs.sort_by_key(|spec| spec.replica_of.is_some());
+        let mut desired = DesiredState::default();
+        for spec in specs {
+            let address = spec.address();
+            if spec.name.is_some() || spec.shard.is_some() {
+                return Err(CliError::invalid(format!("{address}: name= and shard= are options of `plan create`")));
+            }
+            if let Some(zone) = spec.zone {
+                desired.zones.entry(zone).or_default().push(address.clone());
+            }
+            match spec.replica_of {
+                None => desired.shards.push(DesiredShard { nodes: vec![address], weight: spec.weight }),
+                Some(ShardRef::Id(id)) => return Err(CliError::invalid(format!("replica-of={id} is not HOST:PORT"))),
+                Some(ShardRef::Address(primary)) => {
+                    match desired.shards.iter_mut().find(|shard| shard.nodes.contains(&primary)) {
+                        Some(shard) => shard.nodes.push(address),
+                        None => desired.shards.push(DesiredShard { nodes: vec![primary, address], weight: None }),
+                    }
+                }
+            }
+        }
+        Ok(desired)
+    }
+}

@@ -1,0 +1,79 @@
+//! Lets a local rollout finish its moves when the user interrupts the command or the terminal goes away.
+
+use std::io::IsTerminal as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::error::{CliError, Exit};
+
+/// Receives SIGINT, SIGTERM and SIGHUP on a thread of its own, because a prompt blocks the main thread. A signal ends
+/// the process at once, unless it is deferred.
+pub struct Interrupts {
+    is_deferred: Arc<AtomicBool>,
+    is_received: watch::Receiver<bool>,
+}
+
+/// Defers signals until it is dropped. A second Ctrl-C still ends the process.
+pub struct Deferral<'a>(&'a Interrupts);
+
+impl Interrupts {
+    pub fn listen() -> Result<Self, CliError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let guard = runtime.enter();
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        // Without a terminal, the command may run under `nohup`, which a handler would defeat.
+        let mut hangup = std::io::stderr().is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
+        drop(guard);
+        let (received, is_received) = watch::channel(false);
+        let is_deferred = Arc::new(AtomicBool::new(false));
+        let defers = Arc::clone(&is_deferred);
+        let receive = async move {
+            loop {
+                let is_ctrl_c = tokio::select! {
+                    _ = interrupt.recv() => true,
+                    _ = terminate.recv() => false,
+                    () = wait_for(hangup.as_mut()) => false,
+                };
+                let is_repeated = received.send_replace(true);
+                if !defers.load(Ordering::SeqCst) || is_repeated && is_ctrl_c {
+                    std::process::exit(Exit::Interrupted as i32);
+                }
+            }
+        };
+        std::thread::Builder::new().name("signals".to_owned()).spawn(move || runtime.block_on(receive))?;
+        Ok(Self { is_deferred, is_received })
+    }
+
+    pub fn defer(&self) -> Deferral<'_> {
+        self.is_deferred.store(true, Ordering::SeqCst);
+        Deferral(self)
+    }
+
+    pub fn is_received(&self) -> bool {
+        *self.is_received.borrow()
+    }
+}
+
+impl Deferral<'_> {
+    /// Waits until a signal has arrived.
+    pub async fn wait(&self) {
+        drop(self.0.is_received.clone().wait_for(|is_received| *is_received).await);
+    }
+}
+
+impl Drop for Deferral<'_> {
+    fn drop(&mut self) {
+        self.0.is_deferred.store(false, Ordering::SeqCst);
+    }
+}
+
+async fn wait_for(signal: Option<&mut Signal>) {
+    match signal {
+        Some(signal) => drop(signal.recv().await),
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,152 @@
+//! `slotkeeper apply`: plans a change, shows it, asks for confirmation and runs it.
+//!
+//! It uses only the HTTP API, whether the controller is a group or runs in this process.
+
+mod args;
+mod execution;
+mod interrupts;
+mod review;
+mod unfinished;
+
+use std::cell::RefCell;
+
+use secrecy::ExposeSecret as _;
+use serde::Serialize;
+use slotkeeper_core::domain::{Address, Goal};
+use slotkeeper_core::wire::{DesiredState, PlanRequest, PlanView, RolloutView};
+
+pub use self::args::ApplyArgs;
+use self::interrupts::Interrupts;
+use super::check;
+use crate::api::Api;
+use crate::error::{CliError, Exit};
+use crate::local::StartLocal;
+use crate::settings::{EndpointSource, Settings};
+use crate::shared::session::{Session, StateUse};
+use crate::term::output::Format;
+
+/// One run of the command.
+struct Apply<'a> {
+    args: &'a ApplyArgs,
+    session: &'a Session,
+    api: &'a Api,
+    settings: &'a Settings,
+    interrupts: Interrupts,
+    outcome: RefCell<Outcome>,
+}
+
+/// What the command has done. This is its JSON output.
+#[derive(Default, Serialize)]
+struct Outcome {
+    /// Whether a rollout has run, or would run without `--dry-run`.
+    changed: bool,
+    /// The last plan.
+    plan: Option<PlanView>,
+    /// The last rollout.
+    rollout: Option<RolloutView>,
+    notes: Vec<String>,
+}
+
+pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    let request = args.request()?;
+    let is_json = matches!(settings.output.format, Format::Json | Format::Jsonl);
+    if is_json && !args.dry_run && !settings.yes {
+        return Err(CliError::invalid("JSON output needs --dry-run or --yes, because it shows no plan to confirm"));
+    }
+    if args.servers.seed.is_none() && args.file.is_none() && settings.endpoint_source == EndpointSource::Default {
+        return Err(CliError::invalid("name a node of the cluster with --seed, or a controller with --endpoint"));
+    }
+    let desired = request.desired.as_ref().filter(|_| args.file.is_some());
+    let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
+    let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
+    Session::open(&args.servers, listed, state, settings, start)?.run(|session| {
+        let interrupts = Interrupts::listen()?;
+        let Session { api, settings, .. } = session;
+        let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
+        let result = apply.run(&request);
+        let outcome = apply.outcome.into_inner();
+        if is_json && (result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some()) {
+            settings.output.json(&outcome)?;
+        }
+        match result {
+            Ok(()) if args.detailed_exitcode && outcome.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
+            // Exit code 0 would claim that the change was made.
+            Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
+            result => result,
+        }
+    })
+}
+
+impl Apply<'_> {
+    fn run(&self, request: &PlanRequest) -> Result<(), CliError> {
+        let Self { api, args, .. } = *self;
+        self.open_console()?;
+        match api.call(api.cluster.show())?.active_plan {
+            Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
+            Some(plan) => self.finish_unfinished(&plan)?,
+            None if args.abort || args.rollback => {
+                let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
+                return Err(CliError::Exit(Exit::NotFound, message));
+            }
+            None => self.read_cluster(request)?,
+        }
+        let mut no_plan_reason = self.apply(request)?;
+        let is_previewed = args.dry_run && no_plan_reason.is_none();
+        // A repair gives each slot to a shard that has it. A plan that moves no other slot assigns the rest.
+        if args.repair && !is_previewed && api.call(api.cluster.show())?.unassigned > 0 {
+            let goal = Some(Goal::DrainOnly.into());
+            no_plan_reason = self.apply(&PlanRequest { repair: false, goal, ..request.clone() })?;
+        }
+        self.summarize(no_plan_reason.as_deref())
+    }
+
+    fn open_console(&self) -> Result<(), CliError> {
+        let Some(port) = self.args.console else { return Ok(()) };
+        let has_own = || CliError::invalid("--console needs --seed and no --endpoint: a controller group has its own");
+        let (address, token) = self.session.local.as_ref().ok_or_else(has_own)?.open_console(port)?;
+        let token = token.expose_secret();
+        crate::term::output::warn_line(&format!("Console: http://{address}/ui\nToken for this run: {token}\n"));
+        Ok(())
+    }
+
+    fn read_cluster(&self, request: &PlanRequest) -> Result<(), CliError> {
+        let Some(seed) = self.session.local.as_ref().map(|local| local.seed()).filter(|seed| !seed.has_slots) else {
+            return self.session.read_cluster();
+        };
+        let listed: Vec<&Address> = request.desired.iter().flat_map(DesiredState::listed).collect();
+        if self.args.file.is_some() && listed.contains(&&seed.address) {
+            // The servers of a new cluster take their roles from the file.
+            return self.session.forget_cluster();
+        }
+        if self.args.file.is_some() || listed.is_empty() {
+            return Err(CliError::conflict(format!(
+                "{} belongs to no cluster that has slots: use another node as the seed, or create a cluster with \
+                 --add or -f",
+                seed.address
+            )));
+        }
+        self.session.read_cluster()
+    }
+
+    /// Prints what has changed, and the problems that remain.
+    fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
+        let changed = self.outcome.borrow().changed;
+        let output = self.settings.output;
+        if changed && self.args.dry_run {
+            return Ok(());
+        }
+        let health = check::Health::read(self.api)?;
+        let settings = &health.name_servers(self.settings);
+        if !matches!(output.format, Format::Json | Format::Jsonl) {
+            let verdict = match no_plan_reason.filter(|_| !changed) {
+                Some(reason) => format!("No changes: {}.", settings.describe(reason)),
+                None => "Done.".to_owned(),
+            };
+            output.text(&format!("{verdict} The cluster has {}.\n{}", health.size(), health.problems(settings)))?;
+        }
+        if self.args.repair && !health.is_ok() {
+            return Err(CliError::conflict("problems remain that a repair cannot fix"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! Shows a plan and gets it approved: by the user if the controller is local, and otherwise by the group's approvers.
+
+use std::time::{Duration, Instant};
+
+use slotkeeper_client::{ClientError, PlanHandle};
+use slotkeeper_core::domain::{Ack, PlanState};
+use slotkeeper_core::wire::{ApprovalRequest, PlanRequest, PlanResponse, PlanView};
+use slotkeeper_render::screen::Screen;
+
+use super::Apply;
+use crate::api::PLANNING;
+use crate::commands::plan::now;
+use crate::commands::rollout::{RETRY_TIMEOUT, is_transient};
+use crate::error::{CliError, Exit};
+use crate::shared::hints;
+use crate::shared::prompt::confirm;
+use crate::shared::proposal::review_url;
+use crate::term::output::{Format, WIDTH, escape, wrap};
+
+const APPROVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A note names at most this many nodes.
+const NAMES_MAX: usize = 5;
+
+impl Apply<'_> {
+    /// Plans `request`, and runs the plan unless this is a dry run. Returns the reason if no plan is needed.
+    pub(super) fn apply(&self, request: &PlanRequest) -> Result<Option<String>, CliError> {
+        let Self { api, args, settings, .. } = *self;
+        if let Some(local) = self.session.local.as_ref().filter(|_| !args.dry_run) {
+            local.start_executor();
+        }
+        // Ask before anything is stored, unless the console must show the plan.
+        let mut confirmed = None;
+        if args.dry_run || !settings.yes && args.console.is_none() {
+            let response = self.propose(request, true)?;
+            match response.document {
+                Some(plan) => confirmed = Some(self.review(plan)?),
+                None if args.dry_run => return Ok(Some(response.no_plan_reason.unwrap_or_default())),
+                // The request can still change weights or zones.
+                None => {}
+            }
+        }
+        if args.dry_run {
+            self.outcome.borrow_mut().changed = true;
+            return Ok(None);
+        }
+        let response = self.propose(request, false)?;
+        let Some(summary) = &response.plan else { return Ok(Some(response.no_plan_reason.unwrap_or_default())) };
+        let handle = api.cluster.plan(&summary.id);
+        let mut plan = api.call(handle.show())?;
+        match confirmed {
+            Some(confirmed) if is_same_proposal(&confirmed, &plan) => {
+                self.outcome.borrow_mut().plan = Some(plan.clone());
+            }
+            Some(_) => {
+                settings.output.note("The cluster has changed, and so has the plan.\n");
+                plan = self.review(plan)?;
+            }
+            None => plan = self.review(plan)?,
+        }
+        if self.session.local.is_some() {
+            self.approve(&handle, &plan)?;
+        } else {
+            let link = review_url(summary, settings);
+            if settings.output.is_human_readable() {
+                settings.output.text(&format!("Review: {link}"))?;
+            } else {
+                settings.output.note(&format!("Review: {link}"));
+            }
+            self.wait_for_approval(&handle)?;
+        }
+        self.execute(&handle).map(|()| None)
+    }
+
+    /// Sends the request, and prints the notes that have not been printed yet.
+    fn propose(&self, request: &PlanRequest, dry_run: bool) -> Result<PlanResponse, CliError> {
+        let response = self.api.call_while(PLANNING, self.api.cluster.propose(request, dry_run))?;
+        let mut notes = response.notes.clone();
+        if self.args.file.is_some() && !response.unlisted.is_empty() {
+            let mut names: Vec<String> = response.unlisted.iter().take(NAMES_MAX).map(ToString::to_string).collect();
+            names.extend((response.unlisted.len() > NAMES_MAX).then(|| "and more".to_owned()));
+            notes.push(format!("the file does not list {}; only --prune drains such nodes", names.join(", ")));
+        }
+        let output = self.settings.output;
+        let printed = &mut self.outcome.borrow_mut().notes;
+        notes.retain(|note| !printed.contains(note));
+        for note in notes {
+            let text = format!("note: {}", escape(&note));
+            match output.format {
+                Format::Markdown => output.text(&format!("> {}\n\n", slotkeeper_render::screen::inline(&note)))?,
+                Format::Table | Format::Wide => output.text(&wrap(&text, WIDTH - 2).join("\n  "))?,
+                Format::Json | Format::Jsonl | Format::Html => {}
+            }
+            printed.push(note);
+        }
+        Ok(response)
+    }
+
+    /// Shows the plan and asks for confirmation, unless this is a dry run.
+    fn review(&self, plan: PlanView) -> Result<PlanView, CliError> {
+        let Self { args, settings, .. } = *self;
+        self.outcome.borrow_mut().plan = Some(plan.clone());
+        self.show(&plan)?;
+        if plan.has_failures() {
+            return Err(CliError::conflict("the plan cannot run, because a check fails; no server was changed"));
+        }
+        if args.dry_run {
+            return Ok(plan);
+        }
+        let is_local = self.session.local.is_some();
+        confirm(settings, if is_local { "Apply this plan?" } else { "Propose this plan, and run it once approved?" })?;
+        Ok(plan)
+    }
+
+    fn show(&self, plan: &PlanView) -> Result<(), CliError> {
+        let settings = self.settings;
+        let output = settings.output;
+        let mut plan = plan.clone();
+        for check in &mut plan.checks {
+            check.message = hints::adapt(&check.message, settings);
+        }
+        let screen = Screen {
+            plan: &plan,
+            cluster: &settings.cluster,
+            global_flags: "",
+            now: now(),
+            full: self.args.full,
+            wide: output.format == Format::Wide,
+            stored: !self.args.dry_run,
+            file: None,
+            color: output.color,
+        };
+        match output.format {
+            Format::Table | Format::Wide => output.text(&format!("{}\n", screen.render_proposal())),
+            Format::Markdown => output.text(&Screen { color: false, ..screen }.markdown_proposal()),
+            Format::Json | Format::Jsonl | Format::Html => Ok(()),
+        }
+    }
+
+    /// Approves a local plan. Each warning that needs an acknowledgement gets its own question or flag.
+    fn approve(&self, handle: &PlanHandle, plan: &PlanView) -> Result<(), CliError> {
+        let Self { api, args, settings, .. } = *self;
+        // The user may have approved it in the console.
+        if api.call(handle.show())?.state != PlanState::Proposed {
+            return Ok(());
+        }
+        let acks: Vec<Ack> = required_acks(plan).collect();
+        let missing: Vec<&Ack> = acks.iter().filter(|ack| !args.ack.contains(ack)).collect();
+        if settings.yes && !missing.is_empty() {
+            let flags: Vec<String> = missing.iter().map(|ack| format!("--ack {ack}")).collect();
+            let message =
+                format!("--yes does not cover the warnings that need {}; no server was changed", flags.join(" "));
+            return Err(CliError::Exit(Exit::Declined, message));
+        }
+        for ack in missing {
+            confirm(settings, &format!("Accept the risk that the warning {ack} describes?"))?;
+        }
+        api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
+    }
+
+    /// Waits until the plan is approved or has started.
+    fn wait_for_approval(&self, handle: &PlanHandle) -> Result<(), CliError> {
+        let activity = format!("waiting for the approval of {} (Ctrl-C leaves the plan open)", handle.id());
+        let plan = self.api.call_while(&activity, wait_for_decision(handle))?;
+        let id = &plan.id;
+        match plan.state {
+            PlanState::Proposed => Err(CliError::conflict(format!(
+                "plan {id} is stale, so run this command again: {}",
+                self.api.name_servers(self.settings).describe(&plan.freshness.changes.join("; "))
+            ))),
+            PlanState::Rejected | PlanState::Withdrawn | PlanState::Expired | PlanState::Superseded => {
+                let by = plan.ended.iter().map(|ended| format!(" by {}", ended.by));
+                let reason = plan.ended.iter().filter_map(|ended| Some(format!(": {}", ended.reason.as_ref()?)));
+                let details: String = by.chain(reason).collect();
+                Err(CliError::conflict(format!("plan {id} was {}{details}", plan.state.as_str())))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the plan once it no longer awaits approval, or can no longer get one.
+async fn wait_for_decision(handle: &PlanHandle) -> Result<PlanView, ClientError> {
+    let mut last_response = Instant::now();
+    loop {
+        match handle.show().await {
+            Ok(plan) if plan.state == PlanState::Proposed && plan.freshness.fresh => last_response = Instant::now(),
+            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => {}
+            result => return result,
+        }
+        tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
+    }
+}
+
+fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
+    plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.into())
+}
+
+/// Returns whether a user who has confirmed `confirmed` has seen what `plan` does and risks.
+fn is_same_proposal(confirmed: &PlanView, plan: &PlanView) -> bool {
+    confirmed.actions == plan.actions && required_acks(confirmed).eq(required_acks(plan)) && !plan.has_failures()
+}

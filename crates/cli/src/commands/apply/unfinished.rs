@@ -1,0 +1,156 @@
+//! Deals with the rollout that an earlier run has left, before anything new is planned.
+
+use slotkeeper_client::{PlanHandle, Steer};
+use slotkeeper_core::domain::{Ack, Address, DriftKind, PlanId, RolloutState};
+use slotkeeper_core::wire::{DriftItem, NodeView, RolloutView, SteerRequest};
+
+use super::Apply;
+use crate::api;
+use crate::commands::rollout;
+use crate::error::{CliError, Exit};
+use crate::shared::prompt::{choose, confirm};
+use crate::term::output::escape;
+
+/// What the user wants to do with the rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decision {
+    Continue,
+    Abort,
+    RollBack,
+}
+
+impl Apply<'_> {
+    /// Implements `--abort` and `--rollback`.
+    pub(super) fn end_unfinished(&self, plan: &PlanId) -> Result<(), CliError> {
+        let handle = self.api.cluster.plan(plan);
+        self.show_unfinished(&handle)?;
+        let (decision, question, goal) = if self.args.abort {
+            (Decision::Abort, "Abort it? Moved slots stay on their targets.", RolloutState::Aborted)
+        } else {
+            (Decision::RollBack, "Roll it back? Moved slots return to their sources.", RolloutState::RolledBack)
+        };
+        confirm(self.settings, question)?;
+        let rollout = self.carry_out(decision, &handle)?;
+        if rollout.state == goal && rollout.data_loss.is_empty() { Ok(()) } else { self.require_success(&rollout) }
+    }
+
+    /// Brings the rollout to its end, so that a new plan can start from the servers' present state.
+    ///
+    /// # Errors
+    /// Fails if the user aborts or rolls it back, or if it does not succeed.
+    pub(super) fn finish_unfinished(&self, plan: &PlanId) -> Result<(), CliError> {
+        let Self { api, settings, .. } = *self;
+        let handle = api.cluster.plan(plan);
+        let before = self.show_unfinished(&handle)?;
+        if self.args.dry_run {
+            return Err(CliError::conflict("no plan can be shown until this rollout has ended"));
+        }
+        let Some(local) = &self.session.local else {
+            // The rollout may be somebody else's, so it is neither resumed nor ended.
+            return self.require_success(&self.follow(&handle, || Ok(()))?);
+        };
+        let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];
+        let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
+        let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
+        let changes =
+            if decision == Decision::Continue && !is_ending { self.find_other_changes()? } else { Vec::new() };
+        if let Some(change) = changes.first() {
+            let change = escape(&api.name_servers(settings).describe(&change.message));
+            settings.output.note(&format!("The cluster has changed since: {change}."));
+            settings.output.note("A new plan replaces the rest of this rollout.");
+            let rollout = self.carry_out(Decision::Abort, &handle)?;
+            if rollout.state != RolloutState::Aborted || !rollout.data_loss.is_empty() {
+                return self.require_success(&rollout);
+            }
+        } else {
+            self.require_success(&self.carry_out(decision, &handle)?)?;
+        }
+        // The rollout may have removed the seed.
+        let seed = &local.seed().address;
+        let nodes = api.call(api.cluster.nodes())?;
+        let is_member = |node: &NodeView| node.address() == *seed;
+        let primary = self.primaries()?.into_iter().next().filter(|_| !nodes.iter().any(is_member));
+        self.session.import(primary.as_ref().unwrap_or(seed))
+    }
+
+    fn show_unfinished(&self, handle: &PlanHandle) -> Result<RolloutView, CliError> {
+        let Self { api, .. } = *self;
+        let settings = &api.name_servers(self.settings);
+        let rollout = api.call(handle.rollout())?;
+        self.outcome.borrow_mut().rollout = Some(rollout.clone());
+        if !settings.output.is_human_readable() {
+            return Ok(rollout);
+        }
+        let title = slotkeeper_render::screen::plan_title(&api.call(handle.show())?);
+        let mut text = format!("A rollout is unfinished: {title}, started {}\n", rollout.started_at);
+        if let Some(local) = &self.session.local {
+            text.extend(["Its state is in ", &local.state_dir().display().to_string(), "\n"]);
+        }
+        // No process has been running a local rollout.
+        let is_interrupted = self.session.local.is_some() && rollout.state == RolloutState::Running;
+        let shown = if is_interrupted {
+            RolloutView { state: RolloutState::Paused, ..rollout.clone() }
+        } else {
+            rollout.clone()
+        };
+        text += &rollout::render_status(&shown, settings);
+        settings.output.text(&text)?;
+        Ok(rollout)
+    }
+
+    /// Returns the changes to the slots that the rollout has not made. It could not pass its final check with them.
+    fn find_other_changes(&self) -> Result<Vec<DriftItem>, CliError> {
+        use DriftKind::{ForeignClaim, OpenSlot, TwoOwners, Uncovered};
+        let mut drift = self.api.call_while("checking the nodes", self.api.cluster.drift())?.drift;
+        drift.retain(|item| matches!(item.kind, ForeignClaim | OpenSlot | TwoOwners | Uncovered));
+        Ok(drift)
+    }
+
+    /// Returns the addresses of the primaries that own slots.
+    fn primaries(&self) -> Result<Vec<Address>, CliError> {
+        let topology = self.api.call(self.api.cluster.topology_linearizable())?;
+        let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
+        Ok(owners.map(|shard| Address::from(&shard.primary)).collect())
+    }
+
+    fn carry_out(&self, decision: Decision, handle: &PlanHandle) -> Result<RolloutView, CliError> {
+        let Self { api, args, .. } = *self;
+        let rollout = api.call(handle.rollout())?;
+        let declares_loss = args.ack.iter().any(|ack| matches!(ack, Ack::LostNode(_)));
+        let commands: &[Steer] = match (decision, rollout.state) {
+            (Decision::Continue, RolloutState::Paused | RolloutState::Blocked) => &[Steer::Resume],
+            // Only a resume retries failed actions.
+            (Decision::Continue, RolloutState::Running) => &[Steer::Pause, Steer::Resume],
+            (Decision::Continue, _)
+            | (Decision::Abort, RolloutState::Aborting)
+            | (Decision::RollBack, RolloutState::RollingBack) => {
+                if declares_loss {
+                    &[Steer::Resume]
+                } else {
+                    &[]
+                }
+            }
+            (Decision::Abort, _) => &[Steer::Abort],
+            (Decision::RollBack, _) => &[Steer::RollBack],
+        };
+        let request = SteerRequest { acks: args.ack.clone(), reason: args.reason.text()? };
+        self.follow(handle, || {
+            for command in commands {
+                api.try_while(api::CONTROLLER_WAIT, handle.steer(*command, &request)).map_err(
+                    |error| match &error {
+                        slotkeeper_client::ClientError::Problem(problem) if !problem.missing.is_empty() => {
+                            let flags: Vec<String> =
+                                problem.missing.iter().map(|name| format!("--ack {name}")).collect();
+                            CliError::Exit(
+                                Exit::Declined,
+                                format!("to accept what is reported above, add {}", flags.join(" ")),
+                            )
+                        }
+                        _ => error.into(),
+                    },
+                )?;
+            }
+            Ok(())
+        })
+    }
+}

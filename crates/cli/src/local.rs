@@ -1,0 +1,102 @@
+//! The interface to a controller that runs in this process. The binary implements it, so that this crate contains no
+//! server code.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use secrecy::SecretString;
+use slotkeeper_client::Client;
+use slotkeeper_core::domain::Address;
+
+/// Starts a local controller for the Redis cluster that the options name.
+pub type StartLocal = fn(&LocalOptions) -> Result<Box<dyn LocalController>, LocalError>;
+
+/// A single-member controller that lives as long as this value. It has one cluster, `default`, and opens no port.
+pub trait LocalController {
+    /// Returns a client with the `admin` role.
+    fn client(&self) -> Client;
+
+    /// Returns the seed through which the controller found the cluster.
+    fn seed(&self) -> &Seed;
+
+    /// Returns the directory that holds the state.
+    fn state_dir(&self) -> &Path;
+
+    /// Starts to poll the nodes. Does nothing if it has started.
+    fn start_monitor(&self);
+
+    /// Starts to poll the nodes and to execute rollouts, including one from an earlier run. Until then, the controller
+    /// changes no server. Does nothing if it has started.
+    fn start_executor(&self);
+
+    /// Serves the web console on a loopback port; 0 selects a free one. Returns its address and the token to sign in.
+    ///
+    /// # Errors
+    /// Fails if the port is in use.
+    fn open_console(&self, port: u16) -> Result<(SocketAddr, SecretString), LocalError>;
+}
+
+/// A server that has replied.
+#[derive(Clone, Debug)]
+pub struct Seed {
+    /// Its address.
+    pub address: Address,
+    /// Whether any node of its cluster owns a slot.
+    pub has_slots: bool,
+}
+
+/// What a local controller needs to know.
+#[derive(Debug)]
+pub struct LocalOptions {
+    /// Servers that may belong to the cluster. Not empty.
+    pub seeds: Vec<Address>,
+    /// The user name for `AUTH`, or `None` for the default user.
+    pub user: Option<String>,
+    /// The password for `AUTH`.
+    pub password: Option<SecretString>,
+    /// The TLS settings, or `None` for plain TCP.
+    pub tls: Option<LocalTls>,
+    /// Where the controller keeps its state.
+    pub state: LocalState,
+    /// Whether to log state changes to stderr.
+    pub verbose: bool,
+}
+
+/// TLS settings with the meaning that `redis-cli` gives them. Certificates and keys are PEM-encoded.
+#[derive(Debug)]
+pub struct LocalTls {
+    /// The CA certificates, or `None` for the system's roots.
+    pub authorities: Option<String>,
+    /// The client certificate, followed by its key.
+    pub identity: Option<SecretString>,
+    /// The name that the servers' certificates must have.
+    pub server_name: Option<String>,
+    /// Whether to accept any certificate.
+    pub insecure: bool,
+}
+
+/// Where a local controller keeps its state. A path is the directory with the states of all clusters.
+#[derive(Debug)]
+pub enum LocalState {
+    /// In the cluster's state, which is created if there is none.
+    Kept(PathBuf),
+    /// In the cluster's state if there is one, and otherwise in a temporary directory.
+    KeptIfPresent(PathBuf),
+    /// In a temporary directory.
+    Temporary,
+}
+
+/// Why a local controller could not start. Each variant holds the message.
+#[derive(Debug)]
+pub enum LocalError {
+    /// An option is invalid.
+    Invalid(String),
+    /// No seed replied.
+    Unreachable(String),
+    /// The seed rejected the credentials.
+    Denied(String),
+    /// The seed's cluster cannot be read, or another process uses its state.
+    Conflict(String),
+    /// Any other failure.
+    Failed(String),
+}

@@ -1,0 +1,193 @@
+//! Reads and writes the cluster file of `apply -f`. `docs/reference/cluster-file.md` describes the format.
+
+mod pattern;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::ops::Range;
+
+use serde::Deserialize;
+use slotkeeper_core::domain::{Address, Node, NodeState, Topology, Weight, Zone};
+use slotkeeper_core::wire::{DesiredShard, DesiredState};
+use toml::Spanned;
+
+use self::pattern::Pattern;
+use crate::error::CliError;
+use crate::term::input;
+
+const EXPECTED_FORM: &str = r#"expected either one table per shard, or a list of servers with a replica count:
+
+  [[shard]]                                         nodes = ["valkey-{0..7}.valkey:6379"]
+  nodes = ["10.0.4.12:6379", "10.0.4.13:6379"]      replicas = 1
+  weight = 1"#;
+
+type Patterns = Spanned<Vec<Spanned<Pattern>>>;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClusterFile {
+    nodes: Option<Patterns>,
+    replicas: Option<Spanned<u8>>,
+    #[serde(default)]
+    shard: Vec<ShardTable>,
+    #[serde(default)]
+    zones: BTreeMap<Zone, Patterns>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ShardTable {
+    nodes: Patterns,
+    weight: Option<Weight>,
+}
+
+/// A mistake in the file, and its position in bytes.
+#[derive(Debug)]
+struct Mistake {
+    span: Range<usize>,
+    message: String,
+}
+
+impl Mistake {
+    fn at<T>(value: &Spanned<T>, message: impl Into<String>) -> Self {
+        Self { span: value.span(), message: message.into() }
+    }
+}
+
+/// Reads the file at `path`, or stdin for `-`.
+///
+/// # Errors
+/// An invalid file gives an error with the line and the expected form.
+pub fn read(path: &str) -> Result<DesiredState, CliError> {
+    let text = input::read_utf8(path)?;
+    parse(&text).map_err(|mistake| CliError::invalid(describe(&mistake, path, &text)))
+}
+
+fn describe(mistake: &Mistake, path: &str, text: &str) -> String {
+    let index = text.bytes().take(mistake.span.start).filter(|byte| *byte == b'\n').count();
+    let line = text.lines().nth(index).unwrap_or_default();
+    format!("{path}:{number}: {}\n  {number} | {line}\n{EXPECTED_FORM}", mistake.message, number = index + 1)
+}
+
+fn parse(text: &str) -> Result<DesiredState, Mistake> {
+    let file: ClusterFile = toml::from_str(text)
+        .map_err(|error| Mistake { span: error.span().unwrap_or_default(), message: error.message().to_owned() })?;
+    let mut desired = DesiredState::default();
+    let mut listed = BTreeSet::new();
+    match (&file.nodes, &file.replicas, file.shard.is_empty()) {
+        (None, None, true) => return Err(Mistake { span: 0..0, message: "the file lists no node".to_owned() }),
+        (Some(nodes), _, false) => return Err(Mistake::at(nodes, "`nodes` cannot be combined with [[shard]] tables")),
+        (None, Some(replicas), _) => return Err(Mistake::at(replicas, "`replicas` needs a top-level `nodes`")),
+        (Some(nodes), None, true) => return Err(Mistake::at(nodes, "`nodes` needs `replicas`, which can be 0")),
+        (Some(nodes), Some(replicas), true) => {
+            desired.nodes = expand(nodes, &mut listed)?;
+            desired.replicas = Some(*replicas.get_ref());
+            let (count, size) = (desired.nodes.len(), usize::from(*replicas.get_ref()) + 1);
+            if !count.is_multiple_of(size) {
+                return Err(Mistake::at(replicas, format!("{count} nodes cannot form shards of {size} nodes each")));
+            }
+        }
+        (None, None, false) => {
+            for shard in &file.shard {
+                let weight = Some(shard.weight.unwrap_or(Weight::ONE));
+                desired.shards.push(DesiredShard { nodes: expand(&shard.nodes, &mut listed)?, weight });
+            }
+        }
+    }
+    let mut placed = BTreeSet::new();
+    for (zone, patterns) in &file.zones {
+        let nodes = expand(patterns, &mut placed)?;
+        if let Some(address) = nodes.iter().find(|address| !listed.contains(address)) {
+            return Err(Mistake::at(patterns, format!("{address} is in zone {zone}, but not among the nodes")));
+        }
+        desired.zones.insert(zone.clone(), nodes);
+    }
+    Ok(desired)
+}
+
+/// Returns the addresses of a non-empty list, and adds them to `seen`, which must not have them yet.
+fn expand(patterns: &Patterns, seen: &mut BTreeSet<Address>) -> Result<Vec<Address>, Mistake> {
+    let mut addresses = Vec::new();
+    for pattern in patterns.get_ref() {
+        for address in &pattern.get_ref().0 {
+            if !seen.insert(address.clone()) {
+                return Err(Mistake::at(pattern, format!("{address} is listed twice")));
+            }
+            addresses.push(address.clone());
+        }
+    }
+    if addresses.is_empty() { Err(Mistake::at(patterns, "the list is empty")) } else { Ok(addresses) }
+}
+
+/// Writes the file for the active nodes of `topology`. Sorts the nodes by address, so that a failover does not change it.
+pub fn write(topology: &Topology) -> String {
+    let is_active = |node: &&Node| node.state == NodeState::Active;
+    let list = |addresses: &BTreeSet<Address>| {
+        let quoted: Vec<String> = addresses.iter().map(|address| format!("\"{address}\"")).collect();
+        format!("[{}]", quoted.join(", "))
+    };
+    let shards = topology.shards.iter().map(|shard| {
+        let nodes = std::iter::once(&shard.primary).chain(&shard.replicas).filter(is_active);
+        (nodes.map(Address::from).collect::<BTreeSet<_>>(), shard.weight)
+    });
+    let mut text = String::new();
+    for (nodes, weight) in shards.filter(|(nodes, _)| !nodes.is_empty()).collect::<BTreeMap<_, _>>() {
+        let _ = writeln!(text, "[[shard]]\nnodes = {}", list(&nodes));
+        if weight != Weight::ONE {
+            let _ = writeln!(text, "weight = {}", weight.get());
+        }
+        text.push('\n');
+    }
+    let mut zones: BTreeMap<&Zone, BTreeSet<Address>> = BTreeMap::new();
+    for (zone, node) in topology.nodes().filter(is_active).filter_map(|node| Some((node.zone.as_ref()?, node))) {
+        zones.entry(zone).or_default().insert(node.into());
+    }
+    if !zones.is_empty() {
+        text += "[zones]\n";
+    }
+    for (zone, nodes) in zones {
+        let _ = writeln!(text, "\"{zone}\" = {}", list(&nodes));
+    }
+    text.trim_end().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn both_forms_are_read() {
+        let read = |text: &str| serde_json::to_value(parse(text).unwrap()).unwrap();
+        let shards = "[[shard]]\nnodes = ['a:{1..2}']\n[[shard]]\nnodes = ['b:1']\nweight = 3\n[zones]\nx = ['b:1']";
+        let expected = json!({
+            "shards": [{"nodes": ["a:1", "a:2"], "weight": 1}, {"nodes": ["b:1"], "weight": 3}], "zones": {"x": ["b:1"]},
+        });
+        assert_eq!(read(shards), expected);
+        assert_eq!(read("nodes = ['v-{0..1}:1']\nreplicas = 1"), json!({"nodes": ["v-0:1", "v-1:1"], "replicas": 1}));
+    }
+
+    #[test]
+    fn mistakes_name_their_line() {
+        for (text, line, expected) in [
+            ("", 1, "lists no node"),
+            ("[[shard]]\nnodes = ['a:1'\nweight = 1", 3, ""),
+            ("[[shard]]\nnodes = ['a:1']\nwieght = 2", 3, "unknown field `wieght`"),
+            ("[[shard]]\nnodes = ['a:1']\nweight = 10001", 3, "10001"),
+            ("[[shard]]\nnodes = [\n'a:1',\n'a']", 4, "is not HOST:PORT"),
+            ("[[shard]]\nnodes = ['a:1']\n[[shard]]\nnodes = ['a:{1..2}']", 4, "a:1 is listed twice"),
+            ("[[shard]]\nnodes = []", 2, "empty"),
+            ("\n[[shard]]\nweight = 1", 2, "missing field `nodes`"),
+            ("\nnodes = ['a:1']\n[[shard]]\nnodes = ['b:1']", 2, "cannot be combined"),
+            ("nodes = ['a:{1..3}']\nreplicas = 1", 2, "3 nodes cannot form shards of 2"),
+            ("nodes = ['a:1']", 1, "needs `replicas`"),
+            ("nodes = ['a:1']\nreplicas = 0\n[zones]\nx = ['b:1']", 4, "b:1 is in zone x, but not among"),
+            ("nodes = ['a:1']\nreplicas = 0\n[zones]\nx = ['a:1']\ny = ['a:1']", 5, "listed twice"),
+        ] {
+            let message = describe(&parse(text).unwrap_err(), "c.toml", text);
+            assert!(message.starts_with(&format!("c.toml:{line}: ")) && message.contains(expected), "{message}");
+            assert!(message.ends_with(EXPECTED_FORM), "{message}");
+        }
+    }
+}

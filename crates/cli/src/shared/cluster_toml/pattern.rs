@@ -1,0 +1,68 @@
+//! Expands address patterns such as `valkey-{0..7}.valkey:6379`.
+
+use serde::Deserialize;
+use slotkeeper_core::domain::{Address, is_plain_number};
+use slotkeeper_core::wire::DESIRED_NODES_MAX;
+
+/// The addresses that a pattern stands for, in order.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Pattern(pub Vec<Address>);
+
+impl TryFrom<String> for Pattern {
+    type Error = String;
+
+    /// Expands each `{FIRST..LAST}` as a shell does: both ends are included, and a leading zero sets the width.
+    fn try_from(text: String) -> Result<Self, String> {
+        let mut expanded = vec![String::new()];
+        let mut rest = text.as_str();
+        while let Some((before, after)) = rest.split_once('{') {
+            let invalid = || format!("invalid range in {text:?}: expected {{FIRST..LAST}}, such as {{0..7}}");
+            let (range, after) = after.split_once('}').ok_or_else(invalid)?;
+            let (first, last, width) = parse_range(range).ok_or_else(invalid)?;
+            if expanded.len().saturating_mul(usize::from(last - first) + 1) > DESIRED_NODES_MAX {
+                return Err(format!("{text:?} stands for more than {DESIRED_NODES_MAX} addresses"));
+            }
+            let extend = |start: String| (first..=last).map(move |number| format!("{start}{before}{number:0width$}"));
+            expanded = expanded.into_iter().flat_map(extend).collect();
+            rest = after;
+        }
+        let addresses = expanded.iter().map(|start| format!("{start}{rest}").parse::<Address>());
+        addresses.collect::<Result<_, _>>().map(Self).map_err(|invalid| invalid.to_string())
+    }
+}
+
+/// Parses `FIRST..LAST` into both numbers and the minimum number of digits.
+fn parse_range(text: &str) -> Option<(u16, u16, usize)> {
+    let parse = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten();
+    let (first, last) = text.split_once("..")?;
+    let width = if is_plain_number(first) { 0 } else { first.len() };
+    Some((parse(first)?, parse(last)?, width)).filter(|(first, last, _)| first <= last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expand(text: &str) -> Result<String, String> {
+        let Pattern(addresses) = text.to_owned().try_into()?;
+        Ok(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+    }
+
+    /// The expected values come from `echo` in bash.
+    #[test]
+    fn ranges_expand_as_in_a_shell() {
+        assert_eq!(expand("v-{0..2}.v:6379").unwrap(), "v-0.v:6379 v-1.v:6379 v-2.v:6379");
+        assert_eq!(expand("h{1..2}:{7000..7001}").unwrap(), "h1:7000 h1:7001 h2:7000 h2:7001");
+        assert_eq!(expand("h{09..10}:1").unwrap(), "h09:1 h10:1");
+        assert_eq!(expand("[::1]:1").unwrap(), "[::1]:1");
+    }
+
+    #[test]
+    fn malformed_and_huge_ranges_are_rejected() {
+        for bad in ["h{2..1}:1", "h{1..}:1", "h{1,2}:1", "h{1..2:1", "h}:1", "h{+1..2}:1", "h:{0..1}", "h{0..9}"] {
+            assert!(expand(bad).is_err(), "{bad}");
+        }
+        assert!(expand("h{0..65535}-{0..65535}:1").unwrap_err().contains("more than 4096"));
+    }
+}

@@ -1,0 +1,241 @@
+//! Connects a command to a controller group, or to a controller in this process if the command names a Redis server.
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use clap::Args;
+use secrecy::SecretString;
+use slotkeeper_core::domain::{Address, DriverKind, PlanState};
+use slotkeeper_core::wire::{ClusterCreate, ImportRequest, PolicyPatch, ReasonRequest};
+
+use crate::api::Api;
+use crate::error::{CliError, Exit};
+use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, StartLocal};
+use crate::settings::{EndpointSource, Settings};
+use crate::shared::hints;
+
+const PASSWORD_VARIABLES: [&str; 2] = ["REDISCLI_AUTH", "VALKEYCLI_AUTH"];
+const READING: &str = "reading the cluster";
+
+/// How to reach the Redis or Valkey servers without a controller group.
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Servers")]
+pub struct ServerArgs {
+    /// Any node of the Redis or Valkey cluster; no controller is needed
+    #[arg(long, value_name = "HOST:PORT")]
+    pub seed: Option<Address>,
+    /// ACL user name
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Password; REDISCLI_AUTH keeps it out of the process list
+    #[arg(short = 'a', long, value_name = "PASSWORD", allow_hyphen_values = true)]
+    #[expect(clippy::doc_markdown, reason = "this is help text")]
+    pass: Option<SecretString>,
+    /// Prompt for the password
+    #[arg(long, conflicts_with = "pass")]
+    askpass: bool,
+    /// Use TLS, with --cacert, --cert and --key as in redis-cli
+    #[arg(long)]
+    tls: bool,
+    /// Name that the servers' certificates must have; with --cacert, any name is accepted by default
+    #[arg(long, value_name = "NAME", requires = "tls")]
+    sni: Option<String>,
+    /// Accept any server certificate
+    #[arg(long, requires = "tls")]
+    insecure: bool,
+    /// Directory for unfinished rollouts, weights and zones [default: ~/.local/state/slotkeeper]
+    #[arg(long, value_name = "DIR", env = "SLOTKEEPER_STATE_DIR", hide_env_values = true)]
+    state_dir: Option<PathBuf>,
+}
+
+/// What a command does with the user's state of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateUse {
+    /// Changes the cluster, and creates the state.
+    Write,
+    /// Shows what a change would do, and uses the state if there is one.
+    Preview,
+    /// Works without it, and therefore while another command holds it.
+    Ignore,
+}
+
+/// A client and the settings for its messages.
+pub struct Session {
+    pub api: Api,
+    pub settings: Settings,
+    /// The controller, if it runs in this process.
+    pub local: Option<Box<dyn LocalController>>,
+}
+
+impl Session {
+    /// Opens a session. `listed` has the servers that stand in for `--seed` if no controller group is configured.
+    pub fn open(
+        args: &ServerArgs,
+        listed: Vec<Address>,
+        state: StateUse,
+        settings: &Settings,
+        start: StartLocal,
+    ) -> Result<Self, CliError> {
+        let seeds = match &args.seed {
+            // A command that changes the cluster must not bypass the review of a group that the user has named.
+            Some(_) if settings.endpoint_source == EndpointSource::Given && state != StateUse::Ignore => Vec::new(),
+            Some(seed) => vec![seed.clone()],
+            None if settings.endpoint_source != EndpointSource::Default => Vec::new(),
+            None => listed,
+        };
+        let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
+        let mut settings = settings.clone();
+        settings.seed_flags = Some(args.flags(first, &settings));
+        let options = args.options(seeds, state, &settings)?;
+        let local = settings.output.while_waiting(READING, || start(&options));
+        let local = local.map_err(|error| hints::adapt_error(error.into(), &settings))?;
+        let seed = &local.seed().address;
+        settings.seed_flags = Some(args.flags(seed, &settings));
+        settings.cluster = seed.to_string();
+        let api = Api::with_client(local.client(), "default", &settings)?;
+        Ok(Self { api, settings, local: Some(local) })
+    }
+
+    fn open_group(args: &ServerArgs, settings: &Settings) -> Result<Self, CliError> {
+        if args.user.is_some() || args.pass.is_some() || args.askpass || args.tls {
+            return Err(CliError::invalid(
+                "Redis credentials and --tls need --seed and no --endpoint: a controller group has its own",
+            ));
+        }
+        let api = Api::open(settings)?;
+        if let Some(seed) = &args.seed
+            && let Err(CliError::Exit(Exit::NotFound, _)) = api.node(&seed.to_string())
+        {
+            let (cluster, flags) = (&settings.cluster, settings.global_flags());
+            let message = format!(
+                "{seed} is not a node of cluster {cluster} at {}; select its cluster with --cluster, or run \
+                 `slotkeeper{flags} cluster import --seed {seed}`",
+                settings.endpoints.join(",")
+            );
+            return Err(CliError::Exit(Exit::NotFound, message));
+        }
+        Ok(Self { api, settings: settings.clone(), local: None })
+    }
+
+    /// Runs `command`, and adapts the advice in its error to the session.
+    pub fn run<T>(&self, command: impl FnOnce(&Self) -> Result<T, CliError>) -> Result<T, CliError> {
+        command(self).map_err(|error| hints::adapt_error(error, &self.settings))
+    }
+
+    /// Makes a local controller's topology that of the servers, whoever has changed them. Keeps weights and zones. Does
+    /// nothing for a controller group, or while a rollout is unfinished.
+    pub fn read_cluster(&self) -> Result<(), CliError> {
+        let Some(local) = &self.local else { return Ok(()) };
+        if self.api.call(self.api.cluster.show())?.active_plan.is_some() {
+            return Ok(());
+        }
+        // The servers have been reset since the last run, which keeps their IDs.
+        if !local.seed().has_slots {
+            self.forget_cluster()?;
+        }
+        self.import(&local.seed().address)
+    }
+
+    /// Replaces the local controller's topology with the one that `seed` reports.
+    pub fn import(&self, seed: &Address) -> Result<(), CliError> {
+        let Self { api, .. } = self;
+        self.withdraw_open_plan()?;
+        let request = ImportRequest { seed: Some(seed.clone()), replace: true, ..ImportRequest::default() };
+        api.call_while(READING, api.cluster.import(&request)).map(drop)
+    }
+
+    /// Withdraws the plan that an earlier run has stored but not started, and thereby discards its changes.
+    fn withdraw_open_plan(&self) -> Result<(), CliError> {
+        let Self { api, .. } = self;
+        let is_open = |state| matches!(state, PlanState::Proposed | PlanState::Approved);
+        for plan in api.call(api.cluster.plans())?.iter().filter(|plan| is_open(plan.state)) {
+            api.call(api.cluster.plan(&plan.id).withdraw(&ReasonRequest::default()))?;
+        }
+        Ok(())
+    }
+
+    /// Empties the local controller's cluster.
+    pub fn forget_cluster(&self) -> Result<(), CliError> {
+        let Self { api, .. } = self;
+        self.withdraw_open_plan()?;
+        let cluster = api.call(api.cluster.show())?;
+        if cluster.nodes > 0 {
+            api.call(api.cluster.delete(cluster.revision))?;
+            let policy = Some(PolicyPatch { author_may_approve: Some(true), ..PolicyPatch::default() });
+            let request = ClusterCreate { name: cluster.name, driver: DriverKind::Redis, policy, reason: None };
+            api.call(api.client.create_cluster(&request))?;
+        }
+        Ok(())
+    }
+}
+
+impl ServerArgs {
+    fn options(&self, seeds: Vec<Address>, state: StateUse, settings: &Settings) -> Result<LocalOptions, CliError> {
+        let password = self.password()?;
+        if self.user.is_some() && password.is_none() {
+            return Err(CliError::invalid("--user needs a password: set REDISCLI_AUTH, or pass --askpass"));
+        }
+        let tls = self.tls.then(|| settings.given_tls.read()).transpose()?.map(|files| LocalTls {
+            authorities: files.authorities.map(|(_, pem)| pem),
+            identity: files.identity.map(|(_, pem)| pem),
+            server_name: self.sni.clone(),
+            insecure: self.insecure,
+        });
+        let state = match state {
+            StateUse::Write => LocalState::Kept(self.state_root()?),
+            StateUse::Preview => self.state_root().map_or(LocalState::Temporary, LocalState::KeptIfPresent),
+            StateUse::Ignore => LocalState::Temporary,
+        };
+        Ok(LocalOptions { seeds, user: self.user.clone(), password, tls, state, verbose: settings.verbose })
+    }
+
+    fn password(&self) -> Result<Option<SecretString>, CliError> {
+        if !self.askpass {
+            let mut variables = PASSWORD_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
+            return Ok(self.pass.clone().or_else(|| variables.find(|text| !text.is_empty()).map(SecretString::from)));
+        }
+        let terminal = console::Term::stderr();
+        if !terminal.is_term() {
+            return Err(CliError::invalid("--askpass needs a terminal; set REDISCLI_AUTH instead"));
+        }
+        terminal.write_str("Password: ")?;
+        Ok(Some(terminal.read_secure_line()?.into()))
+    }
+
+    fn state_root(&self) -> Result<PathBuf, CliError> {
+        let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let base = || variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+        let root = self.state_dir.clone().or_else(|| Some(base()?.join("slotkeeper")));
+        root.ok_or_else(|| CliError::invalid("no state directory, because HOME is not set: pass --state-dir"))
+    }
+
+    /// Returns the flags that a suggested command needs to reach the same servers, except for the password.
+    fn flags(&self, seed: &Address, settings: &Settings) -> String {
+        let mut flags = format!(" --seed {seed}");
+        let is_inherited = |dir: &&PathBuf| std::env::var_os("SLOTKEEPER_STATE_DIR").is_some_and(|set| set == **dir);
+        let state_dir = self.state_dir.as_ref().filter(|dir| !is_inherited(dir)).map(|dir| dir.display().to_string());
+        for (flag, value) in [("user", &self.user), ("sni", &self.sni), ("state-dir", &state_dir)] {
+            flags.extend(value.as_ref().map(|value| format!(" --{flag} {value}")));
+        }
+        if self.tls {
+            let _ =
+                write!(flags, " --tls{}{}", settings.given_tls.flags(), if self.insecure { " --insecure" } else { "" });
+        }
+        flags
+    }
+}
+
+impl From<LocalError> for CliError {
+    fn from(error: LocalError) -> Self {
+        match error {
+            LocalError::Invalid(message) => Self::invalid(message),
+            LocalError::Unreachable(message) => Self::Exit(Exit::Unavailable, message),
+            LocalError::Denied(message) => {
+                let hint = "set REDISCLI_AUTH to the password, and pass --user for an ACL user";
+                Self::Exit(Exit::Denied, format!("{message}\n  {hint}"))
+            }
+            LocalError::Conflict(message) => Self::conflict(message),
+            LocalError::Failed(message) => Self::error(message),
+        }
+    }
+}

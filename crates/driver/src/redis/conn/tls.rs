@@ -1,0 +1,109 @@
+//! Builds the TLS configuration of a connection.
+
+use std::sync::Arc;
+
+use rustls_platform_verifier::BuilderVerifierExt as _;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
+use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use crate::redis::config::{Tls, Trust};
+
+impl Tls {
+    /// Checks that the certificates and the key can be used together.
+    ///
+    /// # Errors
+    /// Returns a message that names the invalid setting.
+    pub fn validate(&self) -> Result<(), String> {
+        config(self).map(drop)
+    }
+}
+
+pub(super) fn config(tls: &Tls) -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder();
+    let algorithms = builder.crypto_provider().signature_verification_algorithms;
+    let any_name = |roots| Arc::new(AnyNameVerifier { roots, algorithms });
+    let builder = match &tls.trust {
+        Trust::Ca(pem) => builder.with_root_certificates(parse_roots(pem)?),
+        Trust::CaForAnyName(pem) => {
+            builder.dangerous().with_custom_certificate_verifier(any_name(Some(parse_roots(pem)?)))
+        }
+        Trust::SystemRoots => {
+            builder.with_platform_verifier().map_err(|error| format!("cannot load the system's roots: {error}"))?
+        }
+        Trust::Any => builder.dangerous().with_custom_certificate_verifier(any_name(None)),
+    };
+    let Some((certificate, key)) = &tls.identity else { return Ok(builder.with_no_client_auth()) };
+    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>();
+    let chain = chain.map_err(|error| format!("tls.cert: {error}"))?;
+    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|error| format!("tls.key: {error}"))?;
+    builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {error}"))
+}
+
+fn parse_roots(pem: &[u8]) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(pem) {
+        roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
+    }
+    if roots.is_empty() {
+        return Err("no certificate in tls.ca".to_owned());
+    }
+    Ok(roots)
+}
+
+/// Accepts a certificate for any name. Verifies its issuer, unless `roots` is `None`.
+#[derive(Debug)]
+struct AnyNameVerifier {
+    roots: Option<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for AnyNameVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if let Some(roots) = &self.roots {
+            let parsed = ParsedCertificate::try_from(certificate)?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, self.algorithms.all)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.roots.is_none() {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        // A signature proves nothing about an unverified certificate, and rustls cannot parse those of X.509 version 1.
+        if self.roots.is_none() {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

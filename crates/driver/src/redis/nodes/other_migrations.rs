@@ -1,0 +1,90 @@
+//! Detects slot migrations that another tool or controller has in progress.
+//!
+//! An open slot does not show whether somebody still works on it, and none is open between two moves. The evidence is
+//! therefore a client that keeps sending migration commands, or an atomic migration task that has not ended.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{Address, ClusterId};
+use tokio::time::{Instant, sleep};
+
+use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
+use crate::redis::actions::atomic::list_running_tasks;
+use crate::redis::conn::fence::parse_cluster_id;
+use crate::redis::conn::reply::{client_field, command, text};
+
+/// The commands that only a migration sends, as `CLIENT LIST` names them.
+const MIGRATION_COMMANDS: [&str; 2] = ["migrate", "cluster|setslot"];
+/// A client that has been idle for longer has stopped. A controller queries the shards of a paused rollout every 2 s.
+const IDLE_MAX_S: u64 = 3;
+/// `CLIENT LIST` counts whole seconds, so only after this time does `idle=0` prove a command since the first query.
+const IDLE_RESOLUTION: Duration = Duration::from_millis(1_200);
+const OBSERVATION_MAX: Duration = Duration::from_secs(IDLE_MAX_S + 2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A client that has recently taken part in a migration.
+#[derive(Debug, PartialEq, Eq)]
+struct Migrator {
+    description: String,
+    idle_s: u64,
+}
+
+/// Returns one message for each of `primaries` that has such evidence. The leaders of `cluster` do not count, because a
+/// rollout fences them. Other checks report the servers that do not reply or deny `CLIENT LIST`.
+pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primaries: &[Address]) -> Vec<String> {
+    let queries: Vec<_> = primaries.iter().map(|address| find_on(servers, cluster, address)).collect();
+    let found: Vec<Option<String>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    found.into_iter().flatten().collect()
+}
+
+async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<String> {
+    let server = servers.client(address).with_timeout(QUERY_TIMEOUT);
+    if let Some(task) = list_running_tasks(&*server.link().await.ok()?, QUERY_TIMEOUT).await.first() {
+        return Some(format!("{address} runs an atomic migration of slots {} (task {})", task.slots, task.id));
+    }
+    let started = Instant::now();
+    while started.elapsed() < OBSERVATION_MAX {
+        let is_conclusive = started.elapsed() >= IDLE_RESOLUTION;
+        let reply = server.pipeline(vec![command(&["CLIENT", "LIST"])]).await.ok()?.pop()?.ok()?;
+        let migrators = text(&reply)?.lines().filter_map(|line| parse_migrator(line, cluster));
+        let latest = migrators.min_by_key(|migrator| migrator.idle_s)?;
+        if is_conclusive && latest.idle_s == 0 {
+            return Some(format!("{} is migrating slots on {address}", latest.description));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    None
+}
+
+/// Parses a line of `CLIENT LIST`.
+fn parse_migrator(line: &str, cluster: Option<&ClusterId>) -> Option<Migrator> {
+    let idle_s = client_field(line, "idle")?.parse().ok().filter(|idle_s| *idle_s <= IDLE_MAX_S)?;
+    let kind = match client_field(line, "name").and_then(parse_cluster_id) {
+        Some(owner) if Some(owner) == cluster.map(ClusterId::as_str) => return None,
+        Some(_) => "another slotkeeper",
+        None if MIGRATION_COMMANDS.contains(&client_field(line, "cmd")?) => "a client",
+        None => return None,
+    };
+    Some(Migrator { description: format!("{kind} at {}", client_field(line, "addr")?), idle_s })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_migration_commands_and_other_controllers_count() {
+        let cluster = ClusterId::new("c-own").unwrap();
+        let parse = |name: &str, idle_s: u64, command: &str| {
+            let line = format!("id=7 addr=10.0.0.9:50412 laddr=10.0.0.1:6379 name={name} idle={idle_s} cmd={command}");
+            parse_migrator(&line, Some(&cluster)).map(|migrator| migrator.description)
+        };
+        assert_eq!(parse("", 0, "migrate").unwrap(), "a client at 10.0.0.9:50412");
+        assert_eq!(parse("app", 3, "cluster|setslot").unwrap(), "a client at 10.0.0.9:50412");
+        assert_eq!(parse("slotkeeper:c-other:2", 1, "info").unwrap(), "another slotkeeper at 10.0.0.9:50412");
+        assert_eq!(parse("slotkeeper:c-own:2", 0, "migrate"), None);
+        assert_eq!(parse("", 4, "migrate"), None);
+        assert_eq!(parse("", 0, "get"), None);
+    }
+}

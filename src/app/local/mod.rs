@@ -1,0 +1,284 @@
+//! The controller that `apply` and `check` run in their own process.
+//!
+//! It is the controller of `serve` without its listeners: the client calls the HTTP router directly.
+
+mod state_dir;
+
+use std::cell::Cell;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::header::HOST;
+use axum::http::{HeaderValue, Request, Response, StatusCode};
+use futures::future::join_all;
+use secrecy::{ExposeSecret as _, SecretString};
+use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Seed};
+use slotkeeper_client::{Client, Transport};
+use slotkeeper_core::domain::{Address, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
+use slotkeeper_driver::Driver;
+use slotkeeper_driver::nodes::NodesError;
+use slotkeeper_driver::redis::{ConnectionPool, Credentials, Redis, Secret, Servers, Settings, Tls, Trust};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tower::ServiceExt as _;
+use tracing::Level;
+
+use self::state_dir::StateDir;
+use super::args::{LogFormat, LogLevel};
+use super::listeners::wait_for_stop;
+use super::runtimes::Runtimes;
+use super::telemetry;
+use crate::controller::{BootstrapConfig, Caller, ControlError, Controller, Drivers, Op};
+use crate::executor;
+use crate::raft::{self, OpenError, Raft};
+use crate::server::listener::{self, Limits};
+use crate::server::{self, ServerConfig};
+
+const CONCURRENT_SEEDS: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a request. There is no network to fail, and the controller limits its own queries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+
+struct Local {
+    controller: Controller,
+    drivers: Drivers,
+    router: Router,
+    client: Client,
+    token: SecretString,
+    seed: Seed,
+    stop: watch::Sender<bool>,
+    is_monitoring: Cell<bool>,
+    is_executing: Cell<bool>,
+    // The runtimes must stop before a temporary directory is deleted.
+    runtimes: Runtimes,
+    state_dir: StateDir,
+}
+
+/// Finds the cluster of the seeds, and starts a controller with its state.
+///
+/// # Errors
+/// Fails if no seed replies, or if the state is in use or cannot be opened.
+pub fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError> {
+    let level = if options.verbose { LogLevel::Info } else { LogLevel::Error };
+    telemetry::start(LogFormat::Text, telemetry::filter(level));
+    let runtimes = Runtimes::start().map_err(|error| failed("cannot start the async runtime", &error))?;
+    let pool = Arc::new(ConnectionPool::new(driver_settings(options)?));
+    let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
+    let state_dir = StateDir::select(&options.state, &nodes)?;
+    let config = raft::Config::new(&state_dir.store_path(), "127.0.0.1:0");
+    let (raft, _) = runtimes.raft.block_on(Raft::open(config)).map_err(|error| describe_open_error(error, &seed))?;
+
+    let (stop, stopping) = watch::channel(false);
+    let drivers = executor::drivers([Arc::new(Redis::new(pool)) as Arc<dyn Driver>]);
+    let (controller, token) = runtimes.serving.block_on(async {
+        let controller = Controller::new(raft);
+        controller.set_drivers(drivers.clone());
+        supervise(&Handle::current(), controller.spawn_background(stopping.clone()), stopping);
+        tokio::spawn(state_dir::record_nodes(controller.clone(), state_dir.path().to_owned()));
+        let token = sign_in(&controller).await;
+        (controller, token)
+    });
+    let token = token.map_err(|error| failed(&format!("cannot use {}", state_dir.path().display()), &error))?;
+    let router = runtimes.serving.block_on(async { server::router(controller.clone(), ServerConfig::default()) });
+    let client = Client::builder(["http://localhost"])
+        .token(token.expose_secret())
+        .timeout(REQUEST_TIMEOUT)
+        .transport(transport(router.clone(), runtimes.serving.handle().clone()))
+        .build()
+        .map_err(|error| failed("cannot create the client", &error))?;
+    let (is_monitoring, is_executing) = (Cell::new(false), Cell::new(false));
+    Ok(Box::new(Local {
+        controller,
+        drivers,
+        router,
+        client,
+        token,
+        seed,
+        stop,
+        is_monitoring,
+        is_executing,
+        runtimes,
+        state_dir,
+    }))
+}
+
+impl LocalController for Local {
+    fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    fn seed(&self) -> &Seed {
+        &self.seed
+    }
+
+    fn state_dir(&self) -> &Path {
+        self.state_dir.path()
+    }
+
+    fn start_monitor(&self) {
+        if !self.is_monitoring.replace(true) {
+            let _guard = self.runtimes.executor.enter();
+            let task = executor::observe(self.controller.clone(), POLL_INTERVAL, self.stop.subscribe());
+            supervise(self.runtimes.serving.handle(), task, self.stop.subscribe());
+        }
+    }
+
+    fn start_executor(&self) {
+        self.start_monitor();
+        if !self.is_executing.replace(true) {
+            let _guard = self.runtimes.executor.enter();
+            let task = executor::spawn(self.controller.clone(), self.drivers.clone(), self.stop.subscribe());
+            supervise(self.runtimes.serving.handle(), task, self.stop.subscribe());
+        }
+    }
+
+    fn open_console(&self, port: u16) -> Result<(SocketAddr, SecretString), LocalError> {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let cannot_listen = |error| failed(&format!("cannot listen on {address}"), &error);
+        let socket = self.runtimes.serving.block_on(TcpListener::bind(address)).map_err(cannot_listen)?;
+        let address = socket.local_addr().map_err(cannot_listen)?;
+        let stopped = wait_for_stop(self.stop.subscribe());
+        self.runtimes.serving.spawn(listener::serve(socket, self.router.clone(), Limits::default(), stopped));
+        Ok((address, self.token.clone()))
+    }
+}
+
+impl Drop for Local {
+    fn drop(&mut self) {
+        self.stop.send_replace(true);
+        self.runtimes.serving.block_on(self.controller.shutdown());
+    }
+}
+
+fn failed(what: &str, error: &dyn std::fmt::Display) -> LocalError {
+    LocalError::Failed(format!("{what}: {error}"))
+}
+
+fn describe_open_error(error: OpenError, seed: &Seed) -> LocalError {
+    match error {
+        OpenError::Locked { path } => LocalError::Conflict(format!(
+            "another slotkeeper is working on the cluster of {}: it holds the state in {}",
+            seed.address,
+            path.display()
+        )),
+        error => LocalError::Failed(error.to_string()),
+    }
+}
+
+fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
+    let credentials = options.password.as_ref().map(|password| Credentials {
+        username: options.user.clone(),
+        password: Secret::new(password.expose_secret()),
+    });
+    let tls = options.tls.as_ref().map(convert_tls);
+    tls.as_ref().map_or(Ok(()), Tls::validate).map_err(LocalError::Invalid)?;
+    Ok(Settings { credentials, tls, failpoints: super::redis::failpoints(), ..Settings::default() })
+}
+
+fn convert_tls(tls: &LocalTls) -> Tls {
+    // Nodes announce IP addresses, which few certificates list, and `redis-cli` checks no name. A private CA vouches
+    // for its servers without one. A public CA would vouch for anybody.
+    let trust = match (tls.authorities.clone(), &tls.server_name) {
+        _ if tls.insecure => Trust::Any,
+        (Some(pem), Some(_)) => Trust::Ca(pem.into_bytes()),
+        (Some(pem), None) => Trust::CaForAnyName(pem.into_bytes()),
+        (None, _) => Trust::SystemRoots,
+    };
+    let pem = tls.identity.as_ref().map(SecretString::expose_secret);
+    let identity = pem.map(|pem| (pem.as_bytes().to_vec(), Secret::new(pem)));
+    Tls { trust, identity, server_name: tls.server_name.clone() }
+}
+
+/// Returns the first of `seeds` whose cluster owns slots, or else the first, with the IDs of the nodes that it knows.
+///
+/// # Errors
+/// Fails if a seed cannot be read and no other has slots. The cluster of that seed might have them.
+async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec<NodeId>), LocalError> {
+    let mut first_empty = None;
+    let mut first_error = None;
+    for chunk in seeds.chunks(CONCURRENT_SEEDS) {
+        for (address, result) in chunk.iter().zip(join_all(chunk.iter().map(|seed| servers.read_view(seed))).await) {
+            let mut nodes = match result {
+                Ok(view) => view.nodes,
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    continue;
+                }
+            };
+            // A node in a handshake has a made-up ID.
+            nodes.retain(|node| node.role != slotkeeper_cluster_nodes::Role::Handshake);
+            let has_slots = nodes.iter().any(|node| !node.ranges.is_empty());
+            let found = (Seed { address: address.clone(), has_slots }, nodes.into_iter().map(|node| node.id).collect());
+            if found.0.has_slots {
+                return Ok(found);
+            }
+            first_empty.get_or_insert(found);
+        }
+    }
+    match first_error {
+        None => first_empty.ok_or_else(|| LocalError::Invalid("no server is given".to_owned())),
+        Some(NodesError::Denied(reason)) => Err(LocalError::Denied(reason)),
+        Some(NodesError::Refused(reason)) => Err(LocalError::Conflict(reason)),
+        Some(error) => Err(LocalError::Unreachable(error.to_string())),
+    }
+}
+
+/// Prepares a new state, and returns an admin token for this run. The tokens of earlier runs are revoked, because the
+/// console may have shown them.
+async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
+    let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };
+    let first = BootstrapConfig { driver: DriverKind::Redis, policy, admin_token: None };
+    controller.bootstrap(&first, |_| {}).await?;
+    while controller.linearize().await.is_err() || controller.ready().is_err() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let caller = Caller::system("apply");
+    let earlier = controller.tokens();
+    let user = std::env::var("USER").ok().and_then(|user| PrincipalName::new(&user).ok());
+    let name = user.unwrap_or_else(|| PrincipalName::new("local").expect("`local` is a valid principal name"));
+    let (_, token) = controller.create_token(&caller, name, Role::Admin, ClusterScope::ALL, None).await?;
+    for token in earlier {
+        controller.submit(&caller, Op::RevokeToken { id: token.id, may_be_last: false }).await?;
+    }
+    Ok(token.into())
+}
+
+/// Ends the process if `task` exits before the controller stops. The command would otherwise wait for it forever.
+fn supervise(runtime: &Handle, task: JoinHandle<()>, stopping: watch::Receiver<bool>) {
+    runtime.spawn(async move {
+        drop(task.await);
+        if !*stopping.borrow() {
+            telemetry::report(LogFormat::Text, Level::ERROR, "a controller task exited unexpectedly");
+            std::process::exit(1);
+        }
+    });
+}
+
+/// Returns a transport that lets `router` answer each request on `runtime`.
+fn transport(router: Router, runtime: Handle) -> Transport {
+    Arc::new(move |request| {
+        let answer = runtime.spawn(answer(router.clone(), request));
+        Box::pin(async move {
+            let response = answer.await.ok().flatten().unwrap_or_else(|| {
+                let mut response = Response::default();
+                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+                response
+            });
+            response.into()
+        })
+    })
+}
+
+async fn answer(router: Router, request: reqwest::Request) -> Option<Response<bytes::Bytes>> {
+    let mut request = Request::<reqwest::Body>::try_from(request).ok()?.map(Body::new);
+    request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
+    let Ok(response) = router.oneshot(request).await;
+    let (parts, body) = response.into_parts();
+    Some(Response::from_parts(parts, axum::body::to_bytes(body, usize::MAX).await.ok()?))
+}

@@ -1,0 +1,141 @@
+//! Finds the state of a Redis cluster among those of the user.
+//!
+//! A Redis cluster has no ID, and any of its nodes can be the seed. Each state therefore lists its node IDs in a file
+//! that can be read without the lock.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use slotkeeper_cli::local::{LocalError, LocalState};
+use slotkeeper_core::domain::NodeId;
+use tempfile::TempDir;
+use tracing::error;
+
+use crate::controller::Controller;
+
+/// The file with one node ID per line.
+const NODES_FILE: &str = "nodes";
+/// The directory of the Raft store.
+const STORE_DIR: &str = "store";
+/// A new state is named after this many digits of its lowest node ID, so that two first runs choose the same.
+const NAME_DIGITS: usize = 12;
+
+/// The directory of one cluster's state.
+pub(super) enum StateDir {
+    Kept(PathBuf),
+    Temporary(TempDir),
+}
+
+impl StateDir {
+    /// Returns the directory for the cluster that has `nodes`, which is not empty.
+    pub fn select(state: &LocalState, nodes: &[NodeId]) -> Result<Self, LocalError> {
+        let in_dir = |dir: &Path, error| LocalError::Failed(format!("state directory {}: {error}", dir.display()));
+        let temporary = || {
+            let dir = tempfile::Builder::new().prefix("slotkeeper-").tempdir();
+            dir.map(Self::Temporary).map_err(|error| in_dir(&std::env::temp_dir(), error))
+        };
+        let (LocalState::Kept(root) | LocalState::KeptIfPresent(root)) = state else { return temporary() };
+        match find(root, nodes).map_err(|error| in_dir(root, error))? {
+            Some(dir) => Ok(Self::Kept(dir)),
+            None if matches!(state, LocalState::KeptIfPresent(_)) => temporary(),
+            None => create(root, nodes).map(Self::Kept).map_err(|error| in_dir(root, error)),
+        }
+    }
+
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::Kept(path) => path,
+            Self::Temporary(dir) => dir.path(),
+        }
+    }
+
+    pub fn store_path(&self) -> PathBuf {
+        self.path().join(STORE_DIR)
+    }
+}
+
+/// Returns the state that shares the most nodes with the cluster. They must be at least half of the smaller of the two,
+/// because a server can keep its ID when it moves to another cluster.
+fn find(root: &Path, nodes: &[NodeId]) -> io::Result<Option<PathBuf>> {
+    let is_absent = |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
+    let entries = match fs::read_dir(root) {
+        Err(error) if is_absent(&error) => return Ok(None),
+        entries => entries?,
+    };
+    let mut best = None;
+    for entry in entries {
+        let dir = entry?.path();
+        let text = match fs::read_to_string(dir.join(NODES_FILE)) {
+            Err(error) if is_absent(&error) => continue,
+            text => text?,
+        };
+        let recorded: BTreeSet<&str> = text.lines().collect();
+        let shared = nodes.iter().filter(|node| recorded.contains(node.as_str())).count();
+        if shared > 0 && 2 * shared >= recorded.len().min(nodes.len()) {
+            best = best.max(Some((shared, dir)));
+        }
+    }
+    Ok(best.map(|(_, dir)| dir))
+}
+
+fn create(root: &Path, nodes: &[NodeId]) -> io::Result<PathBuf> {
+    let lowest = nodes.iter().min().map_or("", NodeId::as_str);
+    let name: String = lowest.chars().take(NAME_DIGITS).collect();
+    // A state of that name belongs to a cluster that the node has left.
+    let mut names = (1..=u32::MAX).map(|number| if number == 1 { name.clone() } else { format!("{name}-{number}") });
+    let name = names.find(|name| !root.join(name).join(NODES_FILE).exists()).expect("some name is unused");
+    let dir = root.join(name);
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+    write_nodes(&dir, nodes)?;
+    Ok(dir)
+}
+
+fn write_nodes(dir: &Path, nodes: &[NodeId]) -> io::Result<()> {
+    let text: String = nodes.iter().flat_map(|node| [node.as_str(), "\n"]).collect();
+    let file = tempfile::NamedTempFile::new_in(dir)?;
+    fs::write(file.path(), text)?;
+    file.as_file().sync_all()?;
+    file.persist(dir.join(NODES_FILE)).map(drop).map_err(|error| error.error)
+}
+
+/// Keeps the list of nodes in `dir` equal to the controller's, including the nodes that have not joined yet.
+pub(super) async fn record_nodes(controller: Controller, dir: PathBuf) {
+    let mut applied = controller.applied();
+    let mut recorded = Vec::new();
+    while applied.changed().await.is_ok() {
+        let clusters = controller.clusters();
+        let nodes: Vec<NodeId> = clusters.iter().flat_map(|cluster| cluster.nodes.keys()).cloned().collect();
+        if nodes.is_empty() || nodes == recorded {
+            continue;
+        }
+        recorded = nodes;
+        if let Err(error) = tokio::task::block_in_place(|| write_nodes(&dir, &recorded)) {
+            error!(dir = %dir.display(), %error, "failed to record the nodes; a later run may not find this state");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_is_found_while_most_nodes_are_shared() {
+        let root = tempfile::tempdir().unwrap();
+        let select = |names: &str| {
+            let nodes: Vec<NodeId> = names.split(' ').map(|name| name.parse().unwrap()).collect();
+            let dir = StateDir::select(&LocalState::Kept(root.path().to_owned()), &nodes).unwrap();
+            dir.path().file_name().unwrap().to_str().unwrap().to_owned()
+        };
+        fs::write(root.path().join("unrelated file"), "").unwrap();
+        assert_eq!(select("b a c d"), "a");
+        assert_eq!(select("c d e f g h"), "a", "nodes were replaced and added");
+        assert_eq!(select("d"), "a", "the others have not joined yet");
+        assert_eq!(select("a x y z"), "a-2", "one node moved to another cluster");
+        assert_eq!(select("a x y"), "a-2");
+        assert_eq!(select("m"), "m");
+    }
+}

@@ -1,0 +1,325 @@
+//! Derives the changes that bring a cluster to a desired state. Performs no I/O.
+//!
+//! The result does not depend on which node of a shard is its primary, so a failover makes no difference.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use slotkeeper_core::domain::{
+    Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Weight, Zone, plural,
+};
+
+use crate::controller::{Change, Cluster, NodeActions, Place};
+
+/// The servers that a cluster should and should not have.
+#[derive(Clone, Debug)]
+pub struct Desired {
+    /// The servers that it should have.
+    pub members: Members,
+    /// The zones of some of the members.
+    pub zones: BTreeMap<Address, Zone>,
+    /// Whether to drain every node that is not among the members.
+    pub prune: bool,
+    /// Nodes to drain.
+    pub drain: Vec<Address>,
+    /// Shards to drain, by the address of one of their nodes.
+    pub drain_shards: Vec<Address>,
+    /// Whether to mark the drained nodes as lost.
+    pub lost: bool,
+}
+
+/// The servers that a cluster should have.
+#[derive(Clone, Debug)]
+pub enum Members {
+    /// Servers that are already grouped.
+    Shards(Vec<DesiredShard>),
+    /// Servers to group into shards of equal size.
+    Pool {
+        /// The servers. Their number is a multiple of `replicas + 1`.
+        nodes: Vec<Address>,
+        /// The number of replicas in each shard.
+        replicas: u8,
+    },
+}
+
+/// Servers that should form one shard.
+#[derive(Clone, Debug)]
+pub struct DesiredShard {
+    /// The servers. Not empty.
+    pub nodes: Vec<Address>,
+    /// The weight, or `None` to keep it.
+    pub weight: Option<Weight>,
+}
+
+/// The difference between a cluster and its desired state.
+#[derive(Clone, Debug, Default)]
+pub struct Reconciliation {
+    /// The changes to commit with the plan.
+    pub changes: Vec<Change>,
+    /// The actions that the plan needs besides those for the changes.
+    pub node_actions: NodeActions,
+    /// Warnings for the operator.
+    pub notes: Vec<String>,
+    /// The nodes that the desired state neither lists nor drains.
+    pub unlisted: Vec<Address>,
+}
+
+impl Desired {
+    /// Returns the addresses of the members.
+    pub(in crate::controller) fn listed(&self) -> Vec<Address> {
+        match &self.members {
+            Members::Shards(shards) => shards.iter().flat_map(|shard| &shard.nodes).cloned().collect(),
+            Members::Pool { nodes, .. } => nodes.clone(),
+        }
+    }
+}
+
+/// Compares `cluster` with `desired`. `ids` has the server ID for each address in `desired`.
+///
+/// # Errors
+/// Fails if two addresses name one server, or if no plan can form the shards.
+pub(in crate::controller) fn reconcile(
+    cluster: &Cluster,
+    desired: &Desired,
+    ids: &BTreeMap<Address, NodeId>,
+) -> Result<Reconciliation, Rejection> {
+    let mut listed = BTreeMap::new();
+    for address in desired.listed() {
+        if let Some(other) = listed.insert(&ids[&address], address.clone()) {
+            return Err(Rejection::conflict(format!("{other} and {address} report the same node ID")));
+        }
+    }
+    let comparison = Comparison { cluster, desired, ids, listed };
+    let shards = match &desired.members {
+        Members::Shards(shards) => shards.clone(),
+        Members::Pool { nodes, replicas } => comparison.group(nodes, usize::from(*replicas) + 1)?,
+    };
+    let mut result = Reconciliation::default();
+    comparison.update_nodes(&mut result);
+    for (shard, existing) in shards.iter().zip(comparison.match_shards(&shards)?) {
+        comparison.form_shard(shard, existing, &mut result)?;
+    }
+    comparison.drain_nodes(&mut result)?;
+    Ok(result)
+}
+
+struct Comparison<'a> {
+    cluster: &'a Cluster,
+    desired: &'a Desired,
+    ids: &'a BTreeMap<Address, NodeId>,
+    /// The desired members, with the addresses under which they are listed.
+    listed: BTreeMap<&'a NodeId, Address>,
+}
+
+impl<'a> Comparison<'a> {
+    /// Returns the shard of the server at `address`, unless the server is new.
+    fn shard_at(&self, address: &Address) -> Option<&'a Shard> {
+        self.cluster.shard_of(&self.ids[address]).map(|shard| &shard.value)
+    }
+
+    fn is_primary(&self, address: &Address) -> bool {
+        self.shard_at(address).is_some_and(|shard| shard.primary == self.ids[address])
+    }
+
+    /// Groups `nodes` into shards of `size` nodes. Nodes stay in their shards, unless those are too large.
+    fn group(&self, nodes: &[Address], size: usize) -> Result<Vec<DesiredShard>, Rejection> {
+        let mut existing: BTreeMap<&ShardId, Vec<Address>> = BTreeMap::new();
+        let mut free = Vec::new();
+        for address in nodes {
+            match self.shard_at(address) {
+                Some(shard) => existing.entry(&shard.id).or_default().push(address.clone()),
+                None => free.push(address.clone()),
+            }
+        }
+        let count = nodes.len() / size;
+        if existing.len() > count {
+            return Err(Rejection::conflict(format!(
+                "the listed nodes are in {}, but {} with {} each form only {count}: leave out all nodes of a shard, \
+                 or list the shards",
+                plural(existing.len(), "shard"),
+                plural(nodes.len(), "node"),
+                plural(size - 1, "replica"),
+            )));
+        }
+        let mut groups: Vec<Vec<Address>> = existing.into_values().collect();
+        for group in &mut groups {
+            group.sort_by_key(|address| !self.is_primary(address));
+            // Surplus replicas come first, so that they fill the other shards and new servers start the new ones.
+            free.splice(0..0, group.split_off(size.min(group.len())));
+        }
+        groups.resize(count, Vec::new());
+        for group in &mut groups {
+            while group.len() < size {
+                group.push(free.remove(self.choose_member(group, &free)));
+            }
+        }
+        Ok(groups.into_iter().map(|nodes| DesiredShard { nodes, weight: None }).collect())
+    }
+
+    /// Returns the index of the server in `free` that best spreads `group` over zones and hosts. Takes from the fullest
+    /// zone and host, so that the last groups are spread too. Among equals, takes the first: shards then consist of
+    /// consecutive servers, and shortening the list removes entire shards.
+    fn choose_member(&self, group: &[Address], free: &[Address]) -> usize {
+        let zone = |address: &Address| self.desired.zones.get(address);
+        let mut in_zone = BTreeMap::new();
+        let mut on_host = BTreeMap::new();
+        for address in free {
+            *in_zone.entry(zone(address)).or_insert(0) += 1;
+            *on_host.entry(&address.host).or_insert(0) += 1;
+        }
+        let cost = |address: &Address| {
+            let shares_zone = zone(address).is_some() && group.iter().any(|member| zone(member) == zone(address));
+            let shares_host = group.iter().any(|member| member.host == address.host);
+            (shares_host, shares_zone, Reverse(in_zone[&zone(address)]), Reverse(on_host[&address.host]))
+        };
+        (0..free.len()).min_by_key(|index| cost(&free[*index])).expect("the groups have room for exactly the servers")
+    }
+
+    /// Returns the existing shard that each of `shards` describes: that of a primary that it lists, or else that of a
+    /// replica, if no other entry has taken it.
+    fn match_shards(&self, shards: &[DesiredShard]) -> Result<Vec<Option<&'a Shard>>, Rejection> {
+        let mut matches = Vec::new();
+        for shard in shards {
+            let mut primaries = shard.nodes.iter().filter(|address| self.is_primary(address));
+            let first = primaries.next();
+            if let Some((first, second)) = first.zip(primaries.next()) {
+                return Err(Rejection::conflict(format!(
+                    "{first} and {second} cannot form one shard, because both are primaries: drain one of them first"
+                )));
+            }
+            matches.push(first.and_then(|address| self.shard_at(address)));
+        }
+        let mut taken: BTreeSet<&ShardId> = matches.iter().flatten().map(|shard| &shard.id).collect();
+        for (shard, matched) in shards.iter().zip(&mut matches).filter(|(_, matched)| matched.is_none()) {
+            *matched = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
+        }
+        Ok(matches)
+    }
+
+    /// Undrains the listed nodes and sets their zones.
+    fn update_nodes(&self, result: &mut Reconciliation) {
+        for (id, address) in &self.listed {
+            let Some(node) = self.cluster.nodes.get(*id).map(|node| &node.value) else { continue };
+            match node.state {
+                NodeState::Active => {}
+                NodeState::Draining => result.changes.push(Change::UndrainNode { node: node.id.clone() }),
+                NodeState::Lost => result.notes.push(format!("{address} is marked as lost, and stays so")),
+            }
+            if let Some(zone) = self.desired.zones.get(address).filter(|zone| node.zone.as_ref() != Some(zone)) {
+                let (node, zone) = (node.id.clone(), Some(Some(zone.clone())));
+                let change = Change::SetNode { node, if_match: None, host: None, port: None, zone, verified: false };
+                result.changes.push(change);
+            }
+        }
+    }
+
+    /// Adds the new servers of `shard`, moves its replicas from other shards, and sets its weight.
+    fn form_shard(
+        &self,
+        shard: &DesiredShard,
+        existing: Option<&Shard>,
+        result: &mut Reconciliation,
+    ) -> Result<(), Rejection> {
+        let mut new = shard.nodes.iter().filter(|address| self.shard_at(address).is_none());
+        let id = if let Some(existing) = existing {
+            result.changes.extend(self.update_shard(existing, shard.weight));
+            existing.id.clone()
+        } else {
+            let primary = new.next().ok_or_else(|| {
+                let replica = &shard.nodes[0];
+                Rejection::conflict(format!("{replica} cannot start a shard, because it is a replica: drain it first"))
+            })?;
+            let id = ShardId::new(self.ids[primary].as_str()).expect("a valid node ID is also a valid shard ID");
+            let place = Place::NewShard { shard: id.clone(), weight: shard.weight.unwrap_or(Weight::ONE) };
+            result.changes.push(self.add_node(primary, place));
+            id
+        };
+        result.changes.extend(new.map(|address| self.add_node(address, Place::ReplicaOf { shard: id.clone() })));
+        let moved = shard.nodes.iter().filter(|address| self.shard_at(address).is_some_and(|now| now.id != id));
+        result.node_actions.replica_moves.extend(moved.map(|address| (self.ids[address].clone(), id.clone())));
+        Ok(())
+    }
+
+    fn add_node(&self, address: &Address, place: Place) -> Change {
+        let Address { host, port } = address.clone();
+        let (id, zone) = (self.ids[address].clone(), self.desired.zones.get(address).cloned());
+        Change::AddNode { node: Node { id, host, port, zone, state: NodeState::Active, announced: None }, place }
+    }
+
+    /// Sets the weight, and lifts the `max_slots` with which an abort has stopped the growth of the shard.
+    fn update_shard(&self, shard: &Shard, weight: Option<Weight>) -> Option<Change> {
+        let weight = weight.filter(|weight| *weight != shard.weight);
+        let started = self.cluster.plans.values().filter(|record| record.rollout.is_some());
+        let aborted = started.max_by_key(|record| record.sequence).filter(|record| record.state == PlanState::Aborted);
+        let mut remaining = aborted.into_iter().flat_map(|record| self.cluster.remaining_changes(record));
+        let max_slots = remaining.find_map(|change| match change {
+            Change::SetShard { shard: id, max_slots, .. } if id == shard.id => max_slots,
+            _ => None,
+        });
+        let max_slots = max_slots.filter(|max_slots| *max_slots != shard.max_slots);
+        (weight.is_some() || max_slots.is_some()).then(|| Change::SetShard {
+            shard: shard.id.clone(),
+            if_match: None,
+            weight,
+            min_slots: None,
+            max_slots,
+            pinned: None,
+        })
+    }
+
+    /// Drains and removes the unwanted nodes.
+    fn drain_nodes(&self, result: &mut Reconciliation) -> Result<(), Rejection> {
+        let Self { cluster, desired, .. } = *self;
+        let mut unwanted = BTreeSet::new();
+        let single = desired.drain.iter().map(|address| (address, false));
+        for (address, with_shard) in single.chain(desired.drain_shards.iter().map(|address| (address, true))) {
+            match self.shard_at(address) {
+                Some(shard) if with_shard => unwanted.extend(shard.nodes()),
+                Some(_) => _ = unwanted.insert(&self.ids[address]),
+                None => result.notes.push(format!("{address} is not in the cluster")),
+            }
+        }
+        if let Some(address) = unwanted.iter().find_map(|id| self.listed.get(id)) {
+            return Err(Rejection::conflict(format!("{address} cannot be both kept and drained")));
+        }
+        if desired.prune {
+            unwanted.extend(cluster.nodes.keys().filter(|id| !self.listed.contains_key(id)));
+        }
+        let unlisted = cluster.nodes.keys().filter(|id| !self.listed.contains_key(id) && !unwanted.contains(id));
+        result.unlisted = unlisted.map(|id| Address::from(&cluster.nodes[id].value)).collect();
+        result.unlisted.sort();
+        self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
+        // A record can go only after those of its replicas.
+        let is_primary = |id: &&NodeId| cluster.shard_of(id).is_some_and(|shard| shard.value.primary == **id);
+        let (primaries, replicas): (Vec<&NodeId>, Vec<&NodeId>) = unwanted.into_iter().partition(is_primary);
+        let state = if desired.lost { NodeState::Lost } else { NodeState::Draining };
+        for node in replicas.into_iter().chain(primaries).cloned() {
+            if !cluster.has_joined(&node) {
+                result.changes.push(Change::RemoveNode { node, if_match: None });
+                continue;
+            }
+            if ![state, NodeState::Lost].contains(&cluster.nodes[&node].value.state) {
+                result.changes.push(Change::DrainNode { node: node.clone(), lost: desired.lost });
+            }
+            if cluster.needs_plan_to_remove(&node) {
+                result.node_actions.removals.push(node);
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to take the last wanted nodes out of a shard, which would still own its slots then.
+    fn check_replica_moves(&self, moves: &[(NodeId, ShardId)], unwanted: &BTreeSet<&NodeId>) -> Result<(), Rejection> {
+        let stays = |id: &NodeId| !unwanted.contains(id) && moves.iter().all(|(moved, _)| moved != id);
+        let mut addresses = moves.iter().map(|(node, _)| &self.listed[node]);
+        let last = addresses.find(|at| self.shard_at(at).is_some_and(|shard| !shard.nodes().any(stays)));
+        last.map_or(Ok(()), |address| {
+            Err(Rejection::conflict(format!(
+                "{address} cannot leave its shard, because no other node stays in it: drain the entire shard first"
+            )))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

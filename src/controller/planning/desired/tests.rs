@@ -1,0 +1,144 @@
+use slotkeeper_core::domain::{ClusterName, DriverKind, SlotTable};
+
+use super::*;
+use crate::state::fixture::{command, create, id};
+use crate::state::{Op, State};
+
+/// A server is named after its address: `a1` is on host `a` with port 1.
+fn address(name: &str) -> Address {
+    let (host, port) = name.split_at(1);
+    id(&format!("{host}:{port}"))
+}
+
+fn addresses(names: &str) -> Vec<Address> {
+    names.split_whitespace().map(address).collect()
+}
+
+/// Builds a Redis cluster from the names in each shard, primary first. The first shard owns all slots.
+fn cluster(layout: &[&str]) -> Cluster {
+    let (mut nodes, mut shards, mut table) = (Vec::new(), Vec::new(), SlotTable::new());
+    for names in layout {
+        let members: Vec<NodeId> = names.split_whitespace().map(id).collect();
+        nodes.extend(members.iter().map(|node| {
+            let Address { host, port } = address(node.as_str());
+            Node { id: node.clone(), host, port, zone: None, state: NodeState::Active, announced: None }
+        }));
+        let shard = Shard::new(id(&format!("s{}", shards.len())), members[0].clone(), Weight::ONE);
+        table.insert_shard(shard.id.clone());
+        shards.push(Shard { replicas: members[1..].to_vec(), ..shard });
+    }
+    let name: ClusterName = id("main");
+    let mut state = State::default();
+    state.apply(&command(0, create("main", DriverKind::Redis))).outcome.unwrap();
+    if !layout.is_empty() {
+        table.assign(id("0-16383"), Some(&id("s0"))).unwrap();
+        let changes = vec![Change::Import { nodes, shards, table, replaces: None }];
+        state.apply(&command(1, Op::Change { cluster: name.clone(), changes, plan: None })).outcome.unwrap();
+    }
+    Cluster::clone(&state.clusters[&name])
+}
+
+fn desired(members: Members) -> Desired {
+    Desired { members, zones: BTreeMap::new(), prune: false, drain: vec![], drain_shards: vec![], lost: false }
+}
+
+fn shards(layout: &[&str]) -> Desired {
+    let shards = layout.iter().map(|names| DesiredShard { nodes: addresses(names), weight: None });
+    desired(Members::Shards(shards.collect()))
+}
+
+fn pool(names: &str, replicas: u8) -> Desired {
+    desired(Members::Pool { nodes: addresses(names), replicas })
+}
+
+fn pruned(desired: Desired) -> Desired {
+    Desired { prune: true, ..desired }
+}
+
+fn compare(cluster: &Cluster, desired: &Desired) -> Result<Reconciliation, Rejection> {
+    let all = desired.listed().into_iter().chain(desired.drain.clone()).chain(desired.drain_shards.clone());
+    reconcile(cluster, desired, &all.map(|at| (at.clone(), id(&format!("{}{}", at.host, at.port)))).collect())
+}
+
+/// Describes the difference. Also checks that the changes apply, and that none is left afterwards.
+fn difference(cluster: &Cluster, desired: &Desired) -> String {
+    let result = compare(cluster, desired).unwrap();
+    let again = compare(&cluster.with_changes(&result.changes).unwrap(), desired).unwrap();
+    assert_eq!((again.changes, &again.node_actions), (Vec::new(), &result.node_actions));
+    let changes = result.changes.iter().map(|change| match change {
+        Change::AddNode { node, place: Place::NewShard { .. } } => format!("add {}", node.id),
+        Change::AddNode { node, place: Place::ReplicaOf { shard } } => format!("add {} to {shard}", node.id),
+        Change::DrainNode { node, .. } => format!("drain {node}"),
+        Change::UndrainNode { node } => format!("undrain {node}"),
+        Change::RemoveNode { node, .. } => format!("forget {node}"),
+        other => panic!("unexpected change {other:?}"),
+    });
+    let moves = result.node_actions.replica_moves.iter().map(|(node, shard)| format!("move {node} to {shard}"));
+    let removals = result.node_actions.removals.iter().map(|node| format!("remove {node}"));
+    changes.chain(moves).chain(removals).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn roles_and_order_make_no_difference() {
+    for layout in [["a1 b1", "c1 d1"], ["b1 a1", "d1 c1"], ["d1 c1", "a1 b1"]] {
+        assert_eq!(difference(&cluster(&layout), &pruned(shards(&["a1 b1", "c1 d1"]))), "");
+        assert_eq!(difference(&cluster(&layout), &pruned(pool("a1 c1 b1 d1", 1))), "");
+    }
+}
+
+#[test]
+fn unlisted_nodes_are_drained_only_when_pruned() {
+    let (cluster, desired) = (cluster(&["a1 b1", "c1 d1"]), shards(&["b1 e1"]));
+    assert_eq!(difference(&cluster, &desired), "add e1 to s0");
+    assert_eq!(compare(&cluster, &desired).unwrap().unlisted, addresses("a1 c1 d1"));
+    let expected = "add e1 to s0, drain d1, drain a1, drain c1, remove d1, remove a1, remove c1";
+    assert_eq!(difference(&cluster, &pruned(desired)), expected);
+}
+
+#[test]
+fn pending_changes_follow_a_new_desired_state() {
+    let before = cluster(&["a1", "b1"]);
+    let pending = before.with_changes(&compare(&before, &pruned(shards(&["a1", "c1 d1"]))).unwrap().changes).unwrap();
+    assert_eq!(difference(&pending, &pruned(shards(&["a1", "b1"]))), "undrain b1, forget d1, forget c1");
+}
+
+#[test]
+fn pool_forms_consecutive_shards_on_distinct_hosts() {
+    let empty = cluster(&[]);
+    assert_eq!(difference(&empty, &pool("a1 b1 c1 d1", 1)), "add a1, add b1 to a1, add c1, add d1 to c1");
+    assert_eq!(difference(&empty, &pool("a1 a2 a3 a4", 1)), "add a1, add a2 to a1, add a3, add a4 to a3");
+    let expected = "add a1, add b1 to a1, add c1, add a2 to c1, add b2, add c2 to b2";
+    assert_eq!(difference(&empty, &pool("a1 a2 b1 b2 c1 c2", 1)), expected);
+    let zones = [("a1", "x"), ("b1", "x"), ("c1", "y"), ("d1", "y")].map(|(name, zone)| (address(name), id(zone)));
+    let spread = Desired { zones: zones.into(), ..pool("a1 b1 c1 d1", 1) };
+    assert_eq!(difference(&empty, &spread), "add a1, add c1 to a1, add b1, add d1 to b1");
+}
+
+#[test]
+fn pool_fills_existing_shards_first() {
+    assert_eq!(difference(&cluster(&["a1 b1 c1", "d1"]), &pool("a1 b1 c1 d1", 1)), "move c1 to s1");
+    assert_eq!(difference(&cluster(&["a1"]), &pool("a1 b1 c1 d1", 1)), "add b1 to s0, add c1, add d1 to c1");
+}
+
+#[test]
+fn drain_of_a_shard_covers_its_replicas_and_ignores_other_servers() {
+    let cluster = cluster(&["a1 b1", "c1 d1"]);
+    let desired = Desired { drain: addresses("z1"), drain_shards: addresses("d1"), ..shards(&[]) };
+    assert_eq!(difference(&cluster, &desired), "drain d1, drain c1, remove d1, remove c1");
+    assert_eq!(compare(&cluster, &desired).unwrap().notes, ["z:1 is not in the cluster"]);
+}
+
+#[test]
+fn layouts_that_no_plan_reaches_are_refused() {
+    let cluster = cluster(&["a1 b1", "c1 d1"]);
+    for (desired, expected) in [
+        (shards(&["a1 c1"]), "a:1 and c:1 cannot form one shard"),
+        (shards(&["a1", "b1"]), "b:1 cannot start a shard"),
+        (pruned(shards(&["a1 b1 d1"])), "d:1 cannot leave its shard"),
+        (pool("a1 c1", 1), "the listed nodes are in 2 shards, but 2 nodes with 1 replica each form only 1"),
+        (Desired { drain_shards: addresses("a1"), ..shards(&["b1"]) }, "b:1 cannot be both kept and drained"),
+    ] {
+        let error = compare(&cluster, &desired).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,100 @@
+//! `apply` with a controller group, and with its own console.
+
+use serde_json::json;
+use slotkeeper_test_support::http_client;
+
+use super::*;
+use crate::redis::lifecycle::{CLUSTER, controller};
+
+/// Returns the word that follows `label` in `text`.
+fn word_after(text: &str, label: &str) -> String {
+    text.split_once(label).unwrap().1.split_whitespace().next().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_reviews_the_plan_and_a_repeated_command_keeps_its_approvals() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let (seed, new, drained) = (user.address(0), user.add_server(), user.address(2));
+    let member = controller(user.home.path(), "").await;
+    let apply = format!("apply --endpoint {} --seed {seed} --add {new} --drain {drained} --yes", member.url);
+    assert_contains(&user.run(&apply, 5), "cluster import --seed");
+    member.cli_ok(&["cluster", "import", "--seed", &seed]);
+    member.cli_ok(&["cluster", "set", "--author-may-approve", "true", "--approvals", "2"]);
+    let start = || {
+        let run = user.start(&apply);
+        let link = word_after(&run.wait_for("waiting for the approval"), "Review: ");
+        assert!(link.starts_with(&format!("{}/ui/", member.url)), "{link}");
+        (run, format!("{CLUSTER}/plans/{}", link.rsplit('/').next().unwrap()))
+    };
+
+    let (run, rejected) = start();
+    member.post(&format!("{rejected}/rejection"), json!({"reason": "not today"})).await.expect(200);
+    assert_contains(&run.finish(3), "was rejected by dev: not today");
+
+    let (run, path) = start();
+    let plan = member.get(&path).await.expect(200);
+    let approval = json!({"digest": plan["digest"], "acks": []});
+    member.post(&format!("{path}/approvals"), approval.clone()).await.expect(200);
+    drop(run);
+    let (run, repeated) = start();
+    assert_eq!(repeated, path);
+    assert_removed(&user.cluster.servers[3]);
+
+    // The offline verifier accepts a plan that ends with a removal.
+    let topology = member.get(&format!("{CLUSTER}/topology")).await.expect(200);
+    std::fs::write(user.home.path().join("plan.json"), plan.to_string()).unwrap();
+    std::fs::write(user.home.path().join("topology.json"), topology.to_string()).unwrap();
+    user.run("plan verify plan.json --nodes topology.json", 0);
+
+    let token = member.post("/v1/tokens", json!({"name": "alice", "role": "approver"})).await.expect(201);
+    let request = http_client().build().unwrap().post(format!("{}{path}/approvals", member.url));
+    let response = request.bearer_auth(token["secret"].as_str().unwrap()).json(&approval).send().await.unwrap();
+    assert_eq!(response.status(), 200);
+    assert_contains(&run.finish(0), "Done.");
+    assert_removed(&user.cluster.servers[2]);
+    user.assert_intact();
+    assert!(!user.state_dir().exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawn_removal_of_a_replica_leaves_it_active_and_a_refresh_keeps_the_removal() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+    let plan = member.propose(CLUSTER, json!({"desired": {"drain": [user.address(3)]}})).await;
+    member.cli_ok(&["plan", "withdraw", plan["id"].as_str().unwrap()]);
+    let node = member.get(&format!("{CLUSTER}/nodes/{}", user.cluster.servers[3].id())).await.expect(200);
+    assert_eq!(node["state"], "active");
+
+    let plan = member.propose(CLUSTER, json!({"desired": {"drain_shards": [user.address(3)]}})).await;
+    let refresh = format!("{CLUSTER}/plans/{}/refresh", plan["id"].as_str().unwrap());
+    let refreshed = member.post(&refresh, json!({})).await.expect(201);
+    let refreshed = member.get(refreshed["plan"]["href"].as_str().unwrap()).await.expect(200);
+    assert_eq!(refreshed["actions"], plan["actions"]);
+    let last = plan["actions"].as_array().unwrap().last().unwrap();
+    assert_eq!((&last["kind"], &last["node"]), (&json!("remove"), &json!(user.cluster.servers[0].id())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_needs_the_token_of_this_run() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let add =
+        format!("apply --seed {} --add {} --yes --console --slots-per-second 20", user.address(0), user.add_server());
+    let get = async |url: &str, token: &str| {
+        let request = http_client().build().unwrap().get(format!("{url}/clusters/default"));
+        request.header("cookie", format!("slotkeeper_session={token}")).send().await.unwrap().text().await.unwrap()
+    };
+    let mut earlier = "sk_none_0".to_owned();
+    for _ in 0..2 {
+        let run = user.start(&add);
+        let output = run.wait_for("running, ");
+        let (url, token) = (word_after(&output, "Console: "), word_after(&output, "Token for this run: "));
+        assert!(get(&url, &token).await.contains(&user.address(1)));
+        assert!(!get(&url, &earlier).await.contains(&user.address(1)));
+        let api = url.replace("/ui", CLUSTER);
+        assert_eq!(http_client().build().unwrap().get(api).send().await.unwrap().status(), 401);
+        run.signal("INT");
+        run.finish(130);
+        earlier = token;
+    }
+}

@@ -1,0 +1,139 @@
+//! Signals, crashes, and what the next run does.
+
+use std::io::Write as _;
+
+use super::*;
+
+/// Starts a slow scale-out of a cluster of three, and returns its command line once slots are moving.
+fn start_slow_add(user: &mut User) -> (String, Run) {
+    let add = format!("apply --seed {} --add {}", user.address(0), user.add_server());
+    let run = user.start(&format!("{add} --yes --slots-per-second 300 --slots-per-move 32"));
+    wait_for_slots(user, 3, 100);
+    (add, run)
+}
+
+fn wait_for_slots(user: &User, index: usize, count: usize) {
+    let owned = || user.cluster.primaries().swap_remove(index).1.slots.len();
+    until("the new server owns slots", || (owned() >= count).then_some(()));
+}
+
+/// Starts slotkeeper on a pseudo-terminal.
+fn start_on_terminal(user: &User, line: &str) -> Run {
+    let mut command = user.command_of("script", "--quiet --return --flush /dev/null --command");
+    user.spawn(command.arg(format!("exec {BINARY} {line}")).env("TERM", "xterm").stdin(Stdio::piped()))
+}
+
+fn answer(run: &mut Run, question: &str, answer: &str) {
+    run.wait_for(question);
+    run.child.stdin.as_mut().unwrap().write_all(answer.as_bytes()).unwrap();
+}
+
+#[test]
+fn ctrl_c_pauses_with_no_open_slot_and_a_rollback_undoes_everything() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let before = user.layout(0);
+    let (add, run) = start_slow_add(&mut user);
+    assert_contains(&user.run(&format!("apply --seed {} --yes", user.address(2)), 3), "another slotkeeper is working");
+    let sockets = user.command_of("ss", "--listening --processes --tcp --udp --unix").output().unwrap().stdout;
+    let sockets = String::from_utf8(sockets).unwrap();
+    assert!(sockets.contains("redis-server") && !sockets.contains(&format!("pid={},", run.child.id())), "{sockets}");
+
+    run.signal("INT");
+    assert_contains(&run.finish(130), "interrupted: paused");
+    assert_eq!(user.cluster.open_slots(), Vec::<String>::new());
+    user.assert_intact();
+    let paused = user.layout(3);
+    assert!(paused[0].0 < 4096, "{paused:?}");
+
+    assert_contains(&user.run(&add, 8), "A rollout is unfinished");
+    user.run(&format!("{add} --dry-run"), 3);
+    assert_eq!(user.layout(3), paused);
+    assert_contains(&user.run(&format!("{add} --rollback --yes"), 0), "rolled back");
+    assert_eq!(user.layout(0), before);
+    assert_removed(&user.cluster.servers[3]);
+    user.assert_intact();
+    user.run(&format!("{add} --abort --yes"), 5);
+}
+
+#[test]
+fn terminal_asks_and_a_lost_connection_pauses() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let add = format!("apply --seed {} --add {}", user.address(0), user.add_server());
+    let mut run = start_on_terminal(&user, &add);
+    answer(&mut run, "Apply this plan?", "n\n");
+    run.finish(8);
+    assert_removed(&user.cluster.servers[3]);
+
+    let mut run = start_on_terminal(&user, &format!("{add} --slots-per-second 300 --slots-per-move 32"));
+    answer(&mut run, "Apply this plan?", "y\n");
+    wait_for_slots(&user, 3, 100);
+    run.wait_for("/4096 slots");
+    // This closes the terminal, as sshd does when the connection is lost.
+    drop(run);
+    until("the command has ended", || {
+        let run = user.command(&add).output().unwrap();
+        if run.status.code() == Some(8) { Ok(()) } else { Err(format!("{run:?}")) }
+    });
+    assert_eq!(user.cluster.open_slots(), Vec::<String>::new());
+
+    let mut run = start_on_terminal(&user, &add);
+    answer(&mut run, "roll back?", "a\n");
+    assert_contains(&run.finish(7), "the rollout was aborted");
+    assert!(user.layout(3)[0].0 < 4096);
+    user.assert_intact();
+
+    let mut run = start_on_terminal(&user, &add);
+    answer(&mut run, "Apply this plan?", "y\n");
+    run.finish(0);
+    assert_eq!(user.layout(3), [(4096, 0); 4]);
+    user.assert_intact();
+}
+
+#[test]
+fn changes_by_others_are_picked_up() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let (add, run) = start_slow_add(&mut user);
+    run.signal("TERM");
+    run.finish(130);
+    user.cluster.wait_for_agreement();
+    let (seed, from, to) = (user.address(0), user.cluster.servers[1].id(), user.cluster.servers[2].id());
+    let reshard = format!("--cluster reshard {seed} --cluster-from {from} --cluster-to {to} --cluster-slots 50");
+    assert!(user.command_of("redis-cli", &format!("{reshard} --cluster-yes")).output().unwrap().status.success());
+
+    assert_contains(&user.run(&format!("{add} --yes"), 0), "A new plan replaces the rest of this rollout");
+    assert_eq!(user.layout(3), [(4096, 0); 4]);
+    user.assert_intact();
+}
+
+#[test]
+fn drain_continues_after_a_failover_and_a_crash_during_the_removal() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let drain = format!("apply --seed {} --drain {} {} --yes", user.address(0), user.address(2), user.address(5));
+    user.run_until_killed(&drain, mid_move(Flavor::Redis7));
+    user.cluster.servers[4].query(&["CLUSTER", "FAILOVER"]);
+    until("the replica is promoted", || user.cluster.primaries().iter().any(|(index, _)| *index == 4).then_some(()));
+    user.cluster.wait_for_agreement();
+
+    user.run_until_killed(&drain, "before-forget:2");
+    assert_contains(&user.run(&format!("{drain} --rollback"), 3), "has begun to reset the drained nodes");
+    user.run(&drain, 0);
+    assert_eq!(user.layout(0), [(8192, 1); 2]);
+    assert_removed(&user.cluster.servers[2]);
+    assert_removed(&user.cluster.servers[5]);
+    user.assert_intact();
+}
+
+#[test]
+fn outage_blocks_the_rollout_until_the_next_run() {
+    let mut user = User::with_cluster(3, 0, &Options { durable: true, ..options(Flavor::Redis7) });
+    let (add, run) = start_slow_add(&mut user);
+    user.cluster.servers[3].kill_9();
+    let output = run.finish(7);
+    assert_contains(&output, "the rollout is blocked");
+    assert!(!output.contains("slotkeeper rollout"), "a hint needs a controller: {output}");
+    user.cluster.servers[3].restart();
+    user.cluster.wait_for_agreement();
+    user.run(&format!("{add} --yes"), 0);
+    assert_eq!(user.layout(3), [(4096, 0); 4]);
+    user.assert_intact();
+}
