@@ -46,8 +46,11 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
         body.no_plan_reason = Some("no slot is open, and the nodes match the slot table".to_owned());
         return Ok(body);
     }
+    // Unassigned slots come first, because the servers migrate no key until every slot has an owner.
+    let mut slots: Vec<_> = slots.iter().collect();
+    slots.sort_by_key(|(slot, _)| input.table.owner(**slot).is_some());
     let kinds: Vec<ActionKind> =
-        slots.iter().map(|(slot, owner)| ActionKind::RepairSlot { slot: *slot, owner: owner.clone() }).collect();
+        slots.into_iter().map(|(slot, owner)| ActionKind::RepairSlot { slot: *slot, owner: owner.clone() }).collect();
     let waves = kinds.chunks(WAVE_SLOTS_MAX).map(<[_]>::to_vec).collect();
     Ok(with_leading_waves(body, waves))
 }

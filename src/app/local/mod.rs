@@ -13,7 +13,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::header::HOST;
-use axum::http::{HeaderValue, Request, Response, StatusCode};
+use axum::http::{HeaderValue, Request, Response};
+use bytes::Bytes;
 use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
 use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Seed};
@@ -264,21 +265,16 @@ fn supervise(runtime: &Handle, task: JoinHandle<()>, stopping: watch::Receiver<b
 fn transport(router: Router, runtime: Handle) -> Transport {
     Arc::new(move |request| {
         let answer = runtime.spawn(answer(router.clone(), request));
-        Box::pin(async move {
-            let response = answer.await.ok().flatten().unwrap_or_else(|| {
-                let mut response = Response::default();
-                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-                response
-            });
-            response.into()
-        })
+        Box::pin(async move { answer.await.expect("the router turns a panic into a response").into() })
     })
 }
 
-async fn answer(router: Router, request: reqwest::Request) -> Option<Response<bytes::Bytes>> {
-    let mut request = Request::<reqwest::Body>::try_from(request).ok()?.map(Body::new);
+async fn answer(router: Router, request: reqwest::Request) -> Response<Bytes> {
+    let request = Request::<reqwest::Body>::try_from(request).expect("the SDK builds valid requests");
+    let mut request = request.map(Body::new);
     request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
     let Ok(response) = router.oneshot(request).await;
     let (parts, body) = response.into_parts();
-    Some(Response::from_parts(parts, axum::body::to_bytes(body, usize::MAX).await.ok()?))
+    // The client reports a missing body as a protocol error.
+    Response::from_parts(parts, axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default())
 }

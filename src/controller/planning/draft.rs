@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, Node, NodeId, NodeRepair,
-    NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardMemory, ShardState, Slot, Statistics,
-    Weight, plural,
+    Action, ActionKind, ActionState, Base, DriftKind, HealthStatus, Instant, Intent, Invalid, Limits, Node, NodeId,
+    NodeRepair, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId, ShardMemory,
+    ShardState, Slot, Statistics, Weight, plural,
 };
 use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput};
 
@@ -271,6 +271,30 @@ fn plan_removal(
 /// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
 const REPAIRED_MAX: usize = 4_096;
 
+/// Maximum slots without an owner that a repair assigns. A plan for the desired state assigns them much faster.
+const COVERED_MAX: usize = 1_024;
+
+/// Chooses a shard for each slot that neither the table nor a node assigns: that of the nearest assigned slot, which
+/// most likely has its keys. While such a slot exists, the cluster is down, and no other repair can migrate keys.
+fn cover_unclaimed_slots(cluster: &Cluster, facts: &Facts) -> BTreeMap<Slot, ShardId> {
+    let unassigned = cluster.table.unassigned();
+    if unassigned.len() > COVERED_MAX {
+        return BTreeMap::new();
+    }
+    let has_drift = |slot: &Slot| {
+        facts.drift.iter().any(|drift| drift.kind != DriftKind::ClusterDown && drift.slots.contains(*slot))
+    };
+    let is_active = |shard: &&ShardId| rank(cluster, &cluster.shards[*shard].value.primary) == 2;
+    let owner_at = |index: Option<usize>| {
+        cluster.table.owner(Slot::at(index.filter(|index| *index < SLOT_COUNT)?)).filter(is_active)
+    };
+    let nearest = |slot: Slot| {
+        let index = slot.index();
+        (1..SLOT_COUNT).find_map(|gap| owner_at(index.checked_sub(gap)).or_else(|| owner_at(Some(index + gap))))
+    };
+    unassigned.iter().filter(|slot| !has_drift(slot)).filter_map(|slot| Some((slot, nearest(slot)?.clone()))).collect()
+}
+
 /// Plans the repair of nodes and slots that differ from the topology, including slots unassigned in the table.
 fn repair(
     cluster: &Cluster,
@@ -297,7 +321,8 @@ fn repair(
     let is_current = |(slot, owner): &(&Slot, &ShardId)| {
         cluster.shards.contains_key(*owner) && cluster.table.owner(**slot).is_none_or(|current| current == *owner)
     };
-    let slots = observations.repairs.iter().filter(is_current).map(|(slot, owner)| (*slot, owner.clone())).collect();
+    let mut slots = cover_unclaimed_slots(cluster, &observations.facts);
+    slots.extend(observations.repairs.iter().filter(is_current).map(|(slot, owner)| (*slot, owner.clone())));
     let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
     for (repair, node) in observations.node_repairs.iter().cloned() {
         let is_current = match cluster.shard_of(&node) {

@@ -66,8 +66,8 @@ pub struct PlanRequest {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub revert: Option<PlanId>,
     /// Whether to propose a repair plan, which changes the servers to match the slot owners, replicas and nodes that
-    /// the controller has recorded. A slot with no recorded owner is assigned to the shard that serves it. Can only be
-    /// combined with `reason` and `limits`.
+    /// the controller has recorded. A slot with no recorded owner is assigned to the shard that serves it, or else to
+    /// that of the nearest slot. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub repair: bool,

@@ -297,7 +297,7 @@ fn repairs(review: &ReviewInput<'_>) -> Option<Check> {
     let repaired = review.body.repaired_slots().len();
     let assigned = match review.body.summary.assigned {
         0 => String::new(),
-        slots => format!("; {slots} unassigned slots are assigned to the shards that have them"),
+        slots => format!("; {slots} unassigned slots go to the shards that have them or their neighbors"),
     };
     let text = inflect(
         repaired,

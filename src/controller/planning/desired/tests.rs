@@ -1,3 +1,5 @@
+//! The changes that follow from a desired state.
+
 use slotkeeper_core::domain::{ClusterName, DriverKind, SlotTable};
 
 use super::*;

@@ -92,9 +92,9 @@ impl Apply<'_> {
         }
         let mut no_plan_reason = self.apply(request)?;
         let is_previewed = args.dry_run && no_plan_reason.is_none();
-        // A repair gives each slot to a shard that has it. A plan that moves no other slot assigns the rest.
+        // A repair assigns only a limited number of slots. A plan that moves no other slot assigns the rest.
         if args.repair && !is_previewed && api.call(api.cluster.show())?.unassigned > 0 {
-            let goal = Some(Goal::DrainOnly.into());
+            let goal = Some(Goal::Budget { max_moves: 0 }.into());
             no_plan_reason = self.apply(&PlanRequest { repair: false, goal, ..request.clone() })?;
         }
         self.summarize(no_plan_reason.as_deref())

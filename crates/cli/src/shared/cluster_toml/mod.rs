@@ -11,7 +11,6 @@ use slotkeeper_core::domain::{Address, Node, NodeState, Topology, Weight, Zone};
 use slotkeeper_core::wire::{DesiredShard, DesiredState};
 use toml::Spanned;
 
-use self::pattern::Pattern;
 use crate::error::CliError;
 use crate::term::input;
 
@@ -21,7 +20,7 @@ const EXPECTED_FORM: &str = r#"expected either one table per shard, or a list of
   nodes = ["10.0.4.12:6379", "10.0.4.13:6379"]      replicas = 1
   weight = 1"#;
 
-type Patterns = Spanned<Vec<Spanned<Pattern>>>;
+type Patterns = Spanned<Vec<Spanned<String>>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -109,11 +108,11 @@ fn parse(text: &str) -> Result<DesiredState, Mistake> {
 fn expand(patterns: &Patterns, seen: &mut BTreeSet<Address>) -> Result<Vec<Address>, Mistake> {
     let mut addresses = Vec::new();
     for pattern in patterns.get_ref() {
-        for address in &pattern.get_ref().0 {
+        for address in pattern::expand(pattern.get_ref()).map_err(|reason| Mistake::at(pattern, reason))? {
             if !seen.insert(address.clone()) {
                 return Err(Mistake::at(pattern, format!("{address} is listed twice")));
             }
-            addresses.push(address.clone());
+            addresses.push(address);
         }
     }
     if addresses.is_empty() { Err(Mistake::at(patterns, "the list is empty")) } else { Ok(addresses) }

@@ -1,35 +1,26 @@
 //! Expands address patterns such as `valkey-{0..7}.valkey:6379`.
 
-use serde::Deserialize;
 use slotkeeper_core::domain::{Address, is_plain_number};
 use slotkeeper_core::wire::DESIRED_NODES_MAX;
 
-/// The addresses that a pattern stands for, in order.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
-pub struct Pattern(pub Vec<Address>);
-
-impl TryFrom<String> for Pattern {
-    type Error = String;
-
-    /// Expands each `{FIRST..LAST}` as a shell does: both ends are included, and a leading zero sets the width.
-    fn try_from(text: String) -> Result<Self, String> {
-        let mut expanded = vec![String::new()];
-        let mut rest = text.as_str();
-        while let Some((before, after)) = rest.split_once('{') {
-            let invalid = || format!("invalid range in {text:?}: expected {{FIRST..LAST}}, such as {{0..7}}");
-            let (range, after) = after.split_once('}').ok_or_else(invalid)?;
-            let (first, last, width) = parse_range(range).ok_or_else(invalid)?;
-            if expanded.len().saturating_mul(usize::from(last - first) + 1) > DESIRED_NODES_MAX {
-                return Err(format!("{text:?} stands for more than {DESIRED_NODES_MAX} addresses"));
-            }
-            let extend = |start: String| (first..=last).map(move |number| format!("{start}{before}{number:0width$}"));
-            expanded = expanded.into_iter().flat_map(extend).collect();
-            rest = after;
+/// Returns the addresses that `text` stands for, in order. Expands each `{FIRST..LAST}` as a shell does: both ends are
+/// included, and a leading zero sets the width.
+pub fn expand(text: &str) -> Result<Vec<Address>, String> {
+    let mut expanded = vec![String::new()];
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once('{') {
+        let invalid = || format!("invalid range in {text:?}: expected {{FIRST..LAST}}, such as {{0..7}}");
+        let (range, after) = after.split_once('}').ok_or_else(invalid)?;
+        let (first, last, width) = parse_range(range).ok_or_else(invalid)?;
+        if expanded.len().saturating_mul(usize::from(last - first) + 1) > DESIRED_NODES_MAX {
+            return Err(format!("{text:?} stands for more than {DESIRED_NODES_MAX} addresses"));
         }
-        let addresses = expanded.iter().map(|start| format!("{start}{rest}").parse::<Address>());
-        addresses.collect::<Result<_, _>>().map(Self).map_err(|invalid| invalid.to_string())
+        let extend = |start: String| (first..=last).map(move |number| format!("{start}{before}{number:0width$}"));
+        expanded = expanded.into_iter().flat_map(extend).collect();
+        rest = after;
     }
+    let addresses = expanded.iter().map(|start| format!("{start}{rest}").parse::<Address>());
+    addresses.collect::<Result<_, _>>().map_err(|invalid| invalid.reason)
 }
 
 /// Parses `FIRST..LAST` into both numbers and the minimum number of digits.
@@ -42,10 +33,8 @@ fn parse_range(text: &str) -> Option<(u16, u16, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     fn expand(text: &str) -> Result<String, String> {
-        let Pattern(addresses) = text.to_owned().try_into()?;
+        let addresses = super::expand(text)?;
         Ok(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     }
 

@@ -474,7 +474,7 @@ fn repair_records_the_owners_of_unassigned_slots() {
     assert_eq!(body.shards.iter().map(|shard| shard.after).collect::<Vec<_>>(), [5362, 5461, 5461, 10]);
     let results = found(&cluster, &body, &facts);
     let text = |name: &str| results.iter().find(|(_, found, ..)| found == name).map(|(_, _, text, _)| text.as_str());
-    assert!(text("repair").unwrap().contains("10 unassigned slots are assigned"), "{results:?}");
+    assert!(text("repair").unwrap().contains("10 unassigned slots go to the shards"), "{results:?}");
     assert_eq!(text("unassigned"), Some("90 slots remain unassigned after this plan: 10-99"));
 
     let mut wrong = body.clone();

@@ -225,7 +225,7 @@ fn create_grow_shrink_and_repair(options: &Options, flavor: Flavor) -> User {
     user.cluster.servers[2..4].iter().for_each(assert_removed);
     user.assert_intact();
 
-    // A migration stopped halfway, and a slot has lost its owner.
+    // A migration stopped halfway, and a slot with keys has lost its owner.
     let (source, target) = (&user.cluster.servers[0], &user.cluster.servers[4]);
     let owned = user.cluster.primaries().swap_remove(0).1.slots;
     let has_keys = |slot: &String| source.query(&["CLUSTER", "COUNTKEYSINSLOT", slot]).number() > 0;
@@ -237,9 +237,9 @@ fn create_grow_shrink_and_repair(options: &Options, flavor: Flavor) -> User {
     let mut migrate = vec!["MIGRATE", "127.0.0.1", &port, &key, "0", "5000"];
     migrate.extend(options.access.password.iter().flat_map(|password| ["AUTH", password]));
     source.query(&migrate);
-    let empty = owned.iter().rev().map(ToString::to_string).find(|slot| !has_keys(slot)).unwrap();
+    let uncovered = owned.iter().rev().map(ToString::to_string).find(has_keys).unwrap();
     for index in [0, 1, 4, 5, 6, 7] {
-        user.cluster.servers[index].query(&["CLUSTER", "DELSLOTS", &empty]);
+        user.cluster.servers[index].query(&["CLUSTER", "DELSLOTS", &uncovered]);
     }
     assert_contains(&user.run(&format!("check --seed {}", nodes[0]), 3), "open-slot");
     user.run(&format!("apply --seed {} --repair --yes", nodes[0]), 0);

@@ -1,4 +1,4 @@
-//! When `apply` must change nothing.
+//! Broken or busy clusters, and when `apply` must change nothing.
 
 use super::*;
 use crate::redis::lifecycle::proposals::Recorder;
@@ -38,6 +38,16 @@ fn lost_keys_need_their_acknowledgement_by_name() {
     assert_contains(&user.run(&format!("{drain} --lost"), 8), "--ack data-loss");
     assert_eq!(user.layout(0).len(), 3);
     user.run(&format!("{drain} --lost --ack data-loss"), 0);
+    assert_eq!(user.layout(0), [(8192, 0); 2]);
+}
+
+#[test]
+fn repair_assigns_the_slots_of_a_forgotten_node() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let id = user.cluster.servers[2].id();
+    user.cluster.servers[2].kill_9();
+    user.cluster.servers[..2].iter().for_each(|server| drop(server.query(&["CLUSTER", "FORGET", &id])));
+    user.run(&format!("apply --seed {} --repair --yes", user.address(0)), 0);
     assert_eq!(user.layout(0), [(8192, 0); 2]);
 }
 
