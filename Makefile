@@ -21,8 +21,14 @@ build: ## Build the binary (debug, with test hooks) and the SDK's examples
 	cargo build $(CARGO_FLAGS) --bins --examples
 
 .PHONY: demo
-demo: build ## Show a plan, a rollout and a leader failure on three controllers
+demo: build ## Add a server to a real cluster under writes, with a kill -9 halfway; then review as a team
 	@demo/run
+
+.PHONY: recording
+recording: build ## Regenerate the README's recording of `slotkeeper apply`
+	@scripts/install-deps recording
+	@scripts/install-tools $(TOOLS) servers recorder
+	PATH="$(abspath $(TOOLS))/recorder/bin:$(abspath $(TOOLS))/valkey/bin:$$PATH" demo/record docs/images/apply.svg
 
 .PHONY: demo-cache
 demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (2 min)
