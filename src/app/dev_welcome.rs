@@ -71,7 +71,7 @@ fn text(
             "redis-server --port {free} --cluster-enabled yes --cluster-allow-replica-migration no \\\n    \
              --appendonly yes --appendfsync always --dir $(mktemp -d) &"
         ));
-        next.push(format!("slotkeeper node add 127.0.0.1:{free} --reason 'scale out'{endpoint}"));
+        next.push(format!("slotkeeper apply --endpoint http://{address} --add 127.0.0.1:{free}"));
     }
     let servers = if nodes.is_empty() {
         String::new()
@@ -101,12 +101,12 @@ mod tests {
         let banner = text(address, "dir", DriverKind::Redis, &[7001, 7002, 7003], &nodes, Some(7005), None);
         assert!(banner.contains("`default`: 127.0.0.1:7002, 127.0.0.1:7003, 127.0.0.1:7004.\n"), "{banner}");
         assert!(banner.contains("redis-cli -c -p 7002 set") && !banner.contains("7001"), "{banner}");
+        assert!(banner.contains("redis-server --port 7005 ") && banner.contains(" --add 127.0.0.1:7005"), "{banner}");
+        let banner = text(address, "dir", DriverKind::Redis, &[7001], &["10.0.0.9:7002".parse().unwrap()], None, None);
         assert!(
-            banner.contains("redis-server --port 7005 ") && banner.contains("node add 127.0.0.1:7005 "),
+            banner.contains("redis-cli -c -h 10.0.0.9 -p 7002 set") && !banner.contains("slotkeeper apply"),
             "{banner}"
         );
-        let banner = text(address, "dir", DriverKind::Redis, &[7001], &["10.0.0.9:7002".parse().unwrap()], None, None);
-        assert!(banner.contains("redis-cli -c -h 10.0.0.9 -p 7002 set") && !banner.contains("node add"), "{banner}");
         let banner = text(address, "dir", DriverKind::Redis, &[], &[], None, None);
         assert!(banner.contains("cluster import --seed ") && !banner.contains("Redis servers"), "{banner}");
         let banner = text(address, "dir", DriverKind::Cache, &[], &[], None, None);

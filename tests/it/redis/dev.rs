@@ -50,7 +50,7 @@ async fn servers_stop_with_controller_and_keep_their_keys() {
     // The controller prints its startup message after the import.
     until("the startup message", || {
         let log = member.log_text();
-        if log.contains("node add 127.0.0.1:") { Ok(()) } else { Err(log) }
+        if log.contains(" --add 127.0.0.1:") { Ok(()) } else { Err(log) }
     });
 
     // The servers exit even if the controller is killed.

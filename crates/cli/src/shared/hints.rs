@@ -35,6 +35,9 @@ const LOCAL_ADVICE: &[(&str, &str)] = &[
     ("`slotkeeper check`", "`slotkeeper checkFLAGS`"),
     ("`check`", "`slotkeeper checkFLAGS`"),
     ("set tls in [redis]", "pass --tls"),
+    ("set tls.ca", "pass --cacert"),
+    ("set tls.cert and tls.key", "pass --cert and --key"),
+    ("tls.cert and tls.key", "--cert and --key"),
     ("remove tls from [redis]", "omit --tls"),
     ("the credentials in [redis]", "REDISCLI_AUTH and --user"),
 ];

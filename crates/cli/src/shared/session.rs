@@ -147,7 +147,6 @@ impl Session {
     /// Withdraws the plan that an earlier run has stored but not started, and thereby discards its changes.
     fn withdraw_open_plan(&self) -> Result<(), CliError> {
         let Self { api, .. } = self;
-        let is_open = |state| matches!(state, PlanState::Proposed | PlanState::Approved);
         for plan in api.call(api.cluster.plans())?.iter().filter(|plan| is_open(plan.state)) {
             api.call(api.cluster.plan(&plan.id).withdraw(&ReasonRequest::default()))?;
         }
@@ -167,6 +166,11 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Returns whether a plan in this state is waiting to be approved or started.
+pub const fn is_open(state: PlanState) -> bool {
+    matches!(state, PlanState::Proposed | PlanState::Approved)
 }
 
 impl ServerArgs {

@@ -10,7 +10,7 @@ use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 pub use slotkeeper_render::text::{Style, WIDTH, escape, escape_lines, plural, wrap};
 
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
@@ -117,7 +117,9 @@ impl Output {
 pub fn report_error(error: CliError) -> ExitCode {
     let CliError::Exit(exit, message) = error else { return ExitCode::SUCCESS };
     if !message.is_empty() {
-        warn_line(&format!("error: {message}"));
+        // The user has asked for an interruption.
+        let label = if exit == Exit::Interrupted { "interrupted" } else { "error" };
+        warn_line(&format!("{label}: {message}"));
     }
     ExitCode::from(exit as u8)
 }

@@ -345,8 +345,10 @@ fn can_be_reverted(plan: &PlanView) -> bool {
 pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     let list = |ids: Vec<&str>| {
         let more = if ids.len() > 3 { format!(" and {} more", ids.len() - 3) } else { String::new() };
-        let first: Vec<&str> = ids.iter().take(3).map(|id| names.shard(id)).collect();
-        format!("{}{more}", first.join(", "))
+        let mut shown: Vec<&str> = ids.iter().map(|id| names.shard(id)).collect();
+        shown.sort_unstable();
+        shown.truncate(3);
+        format!("{}{more}", shown.join(", "))
     };
     let ids = |entries: &[ShardWeight]| entries.iter().map(|entry| entry.shard.to_string()).collect::<Vec<_>>();
     let mut words = Vec::new();

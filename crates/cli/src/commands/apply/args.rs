@@ -24,7 +24,7 @@ pub struct ApplyArgs {
     drain_shard: Vec<Address>,
     /// The drained nodes are gone for good: give up the keys that only they have
     #[arg(long)]
-    lost: bool,
+    pub lost: bool,
     /// Close open slots, and assign those without an owner
     #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "file"])]
     pub repair: bool,

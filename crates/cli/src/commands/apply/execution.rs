@@ -56,10 +56,7 @@ impl Apply<'_> {
             let status = rollout::line(&rollout);
             let next =
                 if rollout.state.is_final() { "" } else { "\n  run the same command to continue, abort or roll back" };
-            return Err(CliError::Exit(
-                Exit::Interrupted,
-                format!("interrupted: {}{next}", settings.describe(&status)),
-            ));
+            return Err(CliError::Exit(Exit::Interrupted, format!("{}{next}", settings.describe(&status))));
         }
         Ok(rollout)
     }

@@ -25,8 +25,8 @@ impl Interrupts {
         let guard = runtime.enter();
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        // Without a terminal, the command may run under `nohup`, which a handler would defeat.
-        let mut hangup = std::io::stderr().is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
+        // A handler would defeat `nohup`.
+        let mut hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?;
         drop(guard);
         let (received, is_received) = watch::channel(false);
         let is_deferred = Arc::new(AtomicBool::new(false));
@@ -69,6 +69,15 @@ impl Drop for Deferral<'_> {
     fn drop(&mut self) {
         self.0.is_deferred.store(false, Ordering::SeqCst);
     }
+}
+
+/// Returns whether this process has inherited an ignored SIGHUP. Without `/proc`, assumes so unless stderr is a
+/// terminal.
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let bit = 1 << (SignalKind::hangup().as_raw_value() - 1);
+    mask.map_or_else(|| !std::io::stderr().is_terminal(), |mask| mask & bit != 0)
 }
 
 async fn wait_for(signal: Option<&mut Signal>) {

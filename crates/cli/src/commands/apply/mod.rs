@@ -135,7 +135,13 @@ impl Apply<'_> {
         if changed && self.args.dry_run {
             return Ok(());
         }
-        let health = check::Health::read(self.api)?;
+        let mut health = check::Health::read(self.api)?;
+        // The hints must suit the next run, which reads the servers anew.
+        if let Some(local) = self.session.local.as_ref().filter(|_| changed && !health.is_ok())
+            && self.read_cluster_again(&local.seed().address).is_ok()
+        {
+            health = check::Health::read(self.api)?;
+        }
         let settings = &health.name_servers(self.settings);
         if !matches!(output.format, Format::Json | Format::Jsonl) {
             let verdict = match no_plan_reason.filter(|_| !changed) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Ack, PlanState};
 use slotkeeper_core::wire::{ApprovalRequest, PlanRequest, PlanResponse, PlanView};
-use slotkeeper_render::screen::Screen;
+use slotkeeper_render::screen::{Screen, plan_title};
 
 use super::Apply;
 use crate::api::PLANNING;
@@ -15,6 +15,7 @@ use crate::error::{CliError, Exit};
 use crate::shared::hints;
 use crate::shared::prompt::confirm;
 use crate::shared::proposal::review_url;
+use crate::shared::session::is_open;
 use crate::term::output::{Format, WIDTH, escape, wrap};
 
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,12 +29,15 @@ impl Apply<'_> {
         if let Some(local) = self.session.local.as_ref().filter(|_| !args.dry_run) {
             local.start_executor();
         }
+        let open = api.call(api.cluster.plans())?.into_iter().find(|plan| is_open(plan.state) && !request.repair);
+        let open = open.map(|plan| api.call(api.cluster.plan(&plan.id).show())).transpose()?;
+        let review = |plan| self.review(plan, open.as_ref());
         // Ask before anything is stored, unless the console must show the plan.
         let mut confirmed = None;
         if args.dry_run || !settings.yes && args.console.is_none() {
             let response = self.propose(request, true)?;
             match response.document {
-                Some(plan) => confirmed = Some(self.review(plan)?),
+                Some(plan) => confirmed = Some(review(plan)?),
                 None if args.dry_run => return Ok(Some(response.no_plan_reason.unwrap_or_default())),
                 // The request can still change weights or zones.
                 None => {}
@@ -53,9 +57,9 @@ impl Apply<'_> {
             }
             Some(_) => {
                 settings.output.note("The cluster has changed, and so has the plan.\n");
-                plan = self.review(plan)?;
+                plan = review(plan)?;
             }
-            None => plan = self.review(plan)?,
+            None => plan = review(plan)?,
         }
         if self.session.local.is_some() {
             self.approve(&handle, &plan)?;
@@ -71,15 +75,28 @@ impl Apply<'_> {
         self.execute(&handle).map(|()| None)
     }
 
-    /// Sends the request, and prints the notes that have not been printed yet.
+    /// Sends the request, and prints its notes.
     fn propose(&self, request: &PlanRequest, dry_run: bool) -> Result<PlanResponse, CliError> {
-        let response = self.api.call_while(PLANNING, self.api.cluster.propose(request, dry_run))?;
+        let response = self.api.call_while(PLANNING, self.api.cluster.propose(request, dry_run));
+        let response = response.map_err(|error| match error {
+            CliError::Exit(Exit::NotFound, message) if self.session.local.is_some() => {
+                let hint = "a dead node without slots is no member; `plan create --repair` makes the servers forget it";
+                CliError::Exit(Exit::NotFound, format!("{message}\n  {hint}"))
+            }
+            error => error,
+        })?;
         let mut notes = response.notes.clone();
         if self.args.file.is_some() && !response.unlisted.is_empty() {
             let mut names: Vec<String> = response.unlisted.iter().take(NAMES_MAX).map(ToString::to_string).collect();
             names.extend((response.unlisted.len() > NAMES_MAX).then(|| "and more".to_owned()));
             notes.push(format!("the file does not list {}; only --prune drains such nodes", names.join(", ")));
         }
+        self.print_notes(notes)?;
+        Ok(response)
+    }
+
+    /// Prints the notes that have not been printed yet.
+    fn print_notes(&self, mut notes: Vec<String>) -> Result<(), CliError> {
         let output = self.settings.output;
         let printed = &mut self.outcome.borrow_mut().notes;
         notes.retain(|note| !printed.contains(note));
@@ -92,12 +109,16 @@ impl Apply<'_> {
             }
             printed.push(note);
         }
-        Ok(response)
+        Ok(())
     }
 
-    /// Shows the plan and asks for confirmation, unless this is a dry run.
-    fn review(&self, plan: PlanView) -> Result<PlanView, CliError> {
+    /// Shows the plan and asks for confirmation, unless this is a dry run. The plan supersedes `open`.
+    fn review(&self, plan: PlanView, open: Option<&PlanView>) -> Result<PlanView, CliError> {
         let Self { args, settings, .. } = *self;
+        if let Some(open) = open.filter(|open| !is_same_proposal(open, &plan)) {
+            let (id, title) = (&open.id, plan_title(open));
+            self.print_notes(vec![format!("this plan replaces the open plan {id} and includes its changes: {title}")])?;
+        }
         self.outcome.borrow_mut().plan = Some(plan.clone());
         self.show(&plan)?;
         if plan.has_failures() {

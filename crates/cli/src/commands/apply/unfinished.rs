@@ -1,7 +1,7 @@
 //! Deals with the rollout that an earlier run has left, before anything new is planned.
 
 use slotkeeper_client::{PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, Address, DriftKind, PlanId, RolloutState};
+use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeState, PlanId, RolloutState};
 use slotkeeper_core::wire::{DriftItem, NodeView, RolloutView, SteerRequest};
 
 use super::Apply;
@@ -59,15 +59,23 @@ impl Apply<'_> {
             settings.output.note(&format!("The cluster has changed since: {change}."));
             settings.output.note("A new plan replaces the rest of this rollout.");
             let rollout = self.carry_out(Decision::Abort, &handle)?;
-            if rollout.state != RolloutState::Aborted || !rollout.data_loss.is_empty() {
+            if rollout.state != RolloutState::Aborted {
                 return self.require_success(&rollout);
+            }
+            if !rollout.data_loss.is_empty() {
+                let message =
+                    "the rollout may have lost keys, as reported above\n  run the same command to plan the rest";
+                return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
             }
         } else {
             self.require_success(&self.carry_out(decision, &handle)?)?;
         }
-        // The rollout may have removed the seed.
-        let seed = &local.seed().address;
-        let nodes = api.call(api.cluster.nodes())?;
+        self.read_cluster_again(&local.seed().address)
+    }
+
+    /// Replaces a local controller's topology with that of the servers, after a rollout that may have removed `seed`.
+    pub(super) fn read_cluster_again(&self, seed: &Address) -> Result<(), CliError> {
+        let nodes = self.api.call(self.api.cluster.nodes())?;
         let is_member = |node: &NodeView| node.address() == *seed;
         let primary = self.primaries()?.into_iter().next().filter(|_| !nodes.iter().any(is_member));
         self.session.import(primary.as_ref().unwrap_or(seed))
@@ -98,11 +106,19 @@ impl Apply<'_> {
         Ok(rollout)
     }
 
-    /// Returns the changes to the slots that the rollout has not made. It could not pass its final check with them.
+    /// Returns what keeps the rollout from finishing: changes to the slots that it has not made, and with `--lost`, the
+    /// dead nodes that it still counts on.
     fn find_other_changes(&self) -> Result<Vec<DriftItem>, CliError> {
-        use DriftKind::{ForeignClaim, OpenSlot, TwoOwners, Uncovered};
+        use DriftKind::{ForeignClaim, OpenSlot, TwoOwners, Uncovered, Unreachable};
         let mut drift = self.api.call_while("checking the nodes", self.api.cluster.drift())?.drift;
-        drift.retain(|item| matches!(item.kind, ForeignClaim | OpenSlot | TwoOwners | Uncovered));
+        let nodes = self.api.call(self.api.cluster.nodes())?;
+        let is_known_lost = |item: &DriftItem| {
+            nodes.iter().any(|node| item.node.as_ref() == Some(&node.id) && node.state == NodeState::Lost)
+        };
+        drift.retain(|item| match item.kind {
+            Unreachable => self.args.lost && !is_known_lost(item),
+            kind => matches!(kind, ForeignClaim | OpenSlot | TwoOwners | Uncovered),
+        });
         Ok(drift)
     }
 

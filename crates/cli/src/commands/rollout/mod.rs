@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
 use slotkeeper_core::domain::CauseCode;
 use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
+use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
@@ -348,7 +349,8 @@ pub fn line(rollout: &RolloutView) -> String {
     let state = rollout.state.as_str().replace('_', " ");
     let mut text = format!("{state}, {done}/{total} {unit}");
     if rollout.ended_at.is_none() {
-        let _ = write!(text, ", {in_flight} in flight");
+        let step = rollout.actions.iter().filter(|_| in_flight == 0).find_map(describe_step);
+        let _ = write!(text, ", {}", step.unwrap_or_else(|| format!("{in_flight} in flight")));
     }
     if progress.keys_moved > 0 {
         let is_moving = matches!(rollout.state, RolloutState::Running | RolloutState::Paused | RolloutState::Blocked);
@@ -384,6 +386,18 @@ pub fn line(rollout: &RolloutView) -> String {
         let _ = write!(text, ": {detail}");
     }
     text
+}
+
+/// Says what an action in flight does to a node, because the slot counts stand still meanwhile.
+fn describe_step(action: &RolloutAction) -> Option<String> {
+    match (&action.action.kind, action.state) {
+        (ActionKindView::Join { node, .. }, ActionStatus::Begun) => Some(format!("joining {node}")),
+        (ActionKindView::Join { node, .. }, ActionStatus::Reverting)
+        | (ActionKindView::Remove { node }, ActionStatus::Begun) => Some(format!("removing {node}")),
+        (ActionKindView::Promote { to, .. }, ActionStatus::Begun) => Some(format!("promoting {to}")),
+        (ActionKindView::SetReplicaOf { node, .. }, ActionStatus::Begun) => Some(format!("synchronizing {node}")),
+        _ => None,
+    }
 }
 
 /// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching.

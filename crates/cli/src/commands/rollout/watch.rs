@@ -114,7 +114,7 @@ impl<'a> View<'a> {
         let output = settings.output;
         let on_terminal = output.is_human_readable() && !output.quiet && std::io::stderr().is_terminal();
         let bar = on_terminal.then(|| {
-            let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix}\n{msg}");
+            let style = ProgressStyle::with_template("[{bar:30}] {pos}/{len} {prefix}\n{msg}");
             let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr());
             if let Ok(style) = style {
                 bar.set_style(style.progress_chars("=> "));
@@ -156,7 +156,7 @@ impl<'a> View<'a> {
             bar.set_prefix(unit);
             bar.set_length(total.into());
             bar.set_position(done.into());
-            bar.set_message(message(&timed));
+            bar.set_message(self.settings.describe(&message(&timed)));
         }
         if self.last.as_ref().is_some_and(|last| displays_same(last, rollout)) {
             return Ok(());

@@ -266,7 +266,10 @@ pub(crate) async fn set_replica_of(
                     shard.id,
                     started.elapsed().as_secs()
                 ));
-                hints::report_wait(job, started, || reason.clone());
+                // A sync is no fault, so it gets no hint.
+                if started.elapsed() >= hints::REPORT_AFTER {
+                    job.progress.set_waiting(job.action.id, Some(reason.clone()));
+                }
                 reason
             }
             Ok(SyncState::Waiting(reason)) | Err(NodeError::Transient(reason)) => {
@@ -351,6 +354,7 @@ async fn advance_replication(
         return Ok(match state {
             Replication { link_up: true, .. } => SyncState::InSync,
             Replication { in_progress: true, .. } => SyncState::Syncing,
+            _ if awaits_snapshot(pool, job, &primary.node, node).await => SyncState::Syncing,
             _ => SyncState::Waiting(format!("the replication link to {} is down", primary.node).into()),
         });
     }
@@ -373,6 +377,16 @@ async fn advance_replication(
     job.lease.held().await;
     conn.call(&replicate).await?;
     Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
+}
+
+/// Returns whether `primary` has accepted a replica with the port of `replica`, and is about to make its snapshot. By
+/// default, a primary waits 5 s for more replicas, and the replica meanwhile reports only that its link is down.
+async fn awaits_snapshot(pool: &ConnectionPool, job: &Job, primary: &Node, replica: &Node) -> bool {
+    let Ok(conn) = pool.shared(&job.cluster, primary).await else { return false };
+    let info = conn.call(&command(&["INFO", "replication"])).await.ok();
+    info.as_ref()
+        .and_then(text)
+        .is_some_and(|info| info.contains(&format!(",port={},state=wait_bgsave,", replica.port)))
 }
 
 /// Prepares a primary without slots to become a replica. Fails if it holds keys. Clears any `MIGRATING` or `IMPORTING`

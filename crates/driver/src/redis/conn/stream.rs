@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::error::ErrorReply;
-use super::tls::config;
+use super::tls::{config, explain};
 use crate::redis::config::Tls;
 
 /// The timeout for detecting whether a server uses TLS.
@@ -96,7 +96,7 @@ impl Stream {
         let Some(tls) = tls else { return Ok(Self { transport: Transport::Plain(tcp), budget }) };
         let name = ServerName::try_from(name.to_owned()).map_err(|error| format!("TLS: {name:?}: {error}"))?;
         let config = config(tls).map_err(|error| format!("TLS: {error}"))?;
-        let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
+        let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(explain);
         let transport = Transport::Tls(Box::new(connected.map_err(|error| format!("TLS: {error}"))?));
         Ok(Self { transport, budget })
     }
@@ -140,7 +140,7 @@ impl AsyncRead for Stream {
         let before = buf.filled().len();
         ready!(match &mut self.transport {
             Transport::Plain(tcp) => Pin::new(tcp).poll_read(cx, buf),
-            Transport::Tls(tls) => Pin::new(tls).poll_read(cx, buf),
+            Transport::Tls(tls) => Pin::new(tls).poll_read(cx, buf).map_err(explain),
         })?;
         Poll::Ready(self.budget.consume(&buf.filled()[before..]))
     }

@@ -1,5 +1,6 @@
 //! Builds the TLS configuration of a connection.
 
+use std::io;
 use std::sync::Arc;
 
 use rustls_platform_verifier::BuilderVerifierExt as _;
@@ -9,7 +10,9 @@ use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signa
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::{
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 
 use crate::redis::config::{Tls, Trust};
 
@@ -41,7 +44,35 @@ pub(super) fn config(tls: &Tls) -> Result<ClientConfig, String> {
     let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>();
     let chain = chain.map_err(|error| format!("tls.cert: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|error| format!("tls.key: {error}"))?;
-    builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {error}"))
+    builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {}", describe(&error)))
+}
+
+/// Replaces the message of a TLS error with that of [`describe`]. Returns any other error unchanged.
+pub(super) fn explain(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(cause) => io::Error::new(error.kind(), describe(cause)),
+        None => error,
+    }
+}
+
+/// Describes a TLS error, with the remedy if the cause is known.
+fn describe(error: &Error) -> String {
+    use Error::{AlertReceived, InvalidCertificate};
+    match error {
+        InvalidCertificate(CertificateError::UnknownIssuer) => {
+            "the server's certificate has an unknown issuer: set tls.ca".to_owned()
+        }
+        // rustls has no variant for this error of its certificate parser.
+        InvalidCertificate(CertificateError::Other(cause)) if cause.to_string() == "UnsupportedCertVersion" => {
+            "X.509 version 1 certificates are not supported: issue the certificate again with an extension, such as \
+             subjectAltName"
+                .to_owned()
+        }
+        AlertReceived(AlertDescription::CertificateRequired) => {
+            "the server requires a client certificate: set tls.cert and tls.key".to_owned()
+        }
+        error => error.to_string(),
+    }
 }
 
 fn parse_roots(pem: &[u8]) -> Result<RootCertStore, String> {

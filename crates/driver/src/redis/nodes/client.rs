@@ -22,6 +22,8 @@ use crate::redis::conn::reply::{bytes, command, field, list, text};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for a node to finish its cluster bus handshakes with new peers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an empty server may take to end an earlier snapshot or rewrite, and then ours.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client for the server at one address.
@@ -111,6 +113,39 @@ impl<'a> NodeClient<'a> {
                 "{reason}; run CONFIG SET min-replicas-to-write 0 on that node until it has replicas"
             ))),
             result => result.map(drop),
+        }
+    }
+
+    /// Replaces the RDB file and the AOF of a server that was just reset.
+    ///
+    /// `CLUSTER RESET` empties only the memory of a replica, and an emptied primary becomes a replica by default. After
+    /// a restart, Redis would bring the keys in the files back, and Valkey may fail to load its AOF.
+    pub async fn rewrite_data_files(&self, guard: &LeaseGuard) -> Result<(), NodesError> {
+        let deadline = Instant::now() + REWRITE_TIMEOUT;
+        let info = self.wait_until_saved(deadline).await?;
+        self.execute(guard, &["SAVE"], "before-save").await?;
+        if field(&info, "aof_enabled") == Some("0") {
+            return Ok(());
+        }
+        self.execute(guard, &["BGREWRITEAOF"], "before-save").await?;
+        match field(&self.wait_until_saved(deadline).await?, "aof_last_bgrewrite_status") {
+            Some("ok") => Ok(()),
+            _ => Err(NodesError::Refused(format!("{} failed to rewrite its AOF", self.address))),
+        }
+    }
+
+    /// Returns `INFO persistence` once the server is writing neither a snapshot nor a new AOF.
+    async fn wait_until_saved(&self, deadline: Instant) -> Result<String, NodesError> {
+        const BUSY_FIELDS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
+        loop {
+            let info = self.info_reply(self.pipeline(vec![command(&["INFO", "persistence"])]).await?.remove(0))?;
+            if BUSY_FIELDS.iter().all(|name| field(&info, name) == Some("0")) {
+                return Ok(info);
+            }
+            if Instant::now() >= deadline {
+                return Err(NodesError::Unavailable(format!("{} is still writing its data files", self.address)));
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 

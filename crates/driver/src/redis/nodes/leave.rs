@@ -42,6 +42,11 @@ async fn forget(
             survey = servers.survey_cluster(topology, Depth::Views).await;
             check(topology, &survey, id)?;
             warnings.push(format!("{address} was not reset: {error}"));
+        } else if let Err(error) = servers.client(&address).rewrite_data_files(guard).await {
+            warnings.push(format!(
+                "{address} was reset, but its data files may still hold keys ({error}); start it with an empty \
+                 directory if you use it again"
+            ));
         }
     } else {
         let reason = match &survey.nodes[id].report {

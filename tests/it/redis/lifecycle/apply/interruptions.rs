@@ -137,3 +137,29 @@ fn outage_blocks_the_rollout_until_the_next_run() {
     assert_eq!(user.layout(3), [(4096, 0); 4]);
     user.assert_intact();
 }
+
+#[test]
+fn lost_target_ends_the_rollout_that_waits_for_it() {
+    let mut user = User::with_cluster(3, 0, &Options { node_timeout_ms: 2000, ..options(Flavor::Redis7) });
+    let (_, run) = start_slow_add(&mut user);
+    // The output is a file, as with `apply > log` in an SSH session.
+    run.signal("HUP");
+    run.finish(130);
+    assert_eq!(user.cluster.open_slots(), Vec::<String>::new());
+    user.cluster.wait_for_agreement();
+    user.kill_and_wait_for_failure(3);
+
+    let drain = format!("apply --seed {} --lost --drain {} --yes --ack data-loss", user.address(0), user.address(3));
+    assert_contains(&user.run(&drain, 0), "A new plan replaces the rest of this rollout");
+    assert_eq!(user.layout(0), [(5461, 0), (5461, 0), (5462, 0)]);
+}
+
+#[test]
+fn nohup_keeps_the_rollout_running() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let add = format!("apply --seed {} --add {} --yes --slots-per-second 1000", user.address(0), user.add_server());
+    let run = user.spawn(&mut user.command_of("nohup", &format!("{BINARY} {add}")));
+    wait_for_slots(&user, 3, 100);
+    run.signal("HUP");
+    run.finish(0);
+}

@@ -64,6 +64,13 @@ impl User {
         self.address(index)
     }
 
+    /// Kills a server, and waits until the servers before it have marked it as failed.
+    fn kill_and_wait_for_failure(&mut self, index: usize) {
+        self.cluster.servers[index].kill_9();
+        let has_marked = |other| self.cluster.view(other).iter().any(|line| line.flags.contains(&"fail".to_owned()));
+        until("the others mark it as failed", || (0..index).all(has_marked).then_some(()));
+    }
+
     fn client(&self) -> Client {
         let owners = self.cluster.primaries().into_iter().filter(|(_, line)| !line.slots.is_empty());
         let seeds = owners.map(|(index, _)| self.cluster.servers[index].address());
@@ -264,8 +271,25 @@ async fn one_command_each_changes_a_cluster_with_a_password_and_tls(flavor: Flav
     assert_contains(&user.spawn(user.command(&check).env_remove("REDISCLI_AUTH")).finish(4), "set REDISCLI_AUTH");
     user.spawn(user.command(&check).env("REDISCLI_AUTH", "wrong").args(["-a", PASSWORD])).finish(0);
     assert_contains(&user.spawn(&mut user.command_of(BINARY, &check)).finish(6), "requires TLS: pass --tls");
-    user.spawn(&mut user.command_of(BINARY, &format!("{check} --tls"))).finish(6);
+    assert_contains(&user.spawn(&mut user.command_of(BINARY, &format!("{check} --tls"))).finish(6), "pass --cacert");
     user.spawn(&mut user.command_of(BINARY, &format!("{check} --tls --insecure"))).finish(0);
     user.run(&format!("{check} --sni elsewhere"), 6);
 }
 test_on!(one_command_each_changes_a_cluster_with_a_password_and_tls: redis7, redis8, valkey);
+
+async fn removed_server_keeps_no_keys_on_disk(flavor: Flavor) {
+    for durable in [true, false] {
+        let mut user = User::with_cluster(4, 0, &Options { durable, ..options(flavor) });
+        let apply = format!("apply --seed {} --yes", user.address(0));
+        let replica = user.add_server();
+        user.run(&format!("{apply} --add {replica},replica-of={}", user.address(1)), 0);
+        user.run(&format!("{apply} --drain {} {replica}", user.address(3)), 0);
+        for server in &mut user.cluster.servers[3..] {
+            server.kill_9();
+            server.restart();
+            assert_removed(server);
+        }
+        user.assert_intact();
+    }
+}
+test_on!(removed_server_keeps_no_keys_on_disk: redis7, redis8, valkey);

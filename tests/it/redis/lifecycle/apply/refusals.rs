@@ -29,11 +29,7 @@ fn dry_run_check_and_missing_confirmation_change_nothing() {
 fn lost_keys_need_their_acknowledgement_by_name() {
     let mut user = User::with_cluster(3, 0, &Options { node_timeout_ms: 2000, ..options(Flavor::Redis7) });
     let drain = format!("apply --seed {} --drain {} --yes", user.address(0), user.address(2));
-    user.cluster.servers[2].kill_9();
-    until("the others mark it as failed", || {
-        let is_marked = |index| user.cluster.view(index).iter().any(|line| line.flags.contains(&"fail".to_owned()));
-        (is_marked(0) && is_marked(1)).then_some(())
-    });
+    user.kill_and_wait_for_failure(2);
     assert_contains(&user.run(&drain, 3), "--lost");
     assert_contains(&user.run(&format!("{drain} --lost"), 8), "--ack data-loss");
     assert_eq!(user.layout(0).len(), 3);

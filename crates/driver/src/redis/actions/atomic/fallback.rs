@@ -35,8 +35,10 @@ impl AtomicMigration<'_> {
         }
         if locked(&self.failed_routes).insert(self.route()) {
             let Observation { source, target, .. } = observed;
+            let is_denied = ["NOAUTH", "WRONGPASS"].iter().any(|code| reason.contains(code));
+            let cause = if is_denied { "; the servers log in to each other with primaryauth (masterauth)" } else { "" };
             self.job.warn(&format!(
-                "slots now move from {} to {} by classic migration, because {reason}",
+                "slots now move from {} to {} by classic migration, because {reason}{cause}",
                 source.node, target.node
             ));
         }
