@@ -75,7 +75,7 @@ start_server() { # PORT [OPTION...]
   mkdir "$1"
   redis-server --port "$1" --bind 127.0.0.1 --dir "$1" --cluster-enabled yes --requirepass "$REDISCLI_AUTH" \
     --masterauth "$REDISCLI_AUTH" --save '' "${@:2}" >"$1.log" 2>&1 &
-  # A reply on the port could come from somebody else's server.
+  # A reply on the port could come from an unrelated server.
   await "the server on port $1" grep -q 'Ready to accept connections' "$1.log"
 }
 

@@ -122,8 +122,8 @@ impl Session {
         command(self).map_err(|error| hints::adapt_error(error, &self.settings))
     }
 
-    /// Makes a local controller's topology that of the servers, whoever has changed them. Keeps weights and zones. Does
-    /// nothing for a controller group, or while a rollout is unfinished.
+    /// Reads a local controller's topology from the servers again, and keeps its weights and zones. Does nothing
+    /// for a controller group, or while a rollout is unfinished.
     pub fn read_cluster(&self) -> Result<(), CliError> {
         let Some(local) = &self.local else { return Ok(()) };
         if self.api.call(self.api.cluster.show())?.active_plan.is_some() {

@@ -24,7 +24,7 @@ impl Apply<'_> {
         let rollout = self.follow(handle, || {
             let request = ReasonRequest { reason: args.reason.text()? };
             match api.call_while("checking the nodes again", handle.start(&request)) {
-                // Somebody else may have started the plan.
+                // Another user may have started the plan.
                 Err(error) if !has_started(api.call(handle.show())?.state) => Err(error),
                 _ => Ok(()),
             }

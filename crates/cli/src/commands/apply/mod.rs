@@ -136,7 +136,7 @@ impl Apply<'_> {
             return Ok(());
         }
         let mut health = check::Health::read(self.api)?;
-        // The hints must suit the next run, which reads the servers anew.
+        // The hints must suit the next run, which reads the servers again.
         if let Some(local) = self.session.local.as_ref().filter(|_| changed && !health.is_ok())
             && self.read_cluster_again(&local.seed().address).is_ok()
         {

@@ -46,7 +46,7 @@ impl Apply<'_> {
             return Err(CliError::conflict("no plan can be shown until this rollout has ended"));
         }
         let Some(local) = &self.session.local else {
-            // The rollout may be somebody else's, so it is neither resumed nor ended.
+            // The rollout may belong to another user, so it is neither resumed nor ended.
             return self.require_success(&self.follow(&handle, || Ok(()))?);
         };
         let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];

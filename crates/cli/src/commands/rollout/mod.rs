@@ -388,7 +388,7 @@ pub fn line(rollout: &RolloutView) -> String {
     text
 }
 
-/// Says what an action in flight does to a node, because the slot counts stand still meanwhile.
+/// Says what an action in flight does to a node, because the slot counts do not change meanwhile.
 fn describe_step(action: &RolloutAction) -> Option<String> {
     match (&action.action.kind, action.state) {
         (ActionKindView::Join { node, .. }, ActionStatus::Begun) => Some(format!("joining {node}")),

@@ -1,6 +1,6 @@
 //! Detects slot migrations that another tool or controller has in progress.
 //!
-//! An open slot does not show whether somebody still works on it, and none is open between two moves. The evidence is
+//! An open slot does not show whether a tool is still moving it, and none is open between two moves. The evidence is
 //! therefore a client that keeps sending migration commands, or an atomic migration task that has not ended.
 
 use std::time::Duration;

@@ -53,7 +53,7 @@ fn exported_file_describes_the_cluster_whatever_its_roles() {
 }
 
 #[test]
-fn interrupted_creation_continues_and_reset_servers_start_anew() {
+fn interrupted_creation_continues_and_reset_servers_form_a_new_cluster() {
     let user = User::with_empty_servers(3, &options(Flavor::Redis7));
     let nodes: Vec<String> = (0..3).map(|index| user.address(index)).collect();
     user.write_file(&format!("nodes = {nodes:?}\nreplicas = 0\n"));
