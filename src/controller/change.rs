@@ -79,7 +79,7 @@ impl PreparedChange {
 }
 
 /// Returns whether a plan was rejected because another request changed the cluster or its open plan first.
-fn is_concurrent_change(error: &ControlError) -> bool {
+pub(super) fn is_concurrent_change(error: &ControlError) -> bool {
     match error {
         ControlError::Rejected(Rejection::PlanStale { .. } | Rejection::PlanState { .. }) => true,
         ControlError::Rejected(Rejection::Exists { what, .. }) => what == "plan",
@@ -95,6 +95,7 @@ fn is_exact(propose: &Propose) -> bool {
         && propose.reverts.is_none()
         && !propose.repair
         && propose.remove.is_empty()
+        && propose.switchover.is_none()
 }
 
 /// Returns whether the old plan was created under a stricter approval policy.

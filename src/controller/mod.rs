@@ -9,6 +9,7 @@ mod error;
 mod events;
 mod health;
 mod ids;
+mod maintenance;
 mod members;
 mod nodes;
 mod planning;
@@ -21,8 +22,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use slotkeeper_core::domain::{
-    ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId, Principal,
-    Rejection, ShardId, Slot, Statistics, TokenId, Version,
+    ActionKind, ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId,
+    Principal, Rejection, ShardId, Slot, Statistics, TokenId, Tolerance, Version,
 };
 use slotkeeper_driver::Lease;
 use tokio::sync::watch;
@@ -32,6 +33,7 @@ pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{Event, EventKind};
 pub use self::health::HealthChecker;
+pub use self::maintenance::{EndOptions, Grant};
 pub use self::members::{Invitation, Joined, Member, MemberAdmin, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::monitor::Observed;
@@ -110,6 +112,47 @@ pub struct Propose {
     pub remove: Vec<NodeId>,
     /// What the plan does besides reaching its goal. It is set for a request that states a desired state.
     pub node_actions: Option<NodeActions>,
+    /// The primaries to change. If set, the plan does nothing else, and the goal is ignored.
+    pub switchover: Option<Switchover>,
+}
+
+/// The default is an exact rebalance.
+impl Default for Propose {
+    fn default() -> Self {
+        Self {
+            goal: Goal::Balance { tolerance: Tolerance(0) },
+            reason: String::new(),
+            limits: None,
+            choice: Choice::default(),
+            supersedes: None,
+            reverts: None,
+            placement: None,
+            repair: false,
+            remove: Vec::new(),
+            node_actions: None,
+            switchover: None,
+        }
+    }
+}
+
+/// The primaries that a plan changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Switchover {
+    /// Those of these shards, each with its new primary if the request names one.
+    Shards(Vec<(ShardId, Option<NodeId>)>),
+    /// The fewest that spread the primaries evenly over zones and hosts.
+    Balance,
+}
+
+impl Switchover {
+    /// Returns the request that repeats the promotions among `actions`.
+    pub fn of<'a>(actions: impl IntoIterator<Item = &'a ActionKind>) -> Self {
+        let promotions = actions.into_iter().filter_map(|action| match action {
+            ActionKind::Promote { shard, to, .. } => Some((shard.clone(), Some(to.clone()))),
+            _ => None,
+        });
+        Self::Shards(promotions.collect())
+    }
 }
 
 /// The actions on nodes that follow from a desired state, but not from the cluster's pending changes.

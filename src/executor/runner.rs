@@ -411,6 +411,9 @@ impl RolloutRunner {
                 planned: Arc::clone(&planned),
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
                 failed_over: cluster.failovers_during(record, *id),
+                primary_replaced_ago: cluster
+                    .find_last_replacement(record, *id)
+                    .map(|at| Duration::from_millis(self.controller.now().since_ms(at))),
                 resumed: !local.undispatched.contains(id),
                 checkpoint: checkpoint_at_start(record, *id),
                 limits: record.plan.limits.clone(),

@@ -67,7 +67,7 @@ const fn open(path: &'static str) -> Route {
     Route { method: "GET", path, access: Access::Open, body_max_bytes: 0 }
 }
 
-use Permission::{Administer, Join, Move, Operate, Read, ReadTopology, Review};
+use Permission::{Administer, Join, Maintain, Move, Operate, Read, ReadTopology, Review};
 
 /// Every route.
 pub const ROUTES: &[Route] = &[
@@ -119,6 +119,8 @@ pub const ROUTES: &[Route] = &[
     route("PATCH", "/v1/clusters/{cluster}/shards/{shard}", Operate),
     route("POST", "/v1/clusters/{cluster}/shards/{shard}/drain", Operate),
     route("DELETE", "/v1/clusters/{cluster}/shards/{shard}/drain", Operate),
+    route("POST", "/v1/clusters/{cluster}/maintenance/begin", Maintain),
+    route("POST", "/v1/clusters/{cluster}/maintenance/end", Maintain),
     route("GET", "/v1/clusters/{cluster}/plans", Read),
     large("POST", "/v1/clusters/{cluster}/plans", Operate),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}", Read),

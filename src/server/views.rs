@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Condition, DriftKind, Exposure, HealthStatus, Instant, Moving, Node, NodeId, NodeState, NodeStatus, Rollout,
-    RolloutState, Shard, ShardId, Slot, SlotRange, Version, opens_at,
+    Address, Condition, DriftKind, Exposure, HealthStatus, Instant, Maintenance, MaintenanceKey, MaintenanceState,
+    Moving, Node, NodeId, NodeState, NodeStatus, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange, Version,
+    opens_at,
 };
 use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
-    AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MemberRole, MemberView,
-    MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView, ProgressBody,
-    Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, SlotView, TokenView, UnhealthyNode,
+    AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MaintenanceView, MemberRole,
+    MemberView, MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView,
+    ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, SlotView, TokenView,
+    UnhealthyNode,
 };
 use slotkeeper_render::html::plan_title;
 use slotkeeper_render::short_ids::ShortIds;
@@ -41,7 +43,19 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
             cause: CauseView::of_rollout(rollout),
             reason: rollout.reason.clone(),
         }),
+        maintenance: cluster.maintenance.iter().map(|record| maintenance(cluster, record)).collect(),
     }
+}
+
+pub fn maintenance(cluster: &Cluster, maintenance: &Maintenance) -> MaintenanceView {
+    let Maintenance { key: MaintenanceKey { target, by }, nodes, state, plan, reason, began_at, due_at, .. } =
+        maintenance.clone();
+    // If the servers have elected one of the nodes since the grant, it must not be stopped.
+    let is_void = state == MaintenanceState::Granted && nodes.iter().any(|node| cluster.serves_slots(node));
+    let mut addresses: Vec<Address> = nodes.iter().map(|node| (&cluster.nodes[node].value).into()).collect();
+    addresses.sort();
+    let state = if is_void { MaintenanceState::Requested } else { state };
+    MaintenanceView { target, addresses, state, plan, by, reason, began_at: began_at.into(), due_at: due_at.into() }
 }
 
 fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
@@ -98,6 +112,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     });
     Some(NodeView {
         unjoined: !cluster.has_joined(&id),
+        maintenance: cluster.is_reserved(&id),
         id,
         host,
         port,
@@ -133,9 +148,9 @@ pub fn shard_with_status(cluster: &Cluster, id: &ShardId, status: Option<&Cluste
     Some(ShardView { exposure, status, ..view })
 }
 
-/// Lists the nodes that are neither healthy nor marked as lost, most urgent first.
+/// Lists the nodes that are not healthy, marked as lost or in maintenance, most urgent first.
 pub fn unhealthy_nodes(cluster: &Cluster, status: &ClusterStatus) -> Vec<UnhealthyNode> {
-    let unhealthy = status.nodes.iter().filter(|(_, status)| status.diagnosis.is_some());
+    let unhealthy = status.nodes.iter().filter(|(id, status)| status.diagnosis.is_some() && !cluster.may_be_down(id));
     let nodes = unhealthy.filter_map(|(id, status)| {
         let node = Some(&cluster.nodes.get(id)?.value).filter(|node| node.state != NodeState::Lost)?;
         Some(UnhealthyNode { address: node.into(), status: status.clone().into() })

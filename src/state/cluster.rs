@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, HealthStatus, Instant,
-    Moving, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout,
-    Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
+    Ack, ActionId, ActionKind, ActionState, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch,
+    Generation, HealthStatus, Instant, Maintenance, Moving, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState,
+    Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
@@ -112,6 +112,9 @@ pub struct Cluster {
     /// The results of the health checks. Empty if the policy has no probe.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub health: SharedMap<NodeId, NodeHealth>,
+    /// Each maintenance that has not ended, oldest first. No two have the same key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maintenance: Vec<Maintenance>,
 }
 
 /// The replicated health of one node.
@@ -141,8 +144,8 @@ pub struct PlanRecord {
     pub sequence: u64,
     /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
-    /// The node and shard changes that were waiting for a rollout when the plan was proposed. Empty for a repair or a
-    /// removal.
+    /// The node and shard changes that were waiting for a rollout when the plan was proposed. Empty for a repair, a
+    /// removal or a switchover.
     pub changes: Arc<Vec<PendingChange>>,
     /// The principals that proposed the plan or made one of its changes.
     pub authors: BTreeSet<PrincipalName>,
@@ -257,6 +260,26 @@ impl Cluster {
         };
         [action.kind.source(), action.kind.target()].into_iter().flatten().filter(failed_over).cloned().collect()
     }
+
+    /// If action `id` is a promotion, returns when a retained plan last replaced the shard's present primary.
+    #[must_use]
+    pub fn find_last_replacement(&self, record: &PlanRecord, id: ActionId) -> Option<Instant> {
+        let ActionKind::Promote { shard, .. } = &record.plan.body.action(id)?.kind else { return None };
+        let primary = &self.shards.get(shard)?.value.primary;
+        let actions = self.plans.values().flat_map(|record| {
+            record.plan.body.actions.iter().filter_map(|action| {
+                let ActionKind::Promote { from, to, .. } = &action.kind else { return None };
+                let progress = record.rollout.as_ref()?.actions.get(&action.id)?;
+                let was_replaced = match progress.state {
+                    ActionState::Done => from == primary,
+                    ActionState::Reverted => from == primary || to == primary,
+                    _ => false,
+                };
+                was_replaced.then_some(progress.since)
+            })
+        });
+        actions.max()
+    }
 }
 
 impl PlanRecord {
@@ -264,7 +287,7 @@ impl PlanRecord {
     #[must_use]
     pub fn new(cluster: &Cluster, plan: Arc<Plan>) -> Self {
         let pending = cluster.pending_changes();
-        let (changes, mut authors) = if plan.body.implements_desired_state() || removes_all(&plan.body, &pending) {
+        let (changes, mut authors) = if plan.implements_desired_state() || removes_all(&plan.body, &pending) {
             (pending, cluster.undo.authors.clone())
         } else {
             (Vec::new(), BTreeSet::new())
@@ -290,7 +313,7 @@ impl PlanRecord {
     /// Whether the cluster's pending changes end with this plan. Otherwise, they are left for the next plan.
     #[must_use]
     pub fn owns_pending_changes(&self) -> bool {
-        self.plan.body.implements_desired_state() || !self.changes.is_empty()
+        self.plan.implements_desired_state() || !self.changes.is_empty()
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest,
-    DriverKind, HealthStatus, Host, Instant, MemberId, Migrated, Node, NodeId, Permission, Plan, PlanId, Policy,
-    Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone,
-    double_option,
+    DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission, Plan,
+    PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight,
+    Zone, double_option,
 };
 
 use super::Precondition;
@@ -286,6 +286,15 @@ pub enum Op {
         /// The plan id.
         plan: PlanId,
     },
+    /// Advance the maintenance of some nodes.
+    Maintain {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The maintenance. That of another principal needs the permission to operate.
+        key: MaintenanceKey,
+        /// The step.
+        step: MaintenanceStep,
+    },
     /// Record failovers that the data nodes performed on their own.
     Observe {
         /// The cluster name.
@@ -387,6 +396,30 @@ pub enum Op {
         id: TokenId,
         /// Allows revoking the last admin token, which locks out all administrators.
         may_be_last: bool,
+    },
+}
+
+/// A step of a maintenance. A plan in a step only switches primaries over, and starts at once if it needs no review.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "step")]
+pub enum MaintenanceStep {
+    /// Reserve the nodes. Without a plan, also grant the maintenance.
+    Begin {
+        /// The topology version for which the controller has checked the nodes.
+        base: Version,
+        /// The time from now after which the maintenance is overdue. `None` keeps that time, or uses the default.
+        duration_ms: Option<u64>,
+        /// The plan that moves the primaries away.
+        plan: Option<Arc<Plan>>,
+    },
+    /// Start the approved plan of the maintenance.
+    Start,
+    /// Return the nodes to service. With a plan, the maintenance ends when that plan does.
+    End {
+        /// The plan that restores the former primaries.
+        plan: Option<Arc<Plan>>,
+        /// Whether the controller has skipped its check of the nodes.
+        forced: bool,
     },
 }
 
@@ -618,7 +651,7 @@ impl Op {
             Self::Approve { .. } => "plan.approve",
             Self::Reject { .. } => "plan.reject",
             Self::Withdraw { .. } => "plan.withdraw",
-            Self::Start { .. } => "rollout.start",
+            Self::Start { .. } | Self::Maintain { step: MaintenanceStep::Start, .. } => "rollout.start",
             Self::Steer { verb, .. } => match verb {
                 SteerVerb::Pause => "rollout.pause",
                 SteerVerb::Resume => "rollout.resume",
@@ -637,6 +670,8 @@ impl Op {
             Self::SetMigrated { .. } => "rollout.progress",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
+            Self::Maintain { step: MaintenanceStep::Begin { .. }, .. } => "maintenance.begin",
+            Self::Maintain { step: MaintenanceStep::End { .. }, .. } => "maintenance.end",
             Self::Observe { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
             Self::ReportHealth { .. } => "node.health",
@@ -693,6 +728,7 @@ impl Op {
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
             | Self::Complete { cluster, .. }
+            | Self::Maintain { cluster, .. }
             | Self::ObserveAddresses { cluster, .. }
             | Self::Observe { cluster, .. } => Some(cluster),
             Self::InTerm { what, .. } => what.cluster(),
@@ -730,6 +766,7 @@ impl Op {
             | Self::Start { .. }
             | Self::Steer { .. }
             | Self::Throttle { .. } => Some(Permission::Operate),
+            Self::Maintain { .. } => Some(Permission::Maintain),
             Self::Approve { .. } | Self::Reject { .. } => Some(Permission::Review),
             Self::Begin { .. } | Self::BeginMerged { .. } | Self::Finish { .. } | Self::Fail { .. } => {
                 Some(Permission::Move)

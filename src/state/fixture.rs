@@ -88,6 +88,7 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         nodes: cluster.plan_nodes(),
         reverts: None,
         intent: Intent {
+            switchover: false,
             goal,
             add: Vec::new(),
             drain: Vec::new(),

@@ -26,8 +26,8 @@ pub use cluster::{
     NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
-    AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MemberChange, ObservedAddress,
-    Op, Place, SteerVerb,
+    AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MaintenanceStep, MemberChange,
+    ObservedAddress, Op, Place, SteerVerb,
 };
 pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};

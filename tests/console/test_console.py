@@ -368,6 +368,41 @@ class OneMember(Case):
         self.assertEqual(browser.count("#slots tbody tr"), 20)
         self.assertEqual(browser.accessibility_findings(), [])
 
+    def test_maintenance_is_reviewed_granted_and_ended(self):
+        first, second = self.servers.redis_cluster("real")
+        replica, _ = self.servers.start_redis()
+        self.api("/clusters/real", {"policy": {"approvals": 0}}, "PATCH")
+        node = {"host": "127.0.0.1", "port": replica, "replica_of": f"127.0.0.1:{first}"}
+        rollout = f"/clusters/real/plans/{self.api('/clusters/real/nodes', node)['plan']['id']}/rollout"
+        self.api(rollout, {})
+        eventually(lambda: self.api(rollout)["state"] == "succeeded", "the replica")
+        self.api("/clusters/real", {"policy": {"approvals": 1, "author_may_approve": True}}, "PATCH")
+
+        def begin(port):
+            browser.sign_in(self.url(f"/clusters/real/nodes/127.0.0.1:{port}"), self.admin)
+            browser.submit("#maintenance")
+            browser.submit("#begin")
+
+        begin(second)
+        browser.expect("main", "it has no replica")
+        begin(first)
+        browser.expect("#pending", "awaits approval")
+        browser.expect(".maintenance", "Must keep running")
+        plan = f"/clusters/real/plans/{self.api('/clusters/real')['maintenance'][0]['plan']}"
+        self.api(f"{plan}/approvals", {"digest": self.api(plan)["digest"]})
+
+        def continue_until_granted():
+            browser.submit("#continue")
+            return "May be stopped" in browser.text(".maintenance")
+
+        eventually(continue_until_granted, "the grant")
+        self.assertEqual(redis_cli(first, "role").split()[0], "slave")
+        self.assertEqual(browser.accessibility_findings(), [])
+        browser.resize(360, 740)
+        self.assertEqual(browser.execute_script("return document.documentElement.scrollWidth"), 360)
+        browser.submit("#end")
+        browser.expect("#list", "No node is in maintenance")
+
     def test_failed_form_keeps_its_input(self):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
         for field, value in (

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use slotkeeper::controller::{
-    Bearer, BootstrapConfig, Caller, Change, Choice, Cluster, ControlError, Controller, Op, Place, PlanRecord, Propose,
+    Bearer, BootstrapConfig, Caller, Change, Cluster, ControlError, Controller, Op, Place, PlanRecord, Propose,
 };
 use slotkeeper::executor;
 use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
 use slotkeeper_core::domain::{
-    ActionState, ClusterName, DriverKind, Goal, Host, Limits, Node, NodeState, Policy, Principal, PrincipalName, Role,
-    RolloutState, Shard, SlotTable, Tolerance, Version, Weight,
+    ActionState, ClusterName, DriverKind, Host, Limits, Node, NodeState, Policy, Principal, PrincipalName, Role,
+    RolloutState, Shard, SlotTable, Version, Weight,
 };
 use slotkeeper_driver::{Cache, Driver};
 use slotkeeper_test_support::eventually_every;
@@ -173,19 +173,7 @@ async fn rollout_continues_after_the_leader_stops() {
     retry_until_leader(|| follower.change(&root, &name, vec![import_three_shards()], None, false)).await;
     let place = Place::NewShard { shard: id("d"), weight: Weight::ONE };
     let add = Change::AddNode { node: node("d", 7004), place };
-    let goal = Goal::Balance { tolerance: Tolerance(0) };
-    let propose = Propose {
-        goal,
-        reason: String::new(),
-        limits: None,
-        choice: Choice::default(),
-        supersedes: None,
-        reverts: None,
-        placement: None,
-        repair: false,
-        remove: Vec::new(),
-        node_actions: None,
-    };
+    let propose = Propose::default();
     let changed =
         retry_until_leader(|| follower.change(&root, &name, vec![add.clone()], Some(propose.clone()), false)).await;
     let record = changed.plan.expect("a plan");

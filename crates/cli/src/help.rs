@@ -10,7 +10,7 @@ use clap::{Arg, Command};
 
 /// The top-level commands, by task. `-h` lists only the names of the last group.
 pub const GROUPS: [(&str, &[&str]); 5] = [
-    ("Change or check a cluster", &["apply", "check"]),
+    ("Change or check a cluster", &["apply", "check", "maintenance"]),
     ("Review changes as a team", &["plan", "rollout", "node", "shard", "cluster"]),
     ("Inspect", &["status", "topology", "slot", "audit", "compare"]),
     ("Run controllers", &["dev", "serve", "member", "token", "cert", "snapshot", "force-new-group"]),
@@ -18,10 +18,14 @@ pub const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The options that `-h` shows, for each command that has too many. The empty path is the top level.
-const COMMON_OPTIONS: [(&str, &[&str]); 10] = [
+const COMMON_OPTIONS: [(&str, &[&str]); 14] = [
     ("", &["endpoint", "cluster", "output", "yes"]),
     ("apply", &["seed", "add", "drain", "drain-shard", "repair", "file", "prune", "dry-run", "pass", "tls"]),
     ("check", &["seed", "user", "pass", "tls"]),
+    ("maintenance list", &["seed"]),
+    ("maintenance begin", &["node", "host", "zone", "wait", "duration", "reason", "seed"]),
+    ("maintenance end", &["node", "host", "zone", "restore", "force", "wait", "seed"]),
+    ("maintenance roll", &["exec", "wait", "dry-run", "start-over", "seed", "pass", "tls"]),
     ("cluster export", &["seed", "user", "pass", "tls"]),
     ("serve", &["config", "data-dir", "listen", "peer-listen", "member-id", "initial-members"]),
     ("cluster create", &["driver", "approvals", "reason"]),
@@ -38,6 +42,10 @@ const EXAMPLES: &[&str] = &[
     "apply -f cluster.toml --prune",
     "check --seed 10.0.4.12:6379",
     "check --cluster prod-eu",
+    "maintenance roll --seed 10.0.4.12:6379 --exec \"ssh {host} systemctl restart redis\"",
+    "maintenance begin --host 10.0.4.13 --wait",
+    "maintenance end --host 10.0.4.13 --restore",
+    "maintenance list",
     "plan create --add 10.0.4.15:6379 --drain 10.0.4.13:6379",
     "plan create --offline nodes.txt --add 1",
     "plan list --state proposed",
@@ -67,6 +75,7 @@ const EXAMPLES: &[&str] = &[
     "shard list",
     "shard show 10.0.4.13:6379",
     "shard set 10.0.4.13:6379 --weight 2",
+    "shard switchover 10.0.4.13:6379 --to 10.0.4.16:6379",
     "shard drain 10.0.4.13:6379",
     "shard undrain 10.0.4.13:6379",
     "cluster import --seed 10.0.4.12:6379",

@@ -19,8 +19,8 @@ pub use self::commands::snapshot::{
     SaveArgs, SnapshotError, VerifyArgs, create_group, save as save_snapshot, verify as verify_snapshot,
 };
 use self::commands::{
-    apply, audit, cert, check, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token,
-    topology, whoami,
+    apply, audit, cert, check, cluster, compare, config, maintenance, member, node, plan, rollout, shard, slot, status,
+    token, topology, whoami,
 };
 use self::error::CliError;
 use self::local::StartLocal;
@@ -36,6 +36,9 @@ pub enum Command {
     Apply(Box<apply::ApplyArgs>),
     /// Check slot coverage, node health and drift; exits with 3 on a problem
     Check(check::CheckArgs),
+    /// Restart, upgrade or stop servers without an outage
+    #[command(subcommand)]
+    Maintenance(maintenance::MaintenanceCommand),
     /// Show the status of a controller, its Raft group and its clusters
     Status,
     /// Manage clusters
@@ -116,6 +119,7 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command, start
     match command {
         Command::Apply(args) => apply::run(&args, settings, start),
         Command::Check(args) => check::run(&args, settings, start),
+        Command::Maintenance(command) => maintenance::run(&command, settings, start),
         Command::Status => status::run(settings),
         Command::Cluster(command) => cluster::run(command, settings, start),
         Command::Node(command) => node::run(command, settings),

@@ -56,6 +56,8 @@ pub struct Job {
     pub came_from: Option<ShardId>,
     /// The shards involved in the action that have failed over since it began. They may have lost acknowledged writes.
     pub failed_over: BTreeSet<ShardId>,
+    /// For a promotion, how long ago a plan last replaced the node that is now the shard's primary.
+    pub primary_replaced_ago: Option<Duration>,
     /// Whether the driver may have been called for this action before, by this leader or a former one.
     pub resumed: bool,
     /// The committed checkpoint of the receiving shard from when the action began.

@@ -9,8 +9,8 @@
 //! 3. `schedule` groups the moves into actions and waves.
 //! 4. `verify` checks the result independently, and `review` reports operational risks.
 //!
-//! `placement` assigns replicas and primaries to hosts, and `assemble` combines both into one verified plan. See
-//! `docs/internals/planner.md` for the guarantees.
+//! `placement` assigns replicas and primaries to hosts, and `assemble` combines both into one verified plan.
+//! `switchover` changes only which node of a shard is its primary. See `docs/internals/planner.md` for the guarantees.
 
 use std::collections::BTreeSet;
 
@@ -35,6 +35,7 @@ mod revert;
 mod review;
 mod schedule;
 mod select;
+mod switchover;
 mod tolerance_curve;
 mod verify;
 
@@ -50,6 +51,7 @@ pub use review::standing::standing_warnings;
 pub use review::{ReviewInput, checks};
 pub use schedule::eta::eta_seconds;
 pub use select::affinity::OwnerHistory;
+pub use switchover::{Refusal, Roles};
 pub use verify::{check, check_placement, check_repair, check_revert};
 
 /// The cluster state to plan from.

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use self::tracker::HealthTracker;
 use super::planning::draft::draft;
-use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose};
+use super::{Caller, Change, Cluster, ControlError, Controller, Op, Propose};
 use crate::state::{PendingChange, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
@@ -326,18 +326,7 @@ impl HealthChecker {
         changes: &[Change],
         goal: Goal,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
-        let propose = Propose {
-            goal,
-            reason: caller.reason.clone().unwrap_or_default(),
-            limits: None,
-            choice: Choice::default(),
-            supersedes: None,
-            reverts: None,
-            placement: None,
-            repair: false,
-            remove: Vec::new(),
-            node_actions: None,
-        };
+        let propose = Propose { goal, reason: caller.reason.clone().unwrap_or_default(), ..Propose::default() };
         let now = self.controller.now();
         let random = &*self.controller.inner.random;
         Ok(draft(after, changes, &propose, caller, now, random, None)?.plan.map(Arc::new))

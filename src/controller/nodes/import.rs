@@ -144,12 +144,13 @@ async fn adopt(
     options: &ImportOptions,
     before: Option<Arc<Cluster>>,
 ) -> Result<ImportResult, ControlError> {
-    let ImportedCluster { mut nodes, names, mut shards, table, mut notes } = imported;
+    let ImportedCluster { mut nodes, names, mut shards, mut table, mut notes } = imported;
     // A cluster without shards has nothing to compare or preserve, so it accepts any import.
     let before = before.filter(|before| !before.shards.is_empty());
     let others = controller.clusters_in(&controller.scope(&caller.principal));
     if let Some(before) = &before {
         check_same_cluster(&others, before, &nodes, &shards, &table)?;
+        keep_reserved_replicas(before, &mut nodes, &mut shards, &mut table);
     }
     notes.extend(options.zones.assign(&mut nodes, &names));
     notes.extend(overlap_warnings(&others, cluster, &nodes));
@@ -189,6 +190,30 @@ fn check_same_cluster(
         before.name,
         sample_addresses(current)
     )))
+}
+
+/// Keeps each replica that is in maintenance in its shard, if the import omits it or shows it as an empty shard.
+///
+/// A former primary that stops directly after a switchover has not told every peer about its new role.
+fn keep_reserved_replicas(before: &Cluster, nodes: &mut Vec<Node>, shards: &mut Vec<Shard>, table: &mut SlotTable) {
+    for id in before.reserved_nodes() {
+        let Some(old) = before.shard_of(&id).filter(|old| old.value.primary != id) else { continue };
+        let node = &before.nodes[&id].value;
+        let is_replaced = nodes.iter().any(|other| other.id != id && Address::from(other) == Address::from(node));
+        let Some(home) = shards.iter().position(|shard| shard.nodes().any(|other| *other == old.value.primary)) else {
+            continue;
+        };
+        let current = shards.iter().position(|shard| shard.nodes().any(|other| *other == id));
+        let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
+        if is_replaced || current.is_some_and(|current| !is_empty(&shards[current])) {
+            continue;
+        }
+        shards[home].replicas.push(id);
+        match current {
+            Some(current) => table.remove_shard(&shards.remove(current).id).expect("the shard has no slots"),
+            None => nodes.push(node.clone()),
+        }
+    }
 }
 
 /// Warns about other clusters that manage any of these nodes.

@@ -145,7 +145,8 @@ impl Controller {
             (drift, drift::failovers(&topology, &survey, &expected_changes), survey)
         });
         // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
-        let Ok((drift, failovers, survey)) = compared.await else { return Ok(()) };
+        let Ok((mut drift, failovers, survey)) = compared.await else { return Ok(()) };
+        drift.retain(|drift| !survey::is_planned_outage(&after, drift));
         self.observed().record_drift(cluster, before.version(), &drift);
         let failovers: Vec<Failover> = failovers
             .into_iter()

@@ -8,10 +8,10 @@ use slotkeeper_core::domain::{
     NodeRepair, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId, ShardMemory,
     ShardState, Slot, Statistics, Weight, plural,
 };
-use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput};
+use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput, Roles};
 
 use super::history;
-use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, ids};
+use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, Switchover, ids};
 use crate::raft::run_blocking;
 use crate::state::PendingChange;
 
@@ -63,20 +63,27 @@ pub fn draft(
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
     let facts = observations.map(|observations| &observations.facts);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
-    let mut body = match &propose.reverts {
-        None if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
-        None if propose.repair => repair(cluster, &input, &limits, observations)?,
-        Some(reverted) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
-        None => run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?,
+    let mut body = match (&propose.reverts, &propose.switchover) {
+        (Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
+        (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
+        _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
+        _ if propose.repair => repair(cluster, &input, &limits, observations)?,
+        _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?,
     };
     if body.actions.is_empty() {
         let reason = body.no_plan_reason.unwrap_or_else(|| "every shard has its share".to_owned());
+        let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
+        let risk = roles.check_concentration().map(|risk| format!("; but {}", risk.text));
+        let reason = reason + &risk.unwrap_or_default();
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
     if propose.limits.is_none() && body.allows_large_actions(cluster.driver) != large_actions {
         limits.slots_per_move =
             if large_actions { cluster.policy.limits.slots_per_move } else { Limits::SLOTS_PER_MOVE_MAX };
         body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?;
+    }
+    if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
+        return Err(Rejection::conflict(format!("{conflict}: run `maintenance end` first")).into());
     }
     estimate(&mut body, observations);
     if let Some(facts) = facts {
@@ -128,6 +135,7 @@ fn may_be_unpaced(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId>
     !cluster.driver.capabilities().moves_data
         && propose.reverts.is_none()
         && !propose.repair
+        && propose.switchover.is_none()
         && (cluster.table.unassigned_count() > 0 || lost.iter().any(|shard| cluster.table.count_of(shard) > 0))
 }
 
@@ -264,6 +272,29 @@ fn plan_removal(
     let mut body = planner::repair(input, &BTreeMap::new(), limits)?;
     body.no_plan_reason = Some("the nodes were already removed".to_owned());
     let body = planner::with_leading_waves(body, waves);
+    planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
+    Ok(body)
+}
+
+/// Plans promotions and nothing else.
+fn plan_switchover(
+    cluster: &Cluster,
+    input: &Input<'_>,
+    limits: &Limits,
+    switchover: &Switchover,
+    facts: Option<&Facts>,
+) -> Result<PlanBody, ControlError> {
+    let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
+    let (promotions, no_plan_reason) = match switchover {
+        Switchover::Balance => (run_blocking(|| roles.balance()), "no switchover spreads the primaries more evenly"),
+        Switchover::Shards(shards) => {
+            let promotions = roles.switch(shards).map_err(|refusal| Rejection::conflict(refusal.reason))?;
+            (promotions, "the node is already the primary")
+        }
+    };
+    let mut body = planner::repair(input, &BTreeMap::new(), limits)?;
+    body.no_plan_reason = Some(no_plan_reason.to_owned());
+    let body = planner::with_leading_waves(body, vec![promotions]);
     planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
 }
@@ -519,11 +550,12 @@ fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejecti
     let can_return =
         |shard: &&Shard| shard.state == ShardState::Draining && shard.nodes().any(|node| rank(cluster, node) > 0);
     let shards = shards.filter(can_return).map(|shard| Change::UndrainShard { shard: shard.id.clone() });
-    // A replica placement plan can replace a primary without draining it. If a later request drained that node, the
-    // revert must not undrain it.
+    // A replica placement or a switchover can replace a primary without draining it. If a later request drained that
+    // node, the revert must not undrain it.
     let was_drained = |id: &NodeId| {
         let drains = |change: &PendingChange| matches!(change, PendingChange::SetState { node, .. } if node == id);
-        record.plan.intent.placement.is_none() || record.changes.iter().any(drains)
+        let intent = &record.plan.intent;
+        intent.placement.is_none() && !intent.switchover || record.changes.iter().any(drains)
     };
     let primaries = current_promotions(cluster, record).map(|(_, from, _)| from);
     let primaries = primaries.filter(|&node| rank(cluster, node) == 1 && was_drained(node));
@@ -551,14 +583,16 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
 }
 
 /// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
-/// draining, which is better than lost). Among replicas in the same state, a healthy one is preferred, and then the
-/// most up-to-date one.
+/// draining, which is better than lost). Among replicas in the same state, one outside maintenance is preferred,
+/// then a healthy one, and then the most up-to-date one.
 fn promotions(cluster: &Cluster, facts: Option<&Facts>) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
     shards
         .filter_map(|shard| {
             let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
-            let fitness = |node: &&NodeId| (rank(cluster, node), is_healthy(node), sync_status(facts, node));
+            let fitness = |node: &&NodeId| {
+                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), sync_status(facts, node))
+            };
             // A new replica gets its data from the primary when it joins. A cache needs no data.
             let can_sync = rank(cluster, &shard.primary) > 0 || !cluster.driver.capabilities().moves_data;
             let will_have_data = |node: &&NodeId| cluster.has_joined(node) || can_sync && will_join(cluster, node);
@@ -590,10 +624,11 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
 /// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
 fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
     let reason = reason(cluster, propose);
-    if propose.repair || !propose.remove.is_empty() {
-        // A repair or a removal adds, drains and reweights no shards, so leave those lists empty.
-        let goal = propose.goal;
-        return Intent { goal, add: vec![], drain: vec![], reweight: vec![], reason, placement: propose.placement };
+    let switchover = propose.switchover.is_some();
+    if propose.repair || !propose.remove.is_empty() || switchover {
+        // Such a plan adds, drains and reweights no shards, so leave those lists empty.
+        let Propose { goal, placement, .. } = *propose;
+        return Intent { goal, add: vec![], drain: vec![], reweight: vec![], reason, placement, switchover };
     }
     let counts: BTreeMap<&ShardId, u32> = cluster.table.shards().iter().zip(cluster.table.counts()).collect();
     let slots = |shard: &Shard| counts.get(&shard.id).copied().unwrap_or(0);
@@ -636,14 +671,16 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
         reweight: reweight.into_iter().collect(),
         reason,
         placement: propose.placement,
+        switchover,
     }
 }
 
 /// Returns the reason of the request. Without one, a plan that continues the work of the open plan keeps its reason.
 fn reason(cluster: &Cluster, propose: &Propose) -> String {
-    let kind = (propose.repair, !propose.remove.is_empty(), &propose.reverts);
+    let kind = (propose.repair, !propose.remove.is_empty(), propose.switchover.is_some(), &propose.reverts);
     let open = cluster.open_plan().map(|open| &open.plan);
-    let continued = open.filter(|open| (open.body.is_repair(), open.body.is_removal(), &open.reverts) == kind);
+    let continued = open
+        .filter(|open| (open.body.is_repair(), open.body.is_removal(), open.intent.switchover, &open.reverts) == kind);
     continued.filter(|_| propose.reason.is_empty()).map_or(&propose.reason, |open| &open.intent.reason).clone()
 }
 

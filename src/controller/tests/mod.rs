@@ -3,6 +3,7 @@
 mod background;
 mod change;
 mod failover;
+mod maintenance;
 mod placement;
 mod review;
 mod preflight;
@@ -12,7 +13,7 @@ mod rollback;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use slotkeeper_core::domain::{DriverKind, Goal, Host, Node, NodeState, Policy, Role, Tolerance, Weight};
+use slotkeeper_core::domain::{DriverKind, Goal, Host, Node, NodeState, Policy, Role, Weight};
 
 use super::*;
 use crate::state::fixture::{id, principal};
@@ -107,19 +108,7 @@ fn add(shard: &str, port: u16) -> Change {
 }
 
 fn balance() -> Propose {
-    let goal = Goal::Balance { tolerance: Tolerance(0) };
-    Propose {
-        goal,
-        reason: "capacity".to_owned(),
-        limits: None,
-        choice: Choice::default(),
-        supersedes: None,
-        reverts: None,
-        placement: None,
-        repair: false,
-        remove: Vec::new(),
-        node_actions: None,
-    }
+    Propose { reason: "capacity".to_owned(), ..Propose::default() }
 }
 
 /// Three shards with the slot ranges that redis-cli assigns.

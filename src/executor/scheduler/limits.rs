@@ -40,6 +40,8 @@ pub(super) struct ConcurrencyLimits<'a> {
     /// The number of actions in flight that query every primary.
     surveying: usize,
     surveys_max: usize,
+    /// Whether a promotion is in flight.
+    electing: bool,
     /// Shards whose moves must wait for a promotion.
     promoting: BTreeSet<&'a ShardId>,
     /// Shards with slot moves that a rollback must revert before it reverts the shard's promotion.
@@ -67,6 +69,7 @@ impl<'a> ConcurrencyLimits<'a> {
             incoming,
             surveying: 0,
             surveys_max: scheduler.surveys_max,
+            electing: false,
             promoting,
             moved,
             roles,
@@ -93,6 +96,7 @@ impl<'a> ConcurrencyLimits<'a> {
 
     fn occupy(&mut self, kind: &'a ActionKind, reverting: bool) {
         self.surveying += usize::from(needs_survey(kind));
+        self.electing |= matches!(kind, ActionKind::Promote { .. });
         let (from, to) = if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) };
         if let Some(from) = from {
             *self.outgoing.entry(from).or_default() += 1;
@@ -119,11 +123,18 @@ impl<'a> ConcurrencyLimits<'a> {
             return false;
         }
         if let ActionKind::Promote { shard, .. } = kind {
-            let allowed = !(reverting && self.moved.contains(shard));
-            self.surveying += usize::from(allowed);
-            return allowed;
+            // An election fails if another election or a slot's new owner takes its epoch.
+            let shares_epoch = self.has_live_nodes && (self.electing || !self.incoming.is_empty());
+            if shares_epoch || reverting && self.moved.contains(shard) {
+                return false;
+            }
+            self.occupy(kind, reverting);
+            return true;
         }
         let (from, to) = if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) };
+        if self.has_live_nodes && self.electing && to.is_some() {
+            return false;
+        }
         let must_wait = |shard: &ShardId| !reverting && self.promoting.contains(shard);
         let full = |counts: &BTreeMap<&ShardId, u32>, shard: Option<&ShardId>, max: u32| {
             shard.is_some_and(|shard| counts.get(shard).is_some_and(|count| *count >= max))

@@ -152,6 +152,23 @@ fn promotion_precedes_moves_and_reverts_after_them() {
 }
 
 #[test]
+fn election_shares_its_epoch_with_no_other_action() {
+    let mut record = record(vec![promote("a"), promote("d"), move_slots("b", "c", "9000-9003")], |_| {});
+    let next = |record: &PlanRecord| {
+        let mut local = LocalProgress::new(0);
+        local.executing.extend(record.rollout.as_ref().unwrap().in_flight());
+        next_step(record, DriverKind::Redis, true, &mut local, 0, Instant(0))
+    };
+    assert_eq!(next(&record), Step::Begin(ids([1])));
+    set_actions(&mut record, ActionState::Begun, [1]);
+    assert_eq!(next(&record), Step::Wait(None));
+    set_actions(&mut record, ActionState::Done, [1]);
+    assert_eq!(next(&record), Step::Begin(ids([2])));
+    set_actions(&mut record, ActionState::Begun, [3]);
+    assert_eq!(next(&record), Step::Wait(None));
+}
+
+#[test]
 fn rollback_reverses_the_waves_and_respects_limits() {
     let kinds = vec![
         move_slots("a", "c", "0-3"),

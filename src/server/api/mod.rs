@@ -7,6 +7,7 @@ mod drift;
 mod events;
 mod health;
 mod import;
+mod maintenance;
 mod members;
 mod nodes;
 mod node_spec;
@@ -78,6 +79,8 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(shards::list_shards))
         .routes(routes!(shards::show_shard, shards::change_shard))
         .routes(routes!(shards::drain_shard, shards::undrain_shard))
+        .routes(routes!(maintenance::begin_maintenance))
+        .routes(routes!(maintenance::end_maintenance))
         .routes(routes!(plans::list_plans, plans::propose_plan))
         .routes(routes!(plans::show_plan))
         .routes(routes!(plans::compare_plans))

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
+use slotkeeper_core::domain::{ClusterName, NodeId, Rejection};
 use slotkeeper_core::wire::{
     DrainRequest, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeSpec, NodeView, Page, Text,
 };
@@ -16,7 +16,7 @@ use super::clusters::RemovalQuery;
 use super::node_spec::InspectedNodes;
 use super::review::refresh_proposal;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
-use crate::controller::{Caller, Change, ChangeResult, Choice, Op, Propose, Resource};
+use crate::controller::{Caller, Change, ChangeResult, Op, Propose, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
@@ -38,18 +38,8 @@ pub struct UndrainQuery {
 /// Returns the options for proposing a rebalancing plan along with a change such as adding or draining a node. Returns
 /// `None` if `propose` is `false`.
 pub fn rebalance_proposal(propose: Option<bool>, reason: Option<&Text>) -> Option<Propose> {
-    propose.unwrap_or(true).then(|| Propose {
-        goal: Goal::Balance { tolerance: Tolerance(0) },
-        reason: reason.map_or_else(String::new, |text| text.as_str().to_owned()),
-        limits: None,
-        choice: Choice::default(),
-        supersedes: None,
-        reverts: None,
-        placement: None,
-        repair: false,
-        remove: Vec::new(),
-        node_actions: None,
-    })
+    let reason = reason.map_or_else(String::new, |text| text.as_str().to_owned());
+    propose.unwrap_or(true).then(|| Propose { reason, ..Propose::default() })
 }
 
 impl App {

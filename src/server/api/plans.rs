@@ -11,7 +11,7 @@ use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
 use slotkeeper_core::wire::{
     DesiredState, FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView,
-    schema,
+    ShardRef, SwitchoverRequest, schema,
 };
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
@@ -20,7 +20,7 @@ use super::node_spec::InspectedNodes;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, with_etag};
 use crate::controller::{
     Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredShard, Members, PlanRecord, Propose,
-    Reconciliation, Resource, Subject,
+    Reconciliation, Resource, Subject, Switchover,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
@@ -95,7 +95,7 @@ async fn requested_changes(
     let current = app.controller.cluster(cluster)?;
     for (index, node) in request.drain.iter().enumerate() {
         let node = node_id(&current, node).map_err(|error| ApiError::from(error).field(format!("drain[{index}]")))?;
-        changes.push(Change::DrainNode { node, lost: false });
+        changes.push(Change::DrainNode { node, lost: request.lost });
     }
     changes.extend(request.drain_shards.iter().map(|shard| Change::DrainShard { shard: shard.clone() }));
     changes.extend(request.reweight.iter().map(|(shard, weight)| Change::SetShard {
@@ -151,18 +151,23 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
         placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
     let reverts = request.revert.clone();
     let repair = request.repair;
-    Ok(Propose {
-        goal,
-        reason,
-        limits,
-        choice,
-        supersedes: None,
-        reverts,
-        placement,
-        repair,
-        remove: Vec::new(),
-        node_actions: None,
-    })
+    let switchover = match &request.switchover {
+        Some(requested) => Some(convert_switchover(requested, cluster)?),
+        None => request.balance_primaries.then_some(Switchover::Balance),
+    };
+    Ok(Propose { goal, reason, limits, choice, reverts, placement, repair, switchover, ..Propose::default() })
+}
+
+fn convert_switchover(request: &SwitchoverRequest, cluster: &Cluster) -> Result<Switchover, ApiError> {
+    let shard = match &request.shard {
+        ShardRef::Id(id) => cluster.shards.contains_key(id).then_some(id),
+        ShardRef::Address(at) => cluster.nodes.at(&at.host, at.port).and_then(|node| cluster.shards.containing(node)),
+    };
+    let unknown = || ApiError::from(Rejection::not_found("shard", &String::from(request.shard.clone())));
+    let shard = shard.ok_or_else(|| unknown().field("switchover.shard"))?;
+    let to = request.to.as_ref().map(|node| node_id(cluster, node)).transpose();
+    let to = to.map_err(|error| ApiError::from(error).field("switchover.to"))?;
+    Ok(Switchover::Shards(vec![(shard.clone(), to)]))
 }
 
 /// Attributes an error about the resulting weights to the field of `request` that caused it.

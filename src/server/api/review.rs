@@ -8,7 +8,7 @@ use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::respond;
 use super::{ConditionalHeaders, PlanPath, with_etag};
-use crate::controller::{Caller, Choice, Cluster, NodeActions, Op, Propose, Reconciliation, Resource};
+use crate::controller::{Caller, Choice, Cluster, NodeActions, Op, Propose, Reconciliation, Resource, Switchover};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
@@ -141,5 +141,6 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
         repair: plan.body.is_repair(),
         remove,
         node_actions: Some(NodeActions { replica_moves: replica_moves.collect(), removals }),
+        switchover: plan.intent.switchover.then(|| Switchover::of(plan.body.actions.iter().map(|action| &action.kind))),
     }
 }

@@ -29,6 +29,7 @@ const fn name(permission: Permission) -> &'static str {
         Permission::ReadTopology => "read_topology",
         Permission::Read => "read",
         Permission::Move => "move",
+        Permission::Maintain => "maintain",
         Permission::Operate => "operate",
         Permission::Review => "review",
         Permission::Administer => "administer",

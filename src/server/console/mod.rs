@@ -8,6 +8,7 @@ mod admin;
 mod audit;
 mod clusters;
 mod health;
+mod maintenance;
 mod new_plan;
 mod nodes;
 mod plans;
@@ -214,6 +215,7 @@ async fn route(request: &mut PageRequest<'_>, path: &[&str]) -> Result<Reply> {
         ["clusters", cluster, "hot-slots"] => clusters::hot_slots(request, cluster).await,
         ["clusters", cluster, "nodes", node] => nodes::show(request, cluster, node).await,
         ["clusters", cluster, "nodes", node, "remove"] => nodes::remove(request, cluster, node).await,
+        ["clusters", cluster, "maintenance"] => maintenance::show(request, cluster).await,
         ["clusters", cluster, "new-plan"] => new_plan::show(request, cluster).await,
         ["clusters", cluster, "plans", plan, "diff", other] => plans::diff(request, cluster, plan, other).await,
         ["clusters", cluster, "plans", plan] => plans::show(request, cluster, plan, None).await,

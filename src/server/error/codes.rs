@@ -30,6 +30,13 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
     ("invalid-rollout-state", 409, "Invalid rollout state", "Read the rollout's current state from `state`."),
     ("last-admin-token", 409, "Cannot revoke the last admin token", "Create another admin token first."),
     ("limit-exceeded", 409, "Limit exceeded", "Remove unused resources, or make a smaller change."),
+    ("maintenance-pending", 409, "Maintenance in progress", "Repeat the request. `detail` says what it waits for."),
+    (
+        "maintenance-refused",
+        409,
+        "Nodes must not be stopped",
+        "Resolve the risk that `detail` describes, or retry later.",
+    ),
     ("node-unreachable", 409, "Node unreachable", "Restore access to the data node and retry."),
     ("plan-stale", 409, "Plan is stale", "Refresh the plan and review it again. `changes` lists the causes."),
     ("rollout-active", 409, "Rollout in progress", "Wait for the rollout of `plan` to end, or abort it."),

@@ -203,6 +203,8 @@ impl From<Rejection> for ApiError {
             | Rejection::SelfApproval { plan, .. } => {
                 problem.plan = Some(plan);
             }
+            Rejection::MaintenanceRefused { shard, .. } => problem.shard = shard,
+            Rejection::MaintenancePending { plan, .. } => problem.plan = plan,
             Rejection::Invalid { field, .. } => problem.field = Some(field),
             Rejection::IdempotencyMismatch { .. } => problem.field = Some("Idempotency-Key".to_owned()),
             Rejection::NotFound { .. }
@@ -251,6 +253,8 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::ChecksFailed { .. }
         | Rejection::InUse { .. }
         | Rejection::ActionRefused { .. }
+        | Rejection::MaintenanceRefused { .. }
+        | Rejection::MaintenancePending { .. }
         | Rejection::Conflict { .. }
         | Rejection::LastAdminToken { .. }
         | Rejection::LimitExceeded { .. } => StatusCode::CONFLICT,

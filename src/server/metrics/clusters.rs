@@ -37,6 +37,7 @@ impl Collector for ClusterCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         self.encode_topology(&mut encoder)?;
         self.encode_nodes(&mut encoder)?;
+        self.encode_maintenance(&mut encoder)?;
         self.encode_rollouts(&mut encoder)?;
         self.encode_migrations(&mut encoder)
     }
@@ -90,6 +91,17 @@ impl ClusterCollector {
             gauges(encoder, name, help, series)?;
         }
         Ok(())
+    }
+
+    fn encode_maintenance(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
+        let nodes = self.clusters.iter().flat_map(|cluster| {
+            let nodes = cluster.reserved_nodes().into_iter().filter(|id| cluster.may_be_down(id));
+            nodes.filter_map(|id| Some((node_labels(cluster, &id)?, 1)))
+        });
+        gauges(encoder, "node_maintenance", "1 for a node that is in maintenance and serves no slots", nodes)?;
+        let now = self.controller.now();
+        let overdue = self.series(|c| c.maintenance.iter().filter(|record| record.due_at <= now).count() as u64);
+        gauges(encoder, "maintenance_overdue", "Maintenances that have outlasted their duration", overdue)
     }
 
     fn encode_rollouts(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {

@@ -52,6 +52,7 @@ impl State {
             unjoined: SharedMap::new(),
             removed: Vec::new(),
             health: SharedMap::new(),
+            maintenance: Vec::new(),
         };
         invariants::assert_cluster(&cluster);
         self.generation_high = generation;

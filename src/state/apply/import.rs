@@ -34,7 +34,10 @@ pub(super) fn import(
         // Keep publishing the node's previously announced address until the leader reads it from the server again.
         let old = before.0.at(&node.host, node.port).filter(|id| **id == node.id);
         let announced = old.and_then(|id| before.0[id].value.announced.clone());
-        if cluster.nodes.insert(Versioned::above(cluster.revision_high, Node { announced, ..node.clone() })) {
+        // A node that is down for maintenance is not lost.
+        let kept = before.0.get(&node.id).filter(|_| node.state == NodeState::Lost && cluster.is_reserved(&node.id));
+        let state = kept.map_or(node.state, |old| old.value.state);
+        if cluster.nodes.insert(Versioned::above(cluster.revision_high, Node { announced, state, ..node.clone() })) {
             return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
         }
     }

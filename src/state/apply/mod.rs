@@ -14,6 +14,7 @@ mod effect;
 mod expire;
 mod failover;
 mod import;
+mod maintenance;
 mod members;
 mod nodes;
 mod observe;
@@ -208,6 +209,9 @@ impl State {
             Op::Complete { cluster, plan } => {
                 self.update_cluster(context, cluster, |cluster| rollout::complete(cluster, context, plan))
             }
+            Op::Maintain { cluster, key, step } => {
+                self.update_cluster(context, cluster, |cluster| maintenance::advance(cluster, context, key, step))
+            }
             Op::Observe { cluster, failovers } => {
                 self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
@@ -258,6 +262,7 @@ impl State {
             return Ok(outcome);
         }
         after.prune_health(before);
+        outcome.audit.extend(after.prune_maintenance());
         after.bump_plan_revisions(before);
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {
             outcome.receipt.revision = Some(after.plans[plan].revision);

@@ -42,6 +42,7 @@ impl Cluster {
         let mut changes = if same { Vec::new() } else { self.shard_changes(plan) };
         changes.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
         changes.extend(self.action_conflicts(plan));
+        changes.extend(self.find_maintenance_conflict(&plan.body));
         changes.extend(self.changed_addresses(plan));
         // Removals that follow other actions are checked when they begin.
         if plan.body.is_removal() {

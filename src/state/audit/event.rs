@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch,
-    Generation, HealthStatus, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
+    Generation, HealthStatus, MaintenanceTarget, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId,
+    Version, Weight, Zone,
 };
 
 use crate::state::{PendingChange, ShardSettings, SteerVerb};
@@ -43,6 +44,10 @@ pub enum AuditEvent {
     ShardDraining { shard: ShardId, slots: usize },
     ShardReactivated { shard: ShardId },
     FailoverObserved { shard: ShardId, from: NodeId, to: NodeId },
+
+    MaintenanceRequested { target: MaintenanceTarget },
+    MaintenanceGranted { target: MaintenanceTarget },
+    MaintenanceEnded { target: MaintenanceTarget, forced: bool },
 
     PlanProposed(ProposedPlan),
     PlanApproved { approvals: usize, required: u8, acks: BTreeSet<Ack>, digest: Digest },

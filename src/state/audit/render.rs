@@ -64,6 +64,12 @@ impl Display for AuditEvent {
             Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
             Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
 
+            Self::MaintenanceRequested { target } => write!(f, "maintenance of {target} requested"),
+            Self::MaintenanceGranted { target } => write!(f, "maintenance of {target} granted"),
+            Self::MaintenanceEnded { target, forced } => {
+                write!(f, "maintenance of {target} ended{}", if *forced { " without a check" } else { "" })
+            }
+
             Self::PlanProposed(plan) => plan.fmt(f),
             Self::PlanApproved { approvals, required, acks, digest } => {
                 write!(f, "approval {approvals} of {required}")?;

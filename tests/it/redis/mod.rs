@@ -5,4 +5,4 @@ mod durability;
 mod lifecycle;
 
 use slotkeeper_test_support::free_port;
-use slotkeeper_test_support::redis::{client, cluster, resp, server};
+use slotkeeper_test_support::redis::{client, cluster, counters, resp, restarts, server};

@@ -217,6 +217,7 @@ kinds!(
         SetMigrated,
         Retry,
         Complete,
+        Maintain,
         Observe,
         ObserveAddresses,
         ReportHealth,

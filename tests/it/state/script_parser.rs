@@ -7,14 +7,14 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::state::{
-    COMMAND_VERSION, Change, Cluster, Command, Failover, HealthReport, Idempotency, ObservedAddress, Op, Place, State,
-    SteerVerb,
+    COMMAND_VERSION, Change, Cluster, Command, Failover, HealthReport, Idempotency, MaintenanceStep, ObservedAddress,
+    Op, Place, State, SteerVerb,
 };
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
-    ClusterScope, DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody,
-    PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId,
-    SlotTable, Summary, Tolerance, Weight,
+    ClusterScope, DriverKind, Goal, HealthPolicy, Host, Instant, Intent, Limits, MaintenanceKey, Node, NodeState, Plan,
+    PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange,
+    ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -153,6 +153,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         },
         "block" => Op::Block { cluster: name(), plan: plan(), cause: Cause::new(CauseCode::ActionFailed, rest(3)) },
         "complete" => Op::Complete { cluster: name(), plan: plan() },
+        "maintain" => maintain(state, words, by, at),
         "observe" => {
             let failover = |word: &str| {
                 let parts: Vec<_> = word.split(':').collect();
@@ -199,6 +200,32 @@ fn health_op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> O
             flushed: words.has("flushed"),
         },
         other => panic!("unknown command {other:?}"),
+    }
+}
+
+/// `maintain C begin|start|end KIND:NAME [of=OWNER] [base=V] [duration=MS] [forced] [=> P ACTION…]`.
+fn maintain(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
+    let cluster: ClusterName = id(words.word(1));
+    let current = &state.clusters[&cluster];
+    let (kind, name) = words.word(3).split_once(':').unwrap();
+    let target = serde_json::from_value(serde_json::json!({kind: name})).unwrap();
+    let plan = words.line.split_once("=>").map(|(_, line)| {
+        let mut plan = parse_plan(current, &Words::of(line), by, at);
+        plan.intent.switchover = true;
+        Arc::new(Plan { supersedes: None, ..plan })
+    });
+    let step = match words.word(2) {
+        "begin" => {
+            let base = words.get("base").unwrap_or_else(|| current.version());
+            MaintenanceStep::Begin { base, duration_ms: words.get("duration"), plan }
+        }
+        "start" => MaintenanceStep::Start,
+        _ => MaintenanceStep::End { plan, forced: words.has("forced") },
+    };
+    Op::Maintain {
+        cluster,
+        key: MaintenanceKey { target, by: words.get("of").unwrap_or_else(|| by.name.clone()) },
+        step,
     }
 }
 
@@ -426,6 +453,7 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         nodes: cluster.plan_nodes(),
         reverts: None,
         intent: Intent {
+            switchover: false,
             goal,
             add: Vec::new(),
             drain: Vec::new(),

@@ -158,6 +158,9 @@ fn show(cluster: &Cluster) -> String {
     for node in cluster.unjoined.keys() {
         writeln!(text, "  unjoined {node}").unwrap();
     }
+    for maintenance in &cluster.maintenance {
+        writeln!(text, "  maintenance of {} {}", maintenance.key.target, maintenance.state.as_str()).unwrap();
+    }
     for (plan, record) in &cluster.plans {
         show_plan(&mut text, cluster, plan, record);
     }

@@ -250,6 +250,7 @@ fn prompt_label(node: &NodeView) -> String {
 const fn state_name(node: &NodeView) -> &'static str {
     match node.state {
         _ if node.unjoined => "unjoined",
+        NodeState::Active if node.maintenance => "maintenance",
         NodeState::Active => "active",
         NodeState::Draining => "draining",
         NodeState::Lost => "lost",

@@ -2,10 +2,11 @@
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
-use slotkeeper_core::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+use slotkeeper_core::wire::{PlanRequest, ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SwitchoverRequest};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
+use super::plan::{self, CreateArgs};
 use crate::api::{Api, PLANNING};
 use crate::error::CliError;
 use crate::settings::Settings;
@@ -24,6 +25,8 @@ pub enum ShardCommand {
     Show(ShardArgs),
     /// Change a shard's weight, slot limits or pins and propose a plan
     Set(SetArgs),
+    /// Propose a plan that makes a replica the shard's primary
+    Switchover(SwitchoverArgs),
     /// Mark a shard as draining and propose a plan to empty it
     Drain(DrainArgs),
     /// Mark a draining shard as active again
@@ -57,6 +60,17 @@ pub struct SetArgs {
     /// Leave the change pending for the next plan
     #[arg(long)]
     pub no_propose: bool,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SwitchoverArgs {
+    #[command(flatten)]
+    pub shard: ShardArgs,
+    /// The new primary [default: the synchronized replica that spreads the primaries best]
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
     #[command(flatten)]
     pub reason: ReasonArgs,
 }
@@ -102,6 +116,13 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
                 "updated",
                 settings,
             )
+        }
+        ShardCommand::Switchover(args) => {
+            let shard = api.shard(&args.shard.shard)?.into();
+            let to = args.to.as_deref().map(|node| api.node(node)).transpose()?.map(Into::into);
+            let switchover = Some(SwitchoverRequest { shard, to });
+            let request = PlanRequest { switchover, reason: args.reason.text()?, ..PlanRequest::default() };
+            plan::propose(&api, &request, &CreateArgs::default(), settings)
         }
         ShardCommand::Drain(args) => {
             require_interactive(settings)?;

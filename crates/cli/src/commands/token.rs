@@ -28,7 +28,7 @@ pub struct CreateArgs {
     /// Name of the user or service
     #[arg(value_name = "NAME")]
     pub name: PrincipalName,
-    /// client, mover, viewer, operator, approver or admin
+    /// client, mover, viewer, maintainer, operator, approver or admin
     #[arg(long, value_name = "ROLE")]
     pub role: Role,
     /// Limit the token to these clusters [default: all clusters]

@@ -20,6 +20,7 @@ const LOCAL_ADVICE: &[(&str, &str)] = &[
     ("`plan refresh`, or start the plan again if it is approved", "this command again"),
     ("`plan refresh PLAN`", "your `apply` command again"),
     ("`plan refresh`", "your `apply` command again"),
+    ("`maintenance end`", "`slotkeeper maintenance endFLAGS`"),
     ("rollout resume", "APPLY"),
     ("rollout abort", "APPLY --abort"),
     ("rollout rollback", "APPLY --rollback"),

@@ -206,7 +206,8 @@ impl ServerArgs {
         Ok(Some(terminal.read_secure_line()?.into()))
     }
 
-    fn state_root(&self) -> Result<PathBuf, CliError> {
+    /// Returns the directory with the states of all clusters.
+    pub fn state_root(&self) -> Result<PathBuf, CliError> {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let base = || variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
         let root = self.state_dir.clone().or_else(|| Some(base()?.join("slotkeeper")));

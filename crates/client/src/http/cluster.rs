@@ -6,9 +6,9 @@ use serde::Deserialize;
 use slotkeeper_core::domain::{ClusterName, Invalid, NodeId, ShardId, Slot, Topology, Version};
 use slotkeeper_core::wire::{
     ClusterPatch, ClusterResponse, ClusterView, DrainRequest, DriftView, ExplainView, ImportRequest, ImportResponse,
-    KeySlotView, LiveStatisticsView, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeView, PlanItem, PlanRequest,
-    PlanResponse, Receipt, Revision, ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SlotView, Text,
-    TopologyBody, TopologyDelta,
+    KeySlotView, LiveStatisticsView, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, NodeAdd,
+    NodePatch, NodeRemoval, NodeResponse, NodeView, PlanItem, PlanRequest, PlanResponse, Receipt, Revision,
+    ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SlotView, Text, TopologyBody, TopologyDelta,
 };
 use tokio::time::Instant;
 
@@ -227,6 +227,24 @@ impl Cluster {
     /// Returns [`ClientError`] if the request fails.
     pub async fn undrain_shard(&self, id: &ShardId) -> Result<ShardResponse, ClientError> {
         self.client.call(self.delete_request(&format!("/shards/{id}/drain")).with_nodes_timeout()).await
+    }
+
+    /// Moves the primaries away from some nodes, and returns the permission to stop them. Safe to repeat.
+    ///
+    /// # Errors
+    /// Returns the problem `maintenance-pending` until the switchovers are done, `maintenance-refused` if stopping the
+    /// nodes is not safe, and any other [`ClientError`] if the request fails.
+    pub async fn begin_maintenance(&self, body: &MaintenanceBegin) -> Result<MaintenanceGrant, ClientError> {
+        self.client.call(Request::post(self.path("/maintenance/begin"), body).with_nodes_timeout()).await
+    }
+
+    /// Returns the nodes of a maintenance to service. Safe to repeat.
+    ///
+    /// # Errors
+    /// Returns the problem `maintenance-pending` until the nodes are synchronized, and any other [`ClientError`] if the
+    /// request fails.
+    pub async fn end_maintenance(&self, body: &MaintenanceEnd) -> Result<MaintenanceEnded, ClientError> {
+        self.client.call(Request::post(self.path("/maintenance/end"), body).with_nodes_timeout()).await
     }
 
     /// Lists all retained plans, newest first.

@@ -133,6 +133,22 @@ pub enum Rejection {
         /// The reason.
         reason: String,
     },
+    /// Stopping the nodes would not be safe.
+    #[error("{reason}")]
+    MaintenanceRefused {
+        /// The shard that would be at risk, if the refusal concerns one.
+        shard: Option<String>,
+        /// The reason.
+        reason: String,
+    },
+    /// A maintenance cannot begin or end yet. The same request continues it.
+    #[error("{reason}")]
+    MaintenancePending {
+        /// The plan that it waits for, if any.
+        plan: Option<String>,
+        /// What it waits for.
+        reason: String,
+    },
     /// The operation conflicts with the current state.
     #[error("{reason}")]
     Conflict {
@@ -202,6 +218,8 @@ impl Rejection {
             Self::ChecksFailed { .. } => "checks-failed",
             Self::InUse { .. } => "in-use",
             Self::ActionRefused { .. } => "action-refused",
+            Self::MaintenanceRefused { .. } => "maintenance-refused",
+            Self::MaintenancePending { .. } => "maintenance-pending",
             Self::Conflict { .. } => "conflict",
             Self::Invalid { .. } => "invalid-argument",
             Self::LimitExceeded { .. } => "limit-exceeded",

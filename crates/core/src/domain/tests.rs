@@ -106,11 +106,12 @@ fn tolerances_are_percentages() {
 #[test]
 fn roles_grant_expected_permissions() {
     use Permission as P;
-    let table: [(Role, &[Permission]); 8] = [
+    let table: [(Role, &[Permission]); 9] = [
         (Role::Client, &[P::ReadTopology]),
         (Role::Mover, &[P::ReadTopology, P::Read, P::Move]),
         (Role::Viewer, &[P::ReadTopology, P::Read]),
-        (Role::Operator, &[P::ReadTopology, P::Read, P::Operate]),
+        (Role::Maintainer, &[P::ReadTopology, P::Read, P::Maintain]),
+        (Role::Operator, &[P::ReadTopology, P::Read, P::Maintain, P::Operate]),
         (Role::Approver, &[P::ReadTopology, P::Read, P::Review]),
         (Role::Admin, &P::ALL),
         (Role::System, &P::ALL),
@@ -254,6 +255,7 @@ fn golden_plan() -> Plan {
         .into(),
         reverts: Some(PlanId::new("p-before").unwrap()),
         intent: Intent {
+            switchover: false,
             goal: Goal::Balance { tolerance: Tolerance(5000) },
             add: vec![(b, Weight::new(2).unwrap())],
             drain: vec![],

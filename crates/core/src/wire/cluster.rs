@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "openapi")]
 use super::schema;
-use super::{CauseView, ClusterHealthView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp};
+use super::{
+    CauseView, ClusterHealthView, LimitsPatch, MaintenanceView, PolicyBody, PolicyPatch, Revision, Text, Timestamp,
+};
 use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
 /// A cluster: a named slot table with its shards and nodes.
@@ -50,6 +52,9 @@ pub struct ClusterView {
     /// Results of the health checks, if the cluster has probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<ClusterHealthView>,
+    /// Each maintenance that has not ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maintenance: Vec<MaintenanceView>,
 }
 
 /// A summary of the active rollout.

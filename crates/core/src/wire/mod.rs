@@ -14,6 +14,7 @@ mod health;
 mod import;
 mod list;
 mod live_statistics;
+mod maintenance;
 mod member;
 mod node;
 mod node_ref;
@@ -48,6 +49,9 @@ pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHea
 pub use import::{ImportRequest, ImportResponse};
 pub use list::Page;
 pub use live_statistics::{LiveSlotView, LiveStatisticsView};
+pub use maintenance::{
+    MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, MaintenanceSelector, MaintenanceView,
+};
 pub use member::{
     DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
 };
@@ -58,7 +62,7 @@ pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
 pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
-pub use propose::{PlanItem, PlanRequest, PlanResponse};
+pub use propose::{PlanItem, PlanRequest, PlanResponse, SwitchoverRequest};
 pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{

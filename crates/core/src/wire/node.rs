@@ -58,6 +58,10 @@ pub struct NodeView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub unjoined: bool,
+    /// Whether the node is in maintenance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub maintenance: bool,
     /// Shard that the node belongs to.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub shard: ShardId,

@@ -45,6 +45,9 @@ pub struct Problem {
     /// ID of the affected plan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<String>,
+    /// ID of the shard that a maintenance would put at risk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard: Option<String>,
     /// Plan or rollout state that prevents the operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,

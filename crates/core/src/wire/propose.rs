@@ -8,7 +8,8 @@ use super::plan::{GoalView, PlacementGoalView, PlanView};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{
-    DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp,
+    DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, ShardRef, StatisticsView, Text,
+    Timestamp,
 };
 use crate::domain::{
     Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight,
@@ -31,6 +32,10 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
     pub drain: Vec<NodeRef>,
+    /// Whether the nodes in `drain` are dead. The plan then gives up the keys that only they have.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub lost: bool,
     /// Shards to drain, including all their nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, max_items = 4096))]
@@ -71,9 +76,31 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub repair: bool,
+    /// Makes a replica the primary of its shard. Can only be combined with `reason` and `limits`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switchover: Option<SwitchoverRequest>,
+    /// Whether to spread the primaries evenly over zones and hosts, with the fewest switchovers. Can only be combined
+    /// with `reason` and `limits`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub balance_primaries: bool,
     /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
+}
+
+/// A planned change of a shard's primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SwitchoverRequest {
+    /// The shard's ID, or the `HOST:PORT` of one of its nodes.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub shard: ShardRef,
+    /// The new primary, by ID or `HOST:PORT`. Defaults to the synchronized replica that spreads the primaries best.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub to: Option<NodeRef>,
 }
 
 /// The result of a plan operation or dry run.
@@ -149,7 +176,7 @@ impl PlanRequest {
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// Returns [`FieldError`] if a list has duplicates, or if `revert` or `repair` is combined with other changes.
+    /// Returns [`FieldError`] if a list has duplicates, or if it has fields that cannot be combined.
     pub fn validate(&self) -> Result<(), FieldError> {
         let check_unique = |field: &str, mut ids: Vec<&str>| {
             ids.sort_unstable();
@@ -179,11 +206,20 @@ impl PlanRequest {
             || self.goal.is_some()
             || self.objective.is_some()
             || self.statistics.is_some();
-        if self.revert.is_some() && has_changes {
-            return Err(FieldError::new("revert", "can only be combined with reason and limits"));
+        if self.lost && self.drain.is_empty() {
+            return Err(FieldError::new("lost", "needs drain"));
         }
-        if self.repair && (has_changes || self.revert.is_some()) {
-            return Err(FieldError::new("repair", "can only be combined with reason and limits"));
+        let mut has_other = has_changes;
+        for (field, is_set) in [
+            ("revert", self.revert.is_some()),
+            ("repair", self.repair),
+            ("switchover", self.switchover.is_some()),
+            ("balance_primaries", self.balance_primaries),
+        ] {
+            if is_set && has_other {
+                return Err(FieldError::new(field, "can only be combined with reason and limits"));
+            }
+            has_other |= is_set;
         }
         Ok(())
     }

@@ -79,7 +79,10 @@ pub fn rollout_state() -> Object {
 #[must_use]
 pub fn role() -> Object {
     use Role as R;
-    one_of([R::Client, R::Mover, R::Viewer, R::Operator, R::Approver, R::Admin, R::System, R::Joiner].map(Role::as_str))
+    one_of(
+        [R::Client, R::Mover, R::Viewer, R::Maintainer, R::Operator, R::Approver, R::Admin, R::System, R::Joiner]
+            .map(Role::as_str),
+    )
 }
 
 /// The schema that lists the serialized values of [`crate::domain::ShardState`].
@@ -92,6 +95,12 @@ pub fn shard_state() -> Object {
 #[must_use]
 pub fn node_state() -> Object {
     one_of(["active", "draining", "lost"])
+}
+
+/// The schema that lists the serialized values of [`crate::domain::MaintenanceState`].
+#[must_use]
+pub fn maintenance_state() -> Object {
+    one_of(["requested", "granted", "restoring"])
 }
 
 /// The schema that lists the serialized values of [`crate::domain::HealthStatus`].

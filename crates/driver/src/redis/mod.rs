@@ -42,7 +42,7 @@ use self::actions::classic::{ClassicMigration, RetryState};
 use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
-use self::actions::{arrivals, membership, roles};
+use self::actions::{arrivals, membership, promotion, roles};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls, Trust,
 };
@@ -136,7 +136,7 @@ impl Redis {
                 self.complete(job, owner, &[*slot], &self.loss_check(job)).await?.into_result()
             }
             ActionKind::Promote { shard: id, from, to } => {
-                roles::promote(&self.pool, job, find_shard(id)?, if is_rollback { from } else { to }).await
+                promotion::promote(&self.pool, job, find_shard(id)?, if is_rollback { from } else { to }).await
             }
             ActionKind::SetReplicaOf { node, shard: id } => {
                 let destination = if is_rollback { job.came_from.as_ref() } else { Some(id) };

@@ -13,7 +13,7 @@ use super::format_list;
 use super::migration;
 
 /// The replication lag above which a warning is raised.
-pub(super) const LAG_MAX_BYTES: u64 = 16 << 20;
+pub(crate) const LAG_MAX_BYTES: u64 = 16 << 20;
 /// Warn if `cluster-node-timeout` is below this value, because a blocking `MIGRATE` could then trigger a failover.
 const NODE_TIMEOUT_MIN_MS: u64 = 2_000;
 /// The oldest supported server version.
@@ -54,6 +54,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(stale_replicas(body, facts));
     findings.extend(unready_replicas(body, shards, facts));
     findings.extend(versions(&participants));
+    findings.extend(data_format(body, shards, facts));
     findings.extend(migration::findings(body, facts));
     findings.extend(replica_lag(&participants, facts));
     findings.extend(big_keys(&participants, body, facts));
@@ -459,6 +460,24 @@ fn versions(participants: &Participants<'_>) -> Option<Check> {
         return Some(Check::warn(CheckName::Versions, text));
     }
     Some(Check::ok(CheckName::Versions, format!("no target runs an older release series than {}", newest.version)))
+}
+
+/// Warns if a node of a shard could not load a full copy from the replica that the plan promotes.
+fn data_format(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
+    let version = |node: &NodeFacts| ServerVersion::parse(&node.server, &node.version);
+    let is_removed = |id: &NodeId| body.removed_nodes().any(|removed| removed == id);
+    let mut messages = Vec::new();
+    for (from, to) in promotions(body) {
+        let Some((new, written)) = facts.nodes.get(to).and_then(|node| Some((node, version(node)?))) else { continue };
+        let followers = shards.iter().filter(|shard| shard.primary == *from).flat_map(Shard::nodes);
+        for node in followers.filter(|id| !is_removed(id)).filter_map(|id| facts.nodes.get(id)) {
+            if let Some(own) = version(node).filter(|own| !own.can_load(written)) {
+                messages.push(format!("{} ({own}) cannot load the data of {} ({written})", node.address, new.address));
+            }
+        }
+    }
+    let text = || format!("{}; upgrade it before it needs a full synchronization", summarize(&messages));
+    (!messages.is_empty()).then(|| Check::warn(CheckName::DataFormat, text()))
 }
 
 fn replica_lag(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {

@@ -1,6 +1,6 @@
 //! Risks that a cluster has without any plan. `slotkeeper check` and the cluster page show them, and plans do not.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
     Check, CheckName, Condition, Durability, Exposure, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
@@ -8,10 +8,13 @@ use slotkeeper_core::domain::{
 
 use super::preflight::{LAG_MAX_BYTES, summarize};
 use super::{format_list, migration, redundancy};
+use crate::{Facts, Roles};
 
-/// Returns a warning for each risk of the shards that own slots.
+/// Returns a warning for each risk of the shards that own slots. `reserved` has the nodes in maintenance.
 #[must_use]
-pub fn standing_warnings(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts>) -> Vec<Check> {
+pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet<NodeId>) -> Vec<Check> {
+    let roles = Roles { topology, facts: Some(facts), reserved };
+    let nodes = &facts.nodes;
     let shards: Vec<&TopologyShard> =
         topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0).collect();
     let facts = |id: &NodeId| nodes.get(id).filter(|node| node.outage().is_none());
@@ -25,11 +28,20 @@ pub fn standing_warnings(topology: &Topology, nodes: &BTreeMap<NodeId, NodeFacts
     let warnings = [
         exposed(Exposure::NoReplica),
         exposed(Exposure::OneZone),
+        roles.check_concentration(),
+        maintenance(topology, reserved),
         lag(replicas),
         persistence(primaries),
         migration::unknown_facts(nodes),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+fn maintenance(topology: &Topology, reserved: &BTreeSet<NodeId>) -> Option<Check> {
+    let names: Vec<String> =
+        topology.nodes().filter(|node| reserved.contains(&node.id)).map(ToString::to_string).collect();
+    let text = format!("in maintenance, and possibly stopped: {}", format_list(names.iter().map(String::as_str)));
+    (!names.is_empty()).then(|| Check::warn(CheckName::Maintenance, text))
 }
 
 fn exposure_of(shard: &TopologyShard) -> Option<Exposure> {

@@ -30,6 +30,7 @@ fn plan_of(cluster: &Cluster, body: PlanBody) -> Plan {
         nodes: std::collections::BTreeMap::new(),
         reverts: None,
         intent: Intent {
+            switchover: false,
             goal: BALANCE,
             add: Vec::new(),
             drain: Vec::new(),

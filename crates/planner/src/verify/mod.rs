@@ -97,8 +97,8 @@ pub fn check_revert(
     violations.into_result()
 }
 
-/// Verifies a plan from [`repair`](super::repair). It may contain only node removals and repairs, at most one per
-/// slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
+/// Verifies a plan from [`repair`](super::repair). It may contain only promotions, node removals and repairs, at most
+/// one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
 ///
 /// # Errors
 /// Returns one message per violation.
@@ -123,6 +123,12 @@ pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Resu
                 };
                 if !is_valid {
                     violations.add(format_args!("{}: cannot {} node {node} in its role", action.id, repair.as_str()));
+                }
+            }
+            ActionKind::Promote { shard, from, to } => {
+                let known = input.shards.iter().find(|known| known.id == *shard);
+                if !known.is_some_and(|known| known.primary == *from && known.replicas.contains(to)) {
+                    violations.add(format_args!("{}: {to} is not a replica of {from} in shard {shard}", action.id));
                 }
             }
             ActionKind::Remove { node } => {

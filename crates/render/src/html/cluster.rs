@@ -142,6 +142,13 @@ impl Overview {
                     items.push(summary.item(plan));
                 }
             }
+            items.extend(summary.cluster.maintenance.iter().map(|maintenance| Item {
+                state: maintenance.state.as_str(),
+                title: format!("Maintenance of {}", maintenance.title()),
+                detail: format!("{name} · by {}", maintenance.by),
+                href: format!("/ui/clusters/{name}/maintenance"),
+                created_at: Some(maintenance.began_at),
+            }));
             let (title, detail) = match (&summary.health, summary.health.drift().first()) {
                 (Health::Unknown(reason), _) => (format!("The node health of {name} is unknown"), reason.sentence()),
                 (health, Some(drift)) if health.has_unhealthy_node() => {
@@ -203,7 +210,9 @@ impl<'a> ClusterPage<'a> {
 
     fn buttons(&self) -> Buttons {
         let button = Button::new("new-plan", "Add or drain nodes", "primary").require(self.user, Permission::Operate);
-        Buttons { buttons: vec![button.page_of(&format!("/ui/clusters/{}", self.summary.cluster.name))] }
+        let maintenance = self.is_polled().then(|| Button::new("maintenance", "Maintenance", ""));
+        let path = format!("/ui/clusters/{}", self.summary.cluster.name);
+        Buttons { buttons: maintenance.into_iter().chain([button]).map(|button| button.page_of(&path)).collect() }
     }
 
     fn plans(&self) -> Vec<Item> {

@@ -125,8 +125,12 @@ impl Button {
     }
 
     pub fn require(self, user: &WhoAmI, permission: Permission) -> Self {
-        let task = if permission == Permission::Review { "approve or reject" } else { "propose or run" };
-        self.disable_if(!user.role.may(permission), &format!("The {} role cannot {task} plans.", user.role))
+        let task = match permission {
+            Permission::Review => "approve or reject plans",
+            Permission::Maintain => "begin or end maintenance",
+            _ => "propose or run plans",
+        };
+        self.disable_if(!user.role.may(permission), &format!("The {} role cannot {task}.", user.role))
     }
 
     pub const fn is_enabled(&self) -> bool {

@@ -21,7 +21,8 @@ pub struct NodePage<'a> {
     pub user: &'a WhoAmI,
 }
 
-/// Returns the labels of a node: its condition or the result of its health checks, and its state unless that is active.
+/// Returns the labels of a node: its condition or the result of its health checks, its state unless that is active,
+/// and its maintenance.
 pub(super) fn badges(node: &NodeView) -> Vec<&'static str> {
     let condition = node.status.as_ref().map(|status| status.condition.as_str());
     let probed = node.health.as_ref().map(|health| health.status.as_str());
@@ -30,7 +31,7 @@ pub(super) fn badges(node: &NodeView) -> Vec<&'static str> {
         NodeState::Draining => Some("draining"),
         NodeState::Lost => Some("lost"),
     };
-    condition.or(probed).into_iter().chain(state).collect()
+    condition.or(probed).into_iter().chain(state).chain(node.maintenance.then_some("maintenance")).collect()
 }
 
 impl NodePage<'_> {
@@ -51,6 +52,11 @@ impl NodePage<'_> {
             .page_of(&format!("{cluster}/nodes/{id}"))
             .disable_if(serves_slots, "A node that serves slots must be drained before it is removed.");
         let buttons = (self.node.state == NodeState::Active).then_some(drain).into_iter().chain([remove]);
-        Buttons { buttons: buttons.map(|button| button.require(self.user, Permission::Operate)).collect() }
+        let buttons = buttons.map(|button| button.require(self.user, Permission::Operate));
+        let maintenance =
+            self.node.status.is_some().then(|| {
+                Button::new("maintenance", "Maintenance", "").link_to(format!("{cluster}/maintenance?name={id}"))
+            });
+        Buttons { buttons: maintenance.into_iter().chain(buttons).collect() }
     }
 }

@@ -71,10 +71,10 @@ impl Words for str {
 
     fn tone(&self) -> &'static str {
         match self {
-            "approved" | "succeeded" | "healthy" | "passed" | "new" => "good",
-            "proposed" | "running" | "leader" | "moving" | "synchronizing" => "info",
+            "approved" | "succeeded" | "healthy" | "passed" | "new" | "granted" => "good",
+            "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring" => "info",
             "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" | "no-replica"
-            | "one-zone" => "warn",
+            | "one-zone" | "requested" | "overdue" => "warn",
             "failed"
             | "action failed"
             | "blocked"

@@ -5,5 +5,7 @@
 
 pub mod client;
 pub mod cluster;
+pub mod counters;
 pub mod resp;
+pub mod restarts;
 pub mod server;

@@ -175,6 +175,17 @@ impl Server {
         child.wait().unwrap();
     }
 
+    /// Sends SIGTERM and waits for the process to exit.
+    pub fn terminate(&mut self) {
+        self.signal("TERM");
+        self.child.take().expect("the server is running").wait().unwrap();
+    }
+
+    /// Sets the executable for the next start.
+    pub fn set_binary(&mut self, binary: PathBuf) {
+        self.options.binary = binary;
+    }
+
     /// Sends a signal such as `STOP` or `CONT`.
     pub fn signal(&self, name: &str) {
         let id = self.child.as_ref().expect("the server is running").id().to_string();

@@ -18,7 +18,7 @@ use tokio::time::{self, sleep};
 
 use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
-use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose, Receipt};
+use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::raft::off_thread;
 
 /// How long to keep querying the nodes while the drift found could be caused by gossip delay. This is a time limit
@@ -105,8 +105,10 @@ impl Controller {
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
+            drift.retain(|drift| !is_planned_outage(&after, drift));
             let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&after, id, node, |_| false));
-            let warnings = planner::standing_warnings(&topology, &survey.nodes.iter().map(facts).collect());
+            let facts = Facts { nodes: survey.nodes.iter().map(facts).collect(), ..Facts::default() };
+            let warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             DriftReport { version, nodes, drift, conditions, warnings }
         });
         Ok(report.await)
@@ -124,24 +126,41 @@ impl Controller {
             self.linearize().await?;
         }
         let current = self.cluster(cluster)?;
-        if let (Some(inspector), Some(record)) = (self.inspector(current.driver), current.plans.get(id)) {
-            // If the state machine will reject the start anyway, skip the checks and return that rejection.
-            if self.previous_receipt(caller, cluster)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok() {
-                let body = &record.plan.body;
-                let mut observations = collect_observations(&inspector, &current, &body.moved_slots(), false).await;
-                migration::probe_plan(inspector.nodes(), &current, body, &mut observations.facts).await;
-                let shards: Vec<_> = current.shards.values().map(|shard| shard.value.clone()).collect();
-                let mut failed = planner::obstacles(body, &shards, &observations.facts);
-                failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acks));
-                if failed.is_empty() {
-                    failed = migration::rehearse(inspector.nodes(), &current, body, &observations.facts).await;
-                }
-                if !failed.is_empty() {
-                    return Err(Rejection::ChecksFailed { plan: id.to_string(), failed }.into());
-                }
-            }
+        // If the state machine will reject the start anyway, skip the checks and return that rejection.
+        if let Some(record) = current.plans.get(id).filter(|_| self.inspector(current.driver).is_some())
+            && self.previous_receipt(caller, cluster)?.is_none()
+            && self.dry_run_op(caller, op.clone()).is_ok()
+        {
+            self.repeat_preflight(&current, record).await?;
         }
         self.submit(caller, op).await
+    }
+
+    /// Checks an approved plan against the live nodes.
+    pub(in crate::controller) async fn repeat_preflight(
+        &self,
+        cluster: &Cluster,
+        record: &PlanRecord,
+    ) -> Result<(), ControlError> {
+        let inspector = self.require_inspector(cluster)?;
+        let body = &record.plan.body;
+        let mut observations = collect_observations(&inspector, cluster, &body.moved_slots(), false).await;
+        migration::probe_plan(inspector.nodes(), cluster, body, &mut observations.facts).await;
+        let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
+        let mut failed = planner::obstacles(body, &shards, &observations.facts);
+        failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acks));
+        if failed.is_empty() {
+            failed = migration::rehearse(inspector.nodes(), cluster, body, &observations.facts).await;
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        Err(Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed }.into())
+    }
+
+    /// Queries the state of every node.
+    pub(in crate::controller) async fn observe_nodes(&self, cluster: &Cluster) -> Result<Observations, ControlError> {
+        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, &SlotSet::new(), false).await)
     }
 
     /// Adds statistics from the nodes to a request that needs them and has none. If keys cannot be sampled, the planner
@@ -259,6 +278,12 @@ async fn survey(
 /// return a million `CLUSTER NODES` lines.
 async fn compare_off_thread<T: Send + 'static>(compare: impl FnOnce() -> T + Send + 'static) -> T {
     off_thread(compare).await.expect("the drift comparison task runs to completion")
+}
+
+/// Returns whether `drift` is what a node in maintenance causes while it stops and returns.
+pub(in crate::controller) fn is_planned_outage(cluster: &Cluster, drift: &Drift) -> bool {
+    matches!(drift.kind, DriftKind::Unreachable | DriftKind::UnhealthyNode | DriftKind::MarkedFailed)
+        && drift.node.as_ref().is_some_and(|node| cluster.may_be_down(node))
 }
 
 const fn may_be_gossip_delay(kind: DriftKind) -> bool {

@@ -28,6 +28,9 @@ pub struct ApplyArgs {
     /// Close open slots, and assign those without an owner
     #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "file"])]
     pub repair: bool,
+    /// Spread the primaries evenly over zones and hosts, with the fewest switchovers
+    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "file", "repair"])]
+    balance_primaries: bool,
     /// Make the cluster match a file (- for stdin); `cluster export` writes one
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["add", "drain", "drain_shard"])]
     pub file: Option<String>,
@@ -77,7 +80,8 @@ impl ApplyArgs {
         let desired = DesiredState { prune: self.prune, drain, drain_shards, lost: self.lost, ..listed };
         desired.validate().map_err(|error| CliError::invalid(error.reason))?;
         Ok(PlanRequest {
-            desired: Some(desired).filter(|_| !self.repair),
+            desired: Some(desired).filter(|_| !self.repair && !self.balance_primaries),
+            balance_primaries: self.balance_primaries,
             repair: self.repair,
             limits: limits_patch(&self.limits),
             reason: self.reason.text()?,

@@ -356,6 +356,7 @@ mod tests {
 
     fn cluster(name: &str, driver: DriverKind) -> ClusterView {
         ClusterView {
+            maintenance: Vec::new(),
             pending_changes: Vec::new(),
             health: None,
             name: name.parse().unwrap(),

@@ -6,8 +6,8 @@ use slotkeeper_core::domain::{Ack, LoadMetric, Objective, PlacementGoal, Spread}
 use crate::shared::args::{Driver, LimitArgs};
 use crate::shared::zones::ZoneArgs;
 
-/// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert` or
-/// `--repair`, which determine the plan's moves themselves.
+/// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert`,
+/// `--repair` or `--balance-primaries`, which determine the plan's actions themselves.
 const GOAL_FLAGS: [&str; 13] = [
     "offline",
     "add",
@@ -68,6 +68,9 @@ pub struct CreateArgs {
     /// Drain a node; no slots move if another node in its shard can take over
     #[arg(long, value_name = "NODE")]
     pub drain: Vec<String>,
+    /// The drained nodes are gone for good: give up the keys that only they have
+    #[arg(long, requires = "drain", conflicts_with = "offline")]
+    pub lost: bool,
     /// Drain a shard
     #[arg(long, value_name = "SHARD")]
     pub drain_shard: Vec<String>,
@@ -122,6 +125,9 @@ pub struct CreateArgs {
     /// Repair open, unowned or doubly owned slots, detached replicas and stale node entries
     #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with = "revert")]
     pub repair: bool,
+    /// Spread the primaries evenly over zones and hosts, with the fewest switchovers
+    #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with_all = ["revert", "repair"])]
+    pub balance_primaries: bool,
     /// Show the plan without storing it or changing the cluster
     #[arg(long, conflicts_with = "offline")]
     pub dry_run: bool,

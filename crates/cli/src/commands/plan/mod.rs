@@ -11,14 +11,15 @@ mod verify;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub use args::PlanCommand;
+pub use args::{CreateArgs, PlanCommand};
+pub use online::propose;
 use slotkeeper_core::domain::{Instant, SlotTable};
 use slotkeeper_core::wire::plan::{PlanStatus, PlanView};
 use slotkeeper_render::curve;
 use slotkeeper_render::html::{Export, Mode, Review};
 use slotkeeper_render::screen::Screen;
 
-use self::args::{CreateArgs, ShowArgs};
+use self::args::ShowArgs;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::proposal::require_approvable;

@@ -61,7 +61,9 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let mut body = PlanRequest {
         add,
         repair: args.repair,
-        goal: if args.revert.is_some() || args.repair { None } else { Some(GoalView::from(goal)) },
+        lost: args.lost,
+        balance_primaries: args.balance_primaries,
+        goal: (args.revert.is_none() && !args.repair && !args.balance_primaries).then(|| GoalView::from(goal)),
         objective: args.objective.map(ObjectiveArg::objective),
         statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
         limits: limits_patch(&args.limits),
@@ -85,12 +87,17 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    let response = api.call_while(PLANNING, api.cluster.propose(&body, args.dry_run))?;
+    propose(&api, &body, args, settings)
+}
+
+/// Proposes a plan and shows it as `args` asks.
+pub fn propose(api: &Api, body: &PlanRequest, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+    let response = api.call_while(PLANNING, api.cluster.propose(body, args.dry_run))?;
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
-    let response = PlanOutput::fetch(&api, response)?;
+    let response = PlanOutput::fetch(api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
     // Print the plan even if `--curve` asks for the chart, because the new plan needs a review.
-    show_response(&api, &response, args.full, !args.dry_run, settings)?;
+    show_response(api, &response, args.full, !args.dry_run, settings)?;
     if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
         settings.output.text(&format!("Review: {link}"))?;
     }

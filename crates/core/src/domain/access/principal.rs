@@ -17,6 +17,8 @@ pub enum Role {
     Mover,
     /// Reads everything but tokens.
     Viewer,
+    /// Automation that restarts servers: reads state, and begins and ends maintenance.
+    Maintainer,
     /// Proposes and withdraws plans, and controls rollouts.
     Operator,
     /// Approves and rejects plans.
@@ -38,6 +40,8 @@ pub enum Permission {
     Read,
     /// Report that an action has begun, finished or failed, in a cluster that uses the `manual` driver.
     Move,
+    /// Begin and end maintenance.
+    Maintain,
     /// Change the desired state, propose and withdraw plans, and control rollouts.
     Operate,
     /// Approve and reject plans.
@@ -50,14 +54,22 @@ pub enum Permission {
 
 impl Permission {
     /// Every permission.
-    pub const ALL: [Self; 7] =
-        [Self::ReadTopology, Self::Read, Self::Move, Self::Operate, Self::Review, Self::Administer, Self::Join];
+    pub const ALL: [Self; 8] = [
+        Self::ReadTopology,
+        Self::Read,
+        Self::Move,
+        Self::Maintain,
+        Self::Operate,
+        Self::Review,
+        Self::Administer,
+        Self::Join,
+    ];
 }
 
 impl Role {
     /// The roles a token can have.
-    pub const OF_TOKENS: [Self; 6] =
-        [Self::Client, Self::Mover, Self::Viewer, Self::Operator, Self::Approver, Self::Admin];
+    pub const OF_TOKENS: [Self; 7] =
+        [Self::Client, Self::Mover, Self::Viewer, Self::Maintainer, Self::Operator, Self::Approver, Self::Admin];
 
     /// Whether the role grants `permission`.
     #[must_use]
@@ -67,7 +79,8 @@ impl Role {
             Self::Client => matches!(permission, P::ReadTopology),
             Self::Viewer => matches!(permission, P::ReadTopology | P::Read),
             Self::Mover => matches!(permission, P::ReadTopology | P::Read | P::Move),
-            Self::Operator => matches!(permission, P::ReadTopology | P::Read | P::Operate),
+            Self::Maintainer => matches!(permission, P::ReadTopology | P::Read | P::Maintain),
+            Self::Operator => matches!(permission, P::ReadTopology | P::Read | P::Maintain | P::Operate),
             Self::Approver => matches!(permission, P::ReadTopology | P::Read | P::Review),
             Self::Admin | Self::System => true,
             Self::Joiner => matches!(permission, P::Join),
@@ -81,6 +94,7 @@ impl Role {
             Self::Client => "client",
             Self::Mover => "mover",
             Self::Viewer => "viewer",
+            Self::Maintainer => "maintainer",
             Self::Operator => "operator",
             Self::Approver => "approver",
             Self::Admin => "admin",
@@ -100,7 +114,10 @@ impl FromStr for Role {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
         Self::OF_TOKENS.into_iter().find(|role| role.as_str() == text).ok_or_else(|| {
-            Invalid::new("role", format!("{text:?} is not client, mover, viewer, operator, approver or admin"))
+            Invalid::new(
+                "role",
+                format!("{text:?} is not client, mover, viewer, maintainer, operator, approver or admin"),
+            )
         })
     }
 }

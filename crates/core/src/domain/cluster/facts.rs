@@ -79,6 +79,8 @@ pub struct NodeFacts {
     pub durability: Durability,
     /// `cluster-allow-replica-migration`, if known.
     pub replica_migration: Option<bool>,
+    /// The replicas that the server needs as a primary to accept writes (`min-replicas-to-write`).
+    pub min_replicas: u64,
     /// `cluster-node-timeout`, if known.
     pub node_timeout_ms: Option<u64>,
     /// The controller's ACL user.

@@ -41,6 +41,17 @@ impl ServerVersion {
         }))
     }
 
+    /// Returns whether this release is known to load the data that `source` writes. If a format is unknown, only the
+    /// same or a later release series of the same product is.
+    #[must_use]
+    pub fn can_load(self, source: Self) -> bool {
+        let series = |version: Self| (version.number.0, version.number.1);
+        match self.rdb_version().zip(source.rdb_version()) {
+            Some((own, written)) => own.can_read(written),
+            None => self.is_valkey == source.is_valkey && series(self) >= series(source),
+        }
+    }
+
     /// Returns whether a delayed cluster message can make this release drop a slot and its keys.
     #[must_use]
     pub const fn has_slot_loss_bug(self) -> bool {

@@ -428,6 +428,12 @@ impl Plan {
         self.checks.iter().any(|check| check.name == name)
     }
 
+    /// Whether the plan implements the desired state, which a repair, a removal or a switchover does not.
+    #[must_use]
+    pub fn implements_desired_state(&self) -> bool {
+        !self.body.is_repair() && !self.body.is_removal() && !self.intent.switchover
+    }
+
     /// Whether every slot that changes its owner takes its keys along.
     #[must_use]
     pub fn migrates_keys(&self) -> bool {
@@ -478,12 +484,6 @@ impl PlanBody {
     #[must_use]
     pub fn is_removal(&self) -> bool {
         !self.actions.is_empty() && self.removed_nodes().count() == self.actions.len()
-    }
-
-    /// Whether the plan implements the desired state, which a repair or a removal does not.
-    #[must_use]
-    pub fn implements_desired_state(&self) -> bool {
-        !self.is_repair() && !self.is_removal()
     }
 
     /// Whether the plan only makes servers join or leave. Such a plan does not depend on the slots, so it can run in a

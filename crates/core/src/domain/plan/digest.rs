@@ -78,6 +78,9 @@ impl Digest {
             bytes.number(goal.replicas);
             bytes.text(goal.spread.as_str());
         }
+        if plan.intent.switchover {
+            bytes.text("switchover");
+        }
         Self(bytes.finish())
     }
 }

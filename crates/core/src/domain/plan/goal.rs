@@ -108,4 +108,7 @@ pub struct Intent {
     /// The requested replica placement, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementGoal>,
+    /// Whether the plan only switches primaries over. It then ignores `goal` and the cluster's pending changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub switchover: bool,
 }

@@ -223,7 +223,7 @@ impl Fields {
         self.add(Group::Actions, "assign without keys", assigned.ranges());
     }
 
-    fn add_intent(&mut self, Intent { goal, add, drain, reweight, reason, placement }: &Intent) {
+    fn add_intent(&mut self, Intent { goal, add, drain, reweight, reason, placement, switchover }: &Intent) {
         let goal = match *goal {
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
             Goal::BalanceAbove { trigger } => format!("balance slots above a deviation of {}%", trigger.percent()),
@@ -242,6 +242,7 @@ impl Fields {
         self.add(Group::Intent, "reweight", reweight.iter().map(weighted));
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "placement", placement);
+        self.add(Group::Intent, "switchover", switchover.then_some("only promotes replicas"));
     }
 
     fn add_limits(&mut self, limits: &Limits) {

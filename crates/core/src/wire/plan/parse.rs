@@ -105,6 +105,7 @@ impl TryFrom<IntentView> for Intent {
             reweight: weights("intent.reweight", intent.reweight)?,
             reason: intent.reason,
             placement: intent.placement.map(TryInto::try_into).transpose()?,
+            switchover: intent.switchover,
         })
     }
 }

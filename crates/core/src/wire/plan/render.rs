@@ -32,6 +32,7 @@ impl From<&Intent> for IntentView {
             reweight: weights(&intent.reweight),
             reason: intent.reason.clone(),
             placement: intent.placement.map(Into::into),
+            switchover: intent.switchover,
         }
     }
 }

@@ -47,6 +47,7 @@ fn example() -> Plan {
             .into(),
         reverts: None,
         intent: Intent {
+            switchover: false,
             goal: Goal::Balance { tolerance: Tolerance(0) },
             add: vec![(shard("b"), Weight::ONE)],
             drain: vec![],

@@ -1,151 +1,22 @@
-//! Executes `Promote` and `SetReplicaOf`.
+//! Executes `SetReplicaOf`, and reads the replication state of nodes.
 
 use std::time::Duration;
 
-use slotkeeper_cluster_nodes::{Health, NodeEntry, Role};
-use slotkeeper_core::domain::{CheckName, Node, NodeId, NodeState, TopologyShard};
+use slotkeeper_cluster_nodes::{NodeEntry, Role};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, TopologyShard};
 use tokio::time::{Instant, sleep};
 
-use crate::nodes::missed_s;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, text};
 use crate::redis::nodes::link_lost_ms;
-use crate::redis::probe::{NodeError, NodeProbe, has_keys, member_ids, members, probe_primaries, probe_primary};
+use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A replica is promoted only if its replication lag is at most this many bytes, because `CLUSTER FAILOVER` pauses
-/// clients until the replica has caught up.
-const LAG_MAX_BYTES: u64 = 16 << 20;
-
-/// Promotes a replica to primary.
-///
-/// With a running primary, this is a manual failover and loses no writes. If all other primaries report it as failed,
-/// the failover is forced, provided that `to` is the most up-to-date replica. Unreplicated writes are then lost.
-pub(crate) async fn promote(
-    pool: &ConnectionPool,
-    job: &Job,
-    shard: &TopologyShard,
-    to: &NodeId,
-) -> Result<(), DriverError> {
-    let Some(node) = members(shard).find(|node| node.id == *to) else {
-        return Err(DriverError::Failed(format!("node {to} is not in shard {}", shard.id).into()));
-    };
-    let start = Instant::now();
-    let mut requested_at = None::<Instant>;
-    loop {
-        job.lease.held().await;
-        let reason = match advance_promotion(pool, job, shard, node, requested_at.is_none()).await {
-            Ok(Promotion::Done) => return Ok(()),
-            Ok(Promotion::Requested) => {
-                requested_at = Some(Instant::now());
-                continue;
-            }
-            Ok(Promotion::Wait(reason)) | Err(NodeError::Transient(reason)) => reason,
-            Err(NodeError::Permanent(reason)) => return Err(DriverError::Failed(reason)),
-        };
-        // The server abandons a manual failover after five seconds, so allow a new `CLUSTER FAILOVER` after that.
-        if requested_at.is_some_and(|at| at.elapsed() > Duration::from_secs(6)) {
-            requested_at = None;
-        }
-        if start.elapsed() > pool.settings().action_timeouts.stall {
-            let reason = reason.context(format_args!("{node} did not become the primary of shard {}", shard.id));
-            return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
-        }
-        hints::report_wait(job, start, || reason);
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-enum Promotion {
-    Done,
-    Requested,
-    Wait(Reason),
-}
-
-async fn advance_promotion(
-    pool: &ConnectionPool,
-    job: &Job,
-    shard: &TopologyShard,
-    to: &Node,
-    may_request: bool,
-) -> Result<Promotion, NodeError> {
-    let conn = pool.shared(&job.cluster, to).await?;
-    let replica = NodeProbe::fetch(&conn, to, &[]).await?;
-    if replica.is_primary {
-        if replica.view.myself().is_some_and(|me| me.ranges.is_empty())
-            && let Some(owner) = replica.view.nodes.iter().find(|node| owns_for(shard, node))
-        {
-            let reason =
-                format!("{to} is a primary without slots, and {} owns the slots of shard {}", owner.id, shard.id);
-            return Err(NodeError::Permanent(Reason::new(
-                reason,
-                Hint::fix(format!("run CLUSTER REPLICATE {} on {to}", owner.id)),
-            )));
-        }
-        return Ok(match find_unaware_primary(pool, job, shard, &replica).await? {
-            None => Promotion::Done,
-            Some(other) => Promotion::Wait(format!("{other} has not learned of the promotion").into()),
-        });
-    }
-    if !may_request {
-        return Ok(Promotion::Wait("waiting for CLUSTER FAILOVER to complete".into()));
-    }
-    let state = replication(pool, job, to).await?;
-    let force = match probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await {
-        Ok(current) => {
-            if replica.view.myself().map(|entry| &entry.role) != Some(&Role::ReplicaOf(current.id.clone())) {
-                return Ok(Promotion::Wait(format!("the node is not a replica of {}", current.node).into()));
-            }
-            let primary_offset = replication(pool, job, &current.node).await?.offset;
-            let lag = primary_offset.saturating_sub(state.offset);
-            if !state.link_up || lag > LAG_MAX_BYTES {
-                return Ok(Promotion::Wait(format!("the replica is {lag} bytes behind {}", current.node).into()));
-            }
-            false
-        }
-        Err(error) => {
-            if !is_marked_failed(pool, job, shard).await {
-                return Err(error);
-            }
-            if !replicates(&replica, shard) {
-                // The node does not replicate this shard, so a forced failover would replace another shard's primary.
-                return Ok(Promotion::Wait(format!("the node is not a replica of {}", shard.primary).into()));
-            }
-            if let Some(missed_s) = missed_s(&replica.view, &shard.primary.id, state.link_lost_ms)
-                && !job.acks.contains(&CheckName::StaleReplica.into())
-            {
-                return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
-            }
-            for other in members(shard).filter(|other| other.id != to.id) {
-                if let Ok(other_state) = replication(pool, job, other).await
-                    && other_state.offset > state.offset
-                {
-                    return Err(NodeError::Permanent(
-                        format!("the primary failed, and {other} is more up to date than {to}").into(),
-                    ));
-                }
-            }
-            true
-        }
-    };
-    let mut failover = command(&["CLUSTER", "FAILOVER"]);
-    if force {
-        failover.arg("FORCE");
-    }
-    // The primary may have recovered during the checks above.
-    let replica = NodeProbe::fetch(&conn, to, &[]).await?;
-    if force && replica.view.node(&shard.primary.id).is_some_and(|primary| primary.health < Health::Failed) {
-        return Ok(Promotion::Wait(format!("the primary {} is reachable again", shard.primary).into()));
-    }
-    job.lease.held().await;
-    deadline::exec_with_deadline(&conn, &replica, failover).await?;
-    Ok(Promotion::Requested)
-}
 
 /// Returns the node that the server reports as its primary.
 fn primary_of(probe: &NodeProbe) -> Option<&NodeId> {
@@ -156,40 +27,26 @@ fn primary_of(probe: &NodeProbe) -> Option<&NodeId> {
 }
 
 /// Returns whether the server replicates a node of `shard`.
-fn replicates(probe: &NodeProbe, shard: &TopologyShard) -> bool {
+pub(super) fn replicates(probe: &NodeProbe, shard: &TopologyShard) -> bool {
     primary_of(probe).is_some_and(|primary| members(shard).any(|member| member.id == *primary))
 }
 
 /// Returns whether `node` belongs to `shard` and owns slots.
-fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
+pub(super) fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
     !node.ranges.is_empty() && members(shard).any(|member| member.id == node.id)
 }
 
-/// Explains why a forced failover needs the `stale-replica` acknowledgement.
-fn stale_replica_reason(primary: &Node, to: &Node, missed_s: u64) -> Reason {
-    let copy = match missed_s {
-        u64::MAX => "the age of the replica's data is unknown".to_owned(),
-        seconds => format!("the replica missed the last {seconds} s of writes"),
-    };
-    let reason = format!("cannot force a failover from {primary} to {to}: {copy}");
-    let hint = Hint::fix(format!("restart {primary} if its data is intact")).or(format!(
-        "run `rollout abort`, then run `node drain --lost {}` and acknowledge the loss in the new plan",
-        primary.id
-    ));
-    Reason::new(reason, hint)
-}
-
 /// A node's replication state from `INFO`.
-struct Replication {
-    link_up: bool,
+pub(super) struct Replication {
+    pub link_up: bool,
     in_progress: bool,
-    offset: u64,
-    link_lost_ms: Option<u64>,
+    pub offset: u64,
+    pub link_lost_ms: Option<u64>,
     /// The current replication id, followed by the one from before a promotion.
     ids: Vec<String>,
 }
 
-async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Replication, NodeError> {
+pub(super) async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Replication, NodeError> {
     let conn = pool.shared(&job.cluster, node).await?;
     let value = conn.call(&command(&["INFO"])).await?;
     let info = text(&value).ok_or_else(|| conn.unexpected("INFO"))?;
@@ -202,39 +59,6 @@ async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Re
         link_lost_ms: link_lost_ms(info),
         ids: ids.map(str::to_owned).collect(),
     })
-}
-
-/// Finds another primary that does not see `new` as a primary yet.
-async fn find_unaware_primary(
-    pool: &ConnectionPool,
-    job: &Job,
-    shard: &TopologyShard,
-    new: &NodeProbe,
-) -> Result<Option<Node>, NodeError> {
-    for other in other_primaries(pool, job, shard).await {
-        let entry = other.view.node(&new.id);
-        if entry.is_none_or(|entry| entry.role != Role::Master) {
-            return Ok(Some(other.node));
-        }
-    }
-    Ok(None)
-}
-
-/// Returns whether all other reachable primaries mark the shard's primary as `fail` or `noaddr`.
-async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> bool {
-    let ids = member_ids(shard);
-    let probes = other_primaries(pool, job, shard).await;
-    let reports_failure = |probe: &NodeProbe| {
-        let primaries = probe.view.nodes.iter().filter(|node| ids.contains(&node.id) && node.role == Role::Master);
-        primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.health >= Health::Failed))
-    };
-    !probes.is_empty() && probes.iter().all(|probe| reports_failure(probe) == Some(true))
-}
-
-async fn other_primaries(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> Vec<NodeProbe> {
-    let other_primaries: Vec<&TopologyShard> =
-        job.topology.shards.iter().filter(|other| other.id != shard.id).collect();
-    probe_primaries(pool, job.into(), other_primaries, &[]).await.into_iter().filter_map(Result::ok).collect()
 }
 
 /// Makes a node a replica of `shard` and waits for the initial sync. If the action is abandoned, the node returns to

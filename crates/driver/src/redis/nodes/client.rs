@@ -258,8 +258,9 @@ impl<'a> NodeClient<'a> {
     ) -> Result<NodeFacts, NodesError> {
         let info = &Info::parse(info);
         let mut facts = facts::of(info, settings);
+        facts.min_replicas = self.read_min_replicas(info).await?;
         if facts.link_up.is_none()
-            && let Some(refusal) = self.find_write_refusal(info).await?
+            && let Some(refusal) = self.find_write_refusal(info, facts.min_replicas).await?
         {
             condition::add_diagnosis(&mut facts, Condition::RefusingWrites.because(refusal));
         }
@@ -272,7 +273,7 @@ impl<'a> NodeClient<'a> {
     }
 
     /// Returns why a primary rejects all writes. Queries the server only if its `INFO` gives a reason to.
-    async fn find_write_refusal(&self, info: &Info<'_>) -> Result<Option<String>, NodesError> {
+    async fn find_write_refusal(&self, info: &Info<'_>, required: u64) -> Result<Option<String>, NodesError> {
         if ["rdb_last_bgsave_status", "aof_last_write_status"].iter().any(|name| info.get(name) == Some("err")) {
             // `PING` is the only command that changes nothing and is rejected whenever a disk error stops writes.
             let refusal = self.pipeline(vec![command(&["PING"])]).await?.pop().and_then(Result::err);
@@ -280,14 +281,18 @@ impl<'a> NodeClient<'a> {
                 return Ok(Some(refusal.to_string()));
             }
         }
-        let Some(good) = info.number("min_slaves_good_slaves") else {
-            return Ok(None);
-        };
-        let reply = self.pipeline(vec![command(&["CONFIG", "GET", "min-slaves-to-write"])]).await?.pop();
-        // `INFO` has that field only if at least one replica is required.
-        let required = reply.and_then(|reply| setting(&reply.ok()?)?.parse().ok()).unwrap_or(1);
+        let good = info.number("min_slaves_good_slaves").unwrap_or(0);
         Ok((good < required)
             .then(|| format!("min-replicas-to-write is {required}, but it has {}", plural(good, "good replica"))))
+    }
+
+    /// Returns `min-replicas-to-write`. Queries the server only if its `INFO` shows that the setting is in effect.
+    async fn read_min_replicas(&self, info: &Info<'_>) -> Result<u64, NodesError> {
+        if info.number("min_slaves_good_slaves").is_none() {
+            return Ok(0);
+        }
+        let reply = self.pipeline(vec![command(&["CONFIG", "GET", "min-slaves-to-write"])]).await?.pop();
+        Ok(reply.and_then(|reply| setting(&reply.ok()?)?.parse().ok()).unwrap_or(1))
     }
 
     /// Returns why the server would not accept a new connection. A pooled connection outlasts a changed password.

@@ -84,6 +84,26 @@ async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeI
     }
 }
 
+/// Surveys the nodes before a removal of `id` is planned or started. Waits while the only obstacle may be that some
+/// node has not heard of a change of roles.
+pub(super) async fn survey_after_gossip(servers: &Servers, topology: &Topology, id: &NodeId) -> Survey {
+    let deadline = Instant::now() + GOSSIP_TIMEOUT;
+    loop {
+        let survey = servers.survey_cluster(topology, Depth::Full).await;
+        if Instant::now() >= deadline || check(topology, &survey, id).is_ok() || !has_outdated_role(&survey) {
+            return survey;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns whether one node sees another in a role other than the one that it reports itself.
+fn has_outdated_role(survey: &Survey) -> bool {
+    let own_role = |id: &NodeId| Some(&survey.report(id)?.view.myself().filter(|me| me.id == *id)?.role);
+    let mut entries = survey.reports().flat_map(|(_, report)| &report.view.nodes);
+    entries.any(|entry| own_role(&entry.id).is_some_and(|role| *role != entry.role))
+}
+
 impl Servers {
     /// Resets a node if it is reachable, and makes all other nodes forget it. Returns warnings for the operator.
     /// Idempotent.

@@ -227,7 +227,10 @@ impl NodeAdmin for Servers {
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>> {
         Box::pin(async move {
-            let survey = self.survey_cluster(topology, Depth::Full).await;
+            let survey = match actions.first() {
+                Some(ActionKind::Remove { node }) => leave::survey_after_gossip(self, topology, node).await,
+                _ => self.survey_cluster(topology, Depth::Full).await,
+            };
             let mut joins = Vec::new();
             let mut removed = Vec::new();
             let mut errors = Vec::new();

@@ -54,6 +54,7 @@ fn plan() -> Plan {
         nodes: std::collections::BTreeMap::new(),
         reverts: None,
         intent: Intent {
+            switchover: false,
             goal,
             add: vec![("shard-e".parse().unwrap(), Weight::ONE)],
             drain: vec![],

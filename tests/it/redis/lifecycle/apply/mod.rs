@@ -3,7 +3,10 @@
 mod file;
 mod group;
 mod interruptions;
+mod maintenance;
 mod refusals;
+mod roll;
+mod switchover;
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -106,6 +109,18 @@ impl User {
         let mut layout: Vec<_> = primaries.map(|line| (line.slots.len(), replicas_of(&line.id))).collect();
         layout.sort_unstable();
         layout
+    }
+
+    /// Returns the indexes of the servers that call themselves primaries.
+    fn primaries(&self) -> Vec<usize> {
+        self.cluster.primaries().into_iter().map(|(index, _)| index).collect()
+    }
+
+    /// Asserts that no primary has paused its writes for an election that failed.
+    fn assert_no_failed_election(&self) {
+        for server in &self.cluster.servers {
+            assert!(!server.log_text().contains("Manual failover timed out"), "{}", server.log_text());
+        }
     }
 
     fn state_dir(&self) -> PathBuf {

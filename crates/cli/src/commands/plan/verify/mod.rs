@@ -82,7 +82,7 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     violations.extend(roles);
     let checked = match original(&plan, args)? {
         Some(original) => planner::check_revert(&input, &original, &plan.limits, &body),
-        None if !body.implements_desired_state() => planner::check_repair(&input, &plan.limits, &body),
+        None if !plan.implements_desired_state() => planner::check_repair(&input, &plan.limits, &body),
         None => planner::check(&input, plan.intent.goal, &plan.limits, &body),
     };
     match checked {

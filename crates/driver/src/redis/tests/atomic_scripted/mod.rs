@@ -285,6 +285,7 @@ fn job(fake: &Shared) -> Job {
         resumed: false,
         checkpoint: None,
         failed_over: BTreeSet::new(),
+        primary_replaced_ago: None,
         ending: false,
         lease: Lease::new(1, || true),
         progress: crate::ProgressReporter::default(),

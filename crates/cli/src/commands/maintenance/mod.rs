@@ -1,0 +1,195 @@
+//! `slotkeeper maintenance`: asks whether servers may be stopped, and restarts them in a safe order.
+
+mod journal;
+mod requests;
+mod roll;
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use slotkeeper_core::domain::{Host, MaintenanceTarget, Zone};
+use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView};
+
+use self::requests::{Patience, Requests};
+use super::plan::now;
+use crate::api::Api;
+use crate::error::CliError;
+use crate::local::StartLocal;
+use crate::settings::{Settings, duration};
+use crate::shared::args::ReasonArgs;
+use crate::shared::session::{ServerArgs, Session, StateUse};
+use crate::term::output::escape;
+use crate::term::table::{left, render};
+
+/// How long a command waits for one step by default, as an argument and as a value.
+const DEFAULT_WAIT_TEXT: &str = "10m";
+const DEFAULT_WAIT: Duration = Duration::from_secs(600);
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum MaintenanceCommand {
+    /// Restart or upgrade every node with a command, replicas first
+    Roll(roll::RollArgs),
+    /// Move the primaries away; succeeds only if the nodes may be stopped
+    Begin(BeginArgs),
+    /// Wait until the nodes are synchronized again, and return them to service
+    End(EndArgs),
+    /// List the nodes that are in maintenance
+    List(ListArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+#[group(required = true, multiple = false)]
+struct TargetArgs {
+    /// One node: its HOST:PORT, id or unique id prefix
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// All nodes on a host
+    #[arg(long, value_name = "HOST", value_parser = Host::new)]
+    host: Option<Host>,
+    /// All nodes in a zone
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<Zone>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct BeginArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// Wait instead of failing while it is unsafe or unapproved [default: 10m]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = DEFAULT_WAIT_TEXT, value_parser = duration)]
+    wait: Option<Duration>,
+    /// Time after which the maintenance is overdue and raises an alert [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    duration: Option<Duration>,
+    #[command(flatten)]
+    reason: ReasonArgs,
+    #[command(flatten)]
+    servers: ServerArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct EndArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// Make the former primaries primaries again
+    #[arg(long)]
+    restore: bool,
+    /// End it without waiting for the nodes
+    #[arg(long, conflicts_with = "restore")]
+    force: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    #[command(flatten)]
+    reason: ReasonArgs,
+    #[command(flatten)]
+    servers: ServerArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+struct WaitArgs {
+    /// How long to wait for a node or a switchover
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_value = DEFAULT_WAIT_TEXT,
+        default_missing_value = DEFAULT_WAIT_TEXT, value_parser = duration)]
+    wait: Duration,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    #[command(flatten)]
+    servers: ServerArgs,
+}
+
+pub fn run(command: &MaintenanceCommand, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    let open = |servers, state| Session::open(servers, Vec::new(), state, settings, start);
+    match command {
+        MaintenanceCommand::Roll(args) => roll::run(args, settings, start),
+        MaintenanceCommand::Begin(args) => open(&args.servers, StateUse::Write)?.run(|session| begin(args, session)),
+        MaintenanceCommand::End(args) => open(&args.servers, StateUse::Write)?.run(|session| end(args, session)),
+        MaintenanceCommand::List(args) => open(&args.servers, StateUse::Preview)?.run(list),
+    }
+}
+
+impl TargetArgs {
+    fn resolve(&self, api: &Api) -> Result<MaintenanceTarget, CliError> {
+        match (&self.host, &self.zone) {
+            (Some(host), _) => Ok(MaintenanceTarget::Host(host.clone())),
+            (_, Some(zone)) => Ok(MaintenanceTarget::Zone(zone.clone())),
+            (None, None) => api.node(self.node.as_deref().unwrap_or_default()).map(MaintenanceTarget::Node),
+        }
+    }
+}
+
+fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
+    let requests = Requests::prepare(session)?;
+    let request = MaintenanceBegin {
+        target: args.target.resolve(&session.api)?.into(),
+        duration_ms: args.duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
+        reason: args.reason.text()?,
+    };
+    let patience = if args.wait.is_some() { Patience::AnyObstacle } else { Patience::Switchovers };
+    let grant = requests.begin(&request, patience, args.wait.unwrap_or(DEFAULT_WAIT))?;
+    let output = session.settings.output;
+    if !output.is_human_readable() {
+        return output.json(&grant);
+    }
+    let maintenance = &grant.maintenance;
+    let next = format_command("end", maintenance, &session.settings);
+    output.text(&format!("Granted. You may stop {}.\nAfterwards: {next}", list_addresses(maintenance)))
+}
+
+fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
+    let requests = Requests::prepare(session)?;
+    let target = args.target.resolve(&session.api)?;
+    let title = session.api.name_servers(&session.settings).describe(&target.to_string());
+    let request = MaintenanceEnd {
+        target: target.into(),
+        restore: args.restore,
+        force: args.force,
+        run_ids: Vec::new(),
+        reason: args.reason.text()?,
+    };
+    let ended = requests.end(&request, args.wait.wait)?;
+    let output = session.settings.output;
+    match (output.is_human_readable(), ended.existed) {
+        (false, _) => output.json(&ended),
+        (true, true) => output.text(&format!("The maintenance of {title} has ended.")),
+        (true, false) => output.text(&format!("You have no maintenance of {title}.")),
+    }
+}
+
+fn list(session: &Session) -> Result<(), CliError> {
+    let Session { api, settings, .. } = session;
+    let all = api.call(api.cluster.show())?.maintenance;
+    if !settings.output.is_human_readable() {
+        return settings.output.json_list(&all);
+    }
+    if all.is_empty() {
+        return settings.output.text("No node is in maintenance.");
+    }
+    let row = |maintenance: &MaintenanceView| {
+        let overdue = if maintenance.due_at.0 <= now() { ", overdue" } else { "" };
+        vec![
+            maintenance.title(),
+            format!("{}{overdue}", maintenance.state.as_str()),
+            maintenance.addresses.len().to_string(),
+            maintenance.by.to_string(),
+            maintenance.due_at.to_string(),
+            escape(maintenance.reason.as_deref().unwrap_or_default()),
+        ]
+    };
+    let columns = ["TARGET", "STATE", "NODES", "BY", "DUE", "REASON"].map(left);
+    settings.output.text(&render(&columns, &all.iter().map(row).collect::<Vec<_>>()))
+}
+
+fn list_addresses(maintenance: &MaintenanceView) -> String {
+    maintenance.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the command line that applies `verb` to the maintenance.
+fn format_command(verb: &str, maintenance: &MaintenanceView, settings: &Settings) -> String {
+    let title = maintenance.title();
+    match &settings.seed_flags {
+        Some(flags) => format!("slotkeeper maintenance {verb}{flags} --{title}"),
+        None => format!("slotkeeper{} maintenance {verb} --{title}", settings.global_flags()),
+    }
+}

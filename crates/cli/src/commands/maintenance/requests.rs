@@ -1,0 +1,161 @@
+//! Repeats a request to begin or end a maintenance until it succeeds.
+
+use std::time::{Duration, Instant};
+
+use slotkeeper_client::{ClientError, PlanHandle};
+use slotkeeper_core::domain::{PlanId, PlanState, RolloutState};
+use slotkeeper_core::wire::{
+    ApprovalRequest, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
+};
+use slotkeeper_render::screen::plan_title;
+
+use crate::commands::rollout::{RETRY_TIMEOUT, is_transient};
+use crate::error::{CliError, Exit};
+use crate::shared::hints;
+use crate::shared::session::Session;
+use crate::term::output::escape;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A wait is first reported after this time, and again at most once per `REPORT_INTERVAL` if its reason changes.
+const SILENT_PERIOD: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const PENDING: &str = "maintenance-pending";
+/// The other error codes of obstacles that can go away by themselves.
+const OBSTACLES: [&str; 3] = ["maintenance-refused", "rollout-active", "checks-failed"];
+
+/// What a command waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Patience {
+    /// Only its own switchovers, while they make progress.
+    Switchovers,
+    /// Also approvals, nodes, other rollouts and other maintenance.
+    AnyObstacle,
+}
+
+/// A session that is ready to run switchovers.
+pub struct Requests<'a>(&'a Session);
+
+impl<'a> Requests<'a> {
+    /// Makes a local controller read the cluster and execute plans.
+    ///
+    /// # Errors
+    /// Fails if `apply` has left a rollout, because the user must decide how that ends.
+    pub fn prepare(session: &'a Session) -> Result<Self, CliError> {
+        let Session { api, local: Some(local), .. } = session else { return Ok(Self(session)) };
+        let cluster = api.call(api.cluster.show())?;
+        let is_own = |plan: &PlanId| cluster.maintenance.iter().any(|own| own.plan.as_ref() == Some(plan));
+        if cluster.active_plan.as_ref().is_some_and(|plan| !is_own(plan)) {
+            return Err(CliError::conflict("a rollout is unfinished: run `rollout resume` first"));
+        }
+        session.read_cluster()?;
+        local.start_executor();
+        Ok(Self(session))
+    }
+
+    pub fn begin(
+        &self,
+        request: &MaintenanceBegin,
+        patience: Patience,
+        timeout: Duration,
+    ) -> Result<MaintenanceGrant, CliError> {
+        self.repeat(patience, timeout, async || self.0.api.cluster.begin_maintenance(request).await)
+    }
+
+    pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {
+        self.repeat(Patience::AnyObstacle, timeout, async || self.0.api.cluster.end_maintenance(request).await)
+    }
+
+    fn repeat<T>(
+        &self,
+        patience: Patience,
+        timeout: Duration,
+        send: impl AsyncFn() -> Result<T, ClientError>,
+    ) -> Result<T, CliError> {
+        let Session { api, settings, .. } = self.0;
+        let started = Instant::now();
+        let mut answered_at = started;
+        let mut report = Report { due_at: started + SILENT_PERIOD, last: String::new() };
+        let mut plan: Option<PlanHandle> = None;
+        loop {
+            let error = match api.wait(send()) {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let mut reason = error.to_string();
+            let may_wait = match &error {
+                _ if is_transient(&error) => answered_at.elapsed() < RETRY_TIMEOUT,
+                ClientError::Problem(problem) => {
+                    answered_at = Instant::now();
+                    reason.clone_from(&problem.detail);
+                    let id = problem.plan.as_deref().filter(|_| problem.code == PENDING);
+                    plan = id.map(PlanId::new).transpose()?.map(|id| api.cluster.plan(&id));
+                    let is_obstacle = patience == Patience::AnyObstacle && OBSTACLES.contains(&problem.code.as_str());
+                    problem.code == PENDING || is_obstacle
+                }
+                _ => false,
+            };
+            if !may_wait {
+                return Err(self.name_servers(error.into()));
+            }
+            if started.elapsed() >= timeout {
+                let gave_up = format!("still waiting after {} s", started.elapsed().as_secs());
+                return Err(self.name_servers(CliError::from(error).context(gave_up)));
+            }
+            if report.is_due(&reason) {
+                let reason = api.name_servers(settings).describe(&hints::adapt(&reason, settings));
+                settings.output.note(&format!("waiting: {}", escape(&reason)));
+            }
+            api.pause(RETRY_INTERVAL);
+            // An unreadable plan is no reason to stop: the next request tells whether the controller is back.
+            if let Some((handle, Ok(view))) = plan.as_ref().map(|handle| (handle, api.wait(handle.show()))) {
+                self.attend(handle, &view, patience, &reason)?;
+            }
+        }
+    }
+
+    /// Approves the plan of a local controller. Fails if the plan has been stopped, so that the next request does not
+    /// propose it again, or if it needs a person and the command does not wait for one.
+    fn attend(&self, handle: &PlanHandle, plan: &PlanView, patience: Patience, reason: &str) -> Result<(), CliError> {
+        let Session { api, local, .. } = self.0;
+        let is_stopped = matches!(plan.rollout_state, Some(RolloutState::Paused | RolloutState::Blocked));
+        let again = "run this command again to continue, or `maintenance end` to cancel";
+        match plan.state {
+            PlanState::Proposed if local.is_some() => {
+                let approval = ApprovalRequest { digest: plan.digest, acks: Vec::new(), reason: None };
+                api.call(handle.approve(&approval)).map(drop)
+            }
+            PlanState::Proposed if patience == Patience::Switchovers => {
+                Err(CliError::conflict(format!("{reason}: {}\n  {again}", plan_title(plan))))
+            }
+            PlanState::Running if is_stopped && patience == Patience::Switchovers => {
+                Err(self.name_servers(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
+            }
+            PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => Ok(()),
+            state => {
+                let state = state.as_str().replace('_', " ");
+                Err(CliError::conflict(format!("the switchover plan {} was {state}", plan.id)))
+            }
+        }
+    }
+
+    fn name_servers(&self, error: CliError) -> CliError {
+        let CliError::Exit(exit, message) = error else { return error };
+        CliError::Exit(exit, self.0.api.addresses(&self.0.api.cluster).replace_ids(&message))
+    }
+}
+
+/// Limits how often the reason for a wait is printed.
+struct Report {
+    due_at: Instant,
+    last: String,
+}
+
+impl Report {
+    fn is_due(&mut self, reason: &str) -> bool {
+        let is_due = Instant::now() >= self.due_at && self.last != reason;
+        if is_due {
+            *self = Self { due_at: Instant::now() + REPORT_INTERVAL, last: reason.to_owned() };
+        }
+        is_due
+    }
+}

@@ -1,0 +1,261 @@
+//! `slotkeeper maintenance roll`: runs the user's command for one node or host at a time, each in its own maintenance.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use clap::Args;
+use serde_json::json;
+use slotkeeper_core::domain::{MaintenanceTarget, NodeId, NodeState, ShardId, plural};
+use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, NodeRole, NodeView};
+use slotkeeper_render::format::duration;
+
+use super::WaitArgs;
+use super::journal::{Journal, Progress};
+use super::requests::{Patience, Requests};
+use crate::api::Api;
+use crate::commands::plan::now;
+use crate::error::CliError;
+use crate::local::StartLocal;
+use crate::settings::Settings;
+use crate::shared::args::ReasonArgs;
+use crate::shared::prompt::confirm;
+use crate::shared::session::{ServerArgs, Session, StateUse};
+
+/// The placeholders that tell the nodes of one host apart.
+const NODE_PLACEHOLDERS: [&str; 3] = ["{port}", "{address}", "{id}"];
+
+#[derive(Args, Clone, Debug)]
+pub struct RollArgs {
+    /// Shell command that restarts a node, with {host}, {port}, {address} or {id}; with only {host}, it runs once per host
+    #[arg(long, value_name = "COMMAND")]
+    exec: String,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Show the commands in their order and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Forget an unfinished roll, and restart its finished nodes too
+    #[arg(long)]
+    start_over: bool,
+    #[command(flatten)]
+    reason: ReasonArgs,
+    #[command(flatten)]
+    servers: ServerArgs,
+}
+
+/// The nodes that one run of the command restarts.
+struct Step {
+    target: MaintenanceTarget,
+    /// Not empty.
+    nodes: Vec<NodeView>,
+}
+
+/// One run of `maintenance roll`.
+struct Roll<'a> {
+    args: &'a RollArgs,
+    session: &'a Session,
+    journal: Journal,
+    progress: Progress,
+}
+
+pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    if !args.is_per_node() && !args.exec.contains("{host}") {
+        return Err(CliError::invalid("--exec names no node: use {host}, {port}, {address} or {id} in the command"));
+    }
+    let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
+    Session::open(&args.servers, Vec::new(), state, settings, start)?.run(|session| {
+        let Session { api, local, .. } = session;
+        let journal = match local {
+            Some(local) => Journal::open(local.state_dir(), "roll")?,
+            None => {
+                Journal::open(&args.servers.state_root()?.join("rolls"), api.call(api.cluster.show())?.id.as_str())?
+            }
+        };
+        let unfinished = if args.start_over { None } else { journal.read()? };
+        let new = || Progress { started_at: now().into(), done: BTreeSet::new(), restarting: None };
+        Roll { args, session, journal, progress: unfinished.unwrap_or_else(new) }.run()
+    })
+}
+
+impl RollArgs {
+    /// Whether the command can tell the nodes of one host apart. Otherwise it may stop all of them.
+    fn is_per_node(&self) -> bool {
+        NODE_PLACEHOLDERS.iter().any(|placeholder| self.exec.contains(placeholder))
+    }
+}
+
+impl Step {
+    fn ids(&self) -> BTreeSet<NodeId> {
+        self.nodes.iter().map(|node| node.id.clone()).collect()
+    }
+
+    fn count_primaries(&self) -> usize {
+        self.nodes.iter().filter(|node| node.role == NodeRole::Primary).count()
+    }
+
+    /// Returns a phrase such as `replica 10.0.0.1:6379` or `host 10.0.0.1`.
+    fn title(&self) -> String {
+        match &self.target {
+            MaintenanceTarget::Node(_) => format!("{} {}", self.nodes[0].role.as_str(), self.nodes[0].address()),
+            target => target.to_string(),
+        }
+    }
+
+    /// Fills in the placeholders. Their values have been validated, and contain no character that a shell interprets
+    /// other than the brackets of an IPv6 address.
+    fn expand(&self, command: &str) -> String {
+        let node = &self.nodes[0];
+        command
+            .replace("{host}", node.host.as_str())
+            .replace("{port}", &node.port.to_string())
+            .replace("{address}", &node.address().to_string())
+            .replace("{id}", node.id.as_str())
+    }
+}
+
+impl Roll<'_> {
+    fn run(mut self) -> Result<(), CliError> {
+        let Session { api, settings, .. } = self.session;
+        if self.args.dry_run {
+            self.session.read_cluster()?;
+            return self.show(&self.plan_steps()?);
+        }
+        let requests = Requests::prepare(self.session)?;
+        let steps = self.plan_steps()?;
+        if settings.output.is_human_readable() {
+            self.show(&steps)?;
+        }
+        confirm(settings, "Run these commands?")?;
+        self.journal.write(&self.progress)?;
+        let started = Instant::now();
+        let mut finished = 0;
+        // Roles, addresses and members can change during the roll, so each step is chosen when it is due.
+        while let steps @ [step, ..] = self.plan_steps()?.as_slice() {
+            let label = format!("[{}/{}] {}", finished + 1, finished + steps.len(), step.title());
+            self.run_step(&requests, step, &label).map_err(|error| explain_stop(error, step, api, settings))?;
+            finished += 1;
+        }
+        self.journal.remove()?;
+        if !settings.output.is_human_readable() {
+            return settings.output.json(&json!({"restarted": self.progress.done}));
+        }
+        let nodes = plural(self.progress.done.len(), "node");
+        settings.output.text(&format!("Done after {}. Restarted {nodes}.", duration(started.elapsed().as_secs())))
+    }
+
+    /// Returns the remaining steps: first one that has begun, and then those with the fewest primaries.
+    ///
+    /// # Errors
+    /// Fails if a step has every node of a shard, so that the roll does not stop halfway for that reason.
+    fn plan_steps(&self) -> Result<Vec<Step>, CliError> {
+        let api = &self.session.api;
+        let mut nodes = api.call(api.cluster.nodes())?;
+        nodes.retain(|node| !node.unjoined && node.state != NodeState::Lost);
+        nodes.sort_by_key(NodeView::address);
+        let mut groups: BTreeMap<MaintenanceTarget, Vec<NodeView>> = BTreeMap::new();
+        for node in &nodes {
+            let host = || MaintenanceTarget::Host(node.host.clone());
+            let target = if self.args.is_per_node() { MaintenanceTarget::Node(node.id.clone()) } else { host() };
+            groups.entry(target).or_default().push(node.clone());
+        }
+        let mut steps: Vec<Step> = groups.into_iter().map(|(target, nodes)| Step { target, nodes }).collect();
+        steps.retain(|step| !step.ids().is_subset(&self.progress.done));
+        let shards = api.call(api.cluster.shards())?;
+        let owners: BTreeSet<&ShardId> = shards.iter().filter(|shard| shard.slots > 0).map(|shard| &shard.id).collect();
+        steps.iter().try_for_each(|step| check_copies(step, &nodes, &owners))?;
+        let begun = api.call(api.cluster.show())?.maintenance;
+        let has_begun = |step: &Step| begun.iter().any(|maintenance| maintenance.target == step.target);
+        steps.sort_by_cached_key(|step| (!has_begun(step), step.count_primaries(), step.nodes[0].address()));
+        Ok(steps)
+    }
+
+    fn show(&self, steps: &[Step]) -> Result<(), CliError> {
+        let Session { api, settings, .. } = self.session;
+        let commands = steps.iter().map(|step| (step, step.expand(&self.args.exec)));
+        if !settings.output.is_human_readable() {
+            let steps: Vec<_> =
+                commands.map(|(step, command)| json!({"nodes": step.ids(), "command": command})).collect();
+            return settings.output.json_list(&steps);
+        }
+        let Progress { started_at, done, .. } = &self.progress;
+        let mut lines = Vec::new();
+        if !done.is_empty() {
+            let done = plural(done.len(), "node");
+            lines.push(format!("Continuing the roll of {started_at}, which has restarted {done}."));
+        }
+        let lost = api.call(api.cluster.nodes())?.into_iter().filter(|node| node.state == NodeState::Lost);
+        lines.extend(lost.map(|node| format!("{} is skipped, because it is marked as lost.", node.address())));
+        let width = steps.iter().map(|step| step.title().len()).max().unwrap_or(0);
+        let numbered = (1..).zip(commands);
+        lines.extend(
+            numbered.map(|(number, (step, command))| format!("{number:>3}. {:width$}  {command}", step.title())),
+        );
+        settings.output.text(&lines.join("\n"))
+    }
+
+    fn run_step(&mut self, requests: &Requests<'_>, step: &Step, label: &str) -> Result<(), CliError> {
+        let output = self.session.settings.output;
+        let report = |activity: &str| output.note(&format!("{label}: {activity}"));
+        let (timeout, reason) = (self.args.wait.wait, self.args.reason.text()?);
+        if step.count_primaries() > 0 {
+            report("switching over");
+        }
+        let begin = MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, reason: reason.clone() };
+        let running = requests.begin(&begin, Patience::AnyObstacle, timeout)?.run_ids;
+        let has_restarted = |(nodes, before): &&(BTreeSet<NodeId>, Vec<String>)| {
+            *nodes == step.ids() && running.len() >= nodes.len() && running.iter().all(|id| !before.contains(id))
+        };
+        let run_ids = if let Some((_, before)) = self.progress.restarting.as_ref().filter(has_restarted) {
+            before.clone()
+        } else {
+            report("restarting");
+            self.execute(&step.expand(&self.args.exec))?;
+            self.progress.restarting = Some((step.ids(), running.clone()));
+            self.journal.write(&self.progress)?;
+            running
+        };
+        report("synchronizing");
+        requests
+            .end(&MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, reason }, timeout)?;
+        self.progress.done.extend(step.ids());
+        self.progress.restarting = None;
+        self.journal.write(&self.progress)
+    }
+
+    fn execute(&self, command: &str) -> Result<(), CliError> {
+        // Keep the command's output out of a JSON document.
+        let is_text = self.session.settings.output.is_human_readable();
+        let stdout = if is_text { Stdio::inherit() } else { std::io::stderr().into() };
+        let status = Command::new("sh").args(["-c", command]).stdout(stdout).status();
+        let status = status.map_err(|error| CliError::error(format!("cannot run sh: {error}")))?;
+        if status.success() { Ok(()) } else { Err(CliError::error(format!("the command failed ({status})"))) }
+    }
+}
+
+/// Fails if `step` has every one of `nodes` that is in one of the shards in `owners`.
+fn check_copies(step: &Step, nodes: &[NodeView], owners: &BTreeSet<&ShardId>) -> Result<(), CliError> {
+    let ids = step.ids();
+    let has_copy = |shard: &ShardId| nodes.iter().any(|node| node.shard == *shard && !ids.contains(&node.id));
+    let primaries = step.nodes.iter().filter(|node| node.role == NodeRole::Primary && owners.contains(&node.shard));
+    let Some(primary) = primaries.into_iter().find(|node| !has_copy(&node.shard)) else { return Ok(()) };
+    let has_replica = step.nodes.iter().any(|node| node.shard == primary.shard && node.id != primary.id);
+    let reason = if has_replica {
+        "all of its nodes are on one host; with {port}, the command runs once per node"
+    } else {
+        "it has no replica"
+    };
+    Err(CliError::conflict(format!("the shard of {} cannot restart without an outage: {reason}", primary.address())))
+}
+
+/// Adds where the roll has stopped, and how to go on.
+fn explain_stop(error: CliError, step: &Step, api: &Api, settings: &Settings) -> CliError {
+    let CliError::Exit(exit, message) = error else { return error };
+    let begun = api.call(api.cluster.show()).map(|cluster| cluster.maintenance).unwrap_or_default();
+    let is_own = |maintenance: &&MaintenanceView| maintenance.target == step.target;
+    let held = begun.iter().find(is_own).map(|maintenance| {
+        format!("\n  it stays in maintenance; to end that: {}", super::format_command("end", maintenance, settings))
+    });
+    let held = held.unwrap_or_default();
+    CliError::Exit(exit, format!("stopped at {}: {message}\n  run the same command to continue{held}", step.title()))
+}

@@ -1,0 +1,278 @@
+//! Executes `Promote`.
+//!
+//! `CLUSTER FAILOVER` pauses the shard's writes until the replica has won its election, or for five seconds if it does
+//! not. The command is therefore sent only when nothing is known to stand in the way.
+
+use std::time::Duration;
+
+use slotkeeper_cluster_nodes::{Health, Role};
+use slotkeeper_core::domain::{CheckName, Node, NodeId, TopologyShard};
+use tokio::time::{Instant, sleep};
+
+use super::election;
+use super::roles::{POLL_INTERVAL, owns_for, replicates, replication};
+use crate::nodes::missed_s;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::command;
+use crate::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
+use crate::redis::{deadline, hints};
+use crate::{DriverError, Hint, Job, Reason};
+
+/// A replica is promoted only if its replication lag is at most this many bytes, because `CLUSTER FAILOVER` pauses
+/// clients until the replica has caught up.
+const LAG_MAX_BYTES: u64 = 16 << 20;
+/// The server abandons a manual failover after five seconds.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(6);
+const COOLDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Promotes a replica to primary.
+///
+/// With a running primary, this is a manual failover and loses no writes. If all other primaries report it as failed,
+/// the failover is forced, provided that `to` is the most up-to-date replica. Unreplicated writes are then lost.
+pub(crate) async fn promote(
+    pool: &ConnectionPool,
+    job: &Job,
+    shard: &TopologyShard,
+    to: &NodeId,
+) -> Result<(), DriverError> {
+    let Some(to) = members(shard).find(|node| node.id == *to) else {
+        return Err(DriverError::Failed(format!("node {to} is not in shard {}", shard.id).into()));
+    };
+    let started_at = Instant::now();
+    let mut promotion = Promotion { pool, job, shard, to, started_at, requested_at: None, stalled_since: started_at };
+    loop {
+        job.lease.held().await;
+        let reason = match promotion.advance().await {
+            Ok(Step::Done) => return Ok(()),
+            Ok(Step::Requested) => continue,
+            Ok(Step::Cooldown(reason)) if job.is_ending() => return Err(DriverError::Failed(reason)),
+            Ok(Step::Cooldown(reason)) => {
+                promotion.wait_for_cooldown(reason).await;
+                continue;
+            }
+            Ok(Step::Wait(reason)) | Err(NodeError::Transient(reason)) => reason,
+            Err(NodeError::Permanent(reason)) => return Err(DriverError::Failed(reason)),
+        };
+        if promotion.is_stalled() && !promotion.is_requested() {
+            let reason = reason.context(format_args!("{to} did not become the primary of shard {}", shard.id));
+            return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
+        }
+        hints::report_wait(job, promotion.stalled_since, || reason);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// One attempt to promote a replica.
+struct Promotion<'a> {
+    pool: &'a ConnectionPool,
+    job: &'a Job,
+    shard: &'a TopologyShard,
+    to: &'a Node,
+    started_at: Instant,
+    /// When `CLUSTER FAILOVER` was last sent.
+    requested_at: Option<Instant>,
+    stalled_since: Instant,
+}
+
+enum Step {
+    Done,
+    Requested,
+    Wait(Reason),
+    /// An earlier election is too recent.
+    Cooldown(Reason),
+}
+
+impl Promotion<'_> {
+    fn is_requested(&self) -> bool {
+        self.requested_at.is_some_and(|at| at.elapsed() <= REQUEST_LIFETIME)
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.stalled_since.elapsed() > self.pool.settings().action_timeouts.stall
+    }
+
+    /// A cooldown is no fault, so it gets no hint and does not count as a stall, unless a request has failed before it.
+    async fn wait_for_cooldown(&mut self, reason: Reason) {
+        self.job.progress.set_waiting(self.job.action.id, Some(reason));
+        sleep(COOLDOWN_POLL_INTERVAL).await;
+        if self.requested_at.is_none() {
+            self.stalled_since = Instant::now();
+        }
+    }
+
+    async fn advance(&mut self) -> Result<Step, NodeError> {
+        let Self { pool, job, shard, to, .. } = *self;
+        let conn = pool.shared(&job.cluster, to).await?;
+        let replica = NodeProbe::fetch(&conn, to, &[]).await?;
+        if replica.is_primary {
+            return self.confirm(&replica).await;
+        }
+        if self.is_requested() {
+            return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));
+        }
+        let (obstacle, force) = match probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await {
+            Ok(primary) => (self.find_switchover_obstacle(&replica, &primary).await?, false),
+            Err(error) if !is_marked_failed(pool, job, shard).await => return Err(error),
+            Err(_) => (self.find_failover_obstacle(&replica).await?.map(Step::Wait), true),
+        };
+        if let Some(step) = obstacle {
+            return Ok(step);
+        }
+        if self.requested_at.is_some() && self.is_stalled() {
+            return Ok(Step::Wait("CLUSTER FAILOVER did not complete; the node's log says why".into()));
+        }
+        let mut failover = command(&["CLUSTER", "FAILOVER"]);
+        if force {
+            failover.arg("FORCE");
+        }
+        // The primary may have recovered during the checks above.
+        let replica = NodeProbe::fetch(&conn, to, &[]).await?;
+        if force && replica.sees_as_running(&shard.primary.id) {
+            return Ok(Step::Wait(format!("the primary {} is reachable again", shard.primary).into()));
+        }
+        job.lease.held().await;
+        deadline::exec_with_deadline(&conn, &replica, failover).await?;
+        self.requested_at = Some(Instant::now());
+        Ok(Step::Requested)
+    }
+
+    /// Returns why the replica would not take over from its running primary at once.
+    async fn find_switchover_obstacle(
+        &self,
+        replica: &NodeProbe,
+        primary: &NodeProbe,
+    ) -> Result<Option<Step>, NodeError> {
+        let Self { pool, job, shard, to, .. } = *self;
+        let wait = |reason: String| Ok(Some(Step::Wait(reason.into())));
+        if !sees_as_replica_of(replica, &to.id, &primary.id) {
+            return wait(format!("the node is not a replica of {}", primary.node));
+        }
+        let state = replication(pool, job, to).await?;
+        let lag = replication(pool, job, &primary.node).await?.offset.saturating_sub(state.offset);
+        if !state.link_up || lag > LAG_MAX_BYTES {
+            return wait(format!("the replica is {lag} bytes behind {}", primary.node));
+        }
+        let history = election::History {
+            waited: self.started_at.elapsed(),
+            requested_ago: self.requested_at.map(|at| at.elapsed()),
+            primary_replaced_ago: job.primary_replaced_ago.map(|ago| ago + self.started_at.elapsed()),
+        };
+        let conn = pool.shared(&job.cluster, to).await?;
+        if let Some(cooldown) = election::read_candidate(&conn).await?.find_cooldown(&history) {
+            return Ok(Some(Step::Cooldown(cooldown.describe(to, &primary.node).into())));
+        }
+        let voters = other_primaries(pool, job, shard).await;
+        find_missing_votes(replica, primary, &voters).map_or(Ok(None), wait)
+    }
+
+    /// Returns why the replica should not replace its failed primary yet.
+    async fn find_failover_obstacle(&self, replica: &NodeProbe) -> Result<Option<Reason>, NodeError> {
+        let Self { pool, job, shard, to, .. } = *self;
+        if !replicates(replica, shard) {
+            // The node does not replicate this shard, so a forced failover would replace another shard's primary.
+            return Ok(Some(format!("the node is not a replica of {}", shard.primary).into()));
+        }
+        let state = replication(pool, job, to).await?;
+        if let Some(missed_s) = missed_s(&replica.view, &shard.primary.id, state.link_lost_ms)
+            && !job.acks.contains(&CheckName::StaleReplica.into())
+        {
+            return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
+        }
+        for other in members(shard).filter(|other| other.id != to.id) {
+            if let Ok(other_state) = replication(pool, job, other).await
+                && other_state.offset > state.offset
+            {
+                return Err(NodeError::Permanent(
+                    format!("the primary failed, and {other} is more up to date than {to}").into(),
+                ));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks that the promotion is final: the other primaries attribute the slots to `new`, and the former primary
+    /// replicates it. A node can also call itself the primary with an outdated epoch, and is then demoted again.
+    async fn confirm(&self, new: &NodeProbe) -> Result<Step, NodeError> {
+        let Self { pool, job, shard, to, .. } = *self;
+        if new.owned().next().is_none()
+            && let Some(owner) = new.view.nodes.iter().find(|node| owns_for(shard, node))
+        {
+            let reason =
+                format!("{to} is a primary without slots, and {} owns the slots of shard {}", owner.id, shard.id);
+            let hint = Hint::fix(format!("run CLUSTER REPLICATE {} on {to}", owner.id));
+            return Err(NodeError::Permanent(Reason::new(reason, hint)));
+        }
+        let knows_new_owner = |other: &&NodeProbe| {
+            let is_primary = other.view.node(&new.id).is_some_and(|entry| entry.role == Role::Master);
+            is_primary && other.view.nodes.iter().all(|node| node.id == new.id || !owns_for(shard, node))
+        };
+        if let Some(other) = other_primaries(pool, job, shard).await.iter().find(|other| !knows_new_owner(other)) {
+            return Ok(Step::Wait(format!("{} has not learned of the promotion", other.node).into()));
+        }
+        let former = &shard.primary;
+        // A failed primary follows its successor when it returns.
+        if former.id == to.id || !new.sees_as_running(&former.id) {
+            return Ok(Step::Done);
+        }
+        let conn = pool.shared(&job.cluster, former).await?;
+        if sees_as_replica_of(&NodeProbe::fetch(&conn, former, &[]).await?, &former.id, &to.id) {
+            return Ok(Step::Done);
+        }
+        Ok(Step::Wait(format!("{former} does not replicate the new primary yet").into()))
+    }
+}
+
+fn sees_as_replica_of(observer: &NodeProbe, replica: &NodeId, primary: &NodeId) -> bool {
+    observer.view.node(replica).is_some_and(|entry| matches!(&entry.role, Role::ReplicaOf(of) if of == primary))
+}
+
+/// Returns why `replica` would lose an election. See `clusterSendFailoverAuthIfNeeded` in Redis 7.0. `others` has the
+/// reachable primaries of the other shards.
+fn find_missing_votes(replica: &NodeProbe, primary: &NodeProbe, others: &[NodeProbe]) -> Option<String> {
+    let claim = |observer: &'_ NodeProbe| {
+        observer.view.node(&primary.id).map(|entry| (entry.config_epoch, entry.ranges.clone()))
+    };
+    if claim(replica) != claim(primary) {
+        return Some(format!("the replica has not learned which slots {} owns", primary.node));
+    }
+    let would_vote =
+        |voter: &&NodeProbe| voter.owned().next().is_some() && sees_as_replica_of(voter, &replica.id, &primary.id);
+    if !sees_as_replica_of(primary, &replica.id, &primary.id) {
+        return Some(format!("{} has not learned of its replica", primary.node));
+    }
+    let votes = others.iter().chain([primary]).filter(would_vote).count();
+    let total = replica.view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
+    (2 * votes <= total)
+        .then(|| format!("only {votes} of {total} primaries are reachable and know the node as a replica"))
+}
+
+/// Explains why a forced failover needs the `stale-replica` acknowledgement.
+fn stale_replica_reason(primary: &Node, to: &Node, missed_s: u64) -> Reason {
+    let copy = match missed_s {
+        u64::MAX => "the age of the replica's data is unknown".to_owned(),
+        seconds => format!("the replica missed the last {seconds} s of writes"),
+    };
+    let reason = format!("cannot force a failover from {primary} to {to}: {copy}");
+    let hint = Hint::fix(format!("restart {primary} if its data is intact")).or(format!(
+        "run `rollout abort`, then run `node drain --lost {}` and acknowledge the loss in the new plan",
+        primary.id
+    ));
+    Reason::new(reason, hint)
+}
+
+/// Returns whether all other reachable primaries mark the shard's primary as `fail` or `noaddr`.
+async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> bool {
+    let ids = member_ids(shard);
+    let probes = other_primaries(pool, job, shard).await;
+    let reports_failure = |probe: &NodeProbe| {
+        let primaries = probe.view.nodes.iter().filter(|node| ids.contains(&node.id) && node.role == Role::Master);
+        primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.health >= Health::Failed))
+    };
+    !probes.is_empty() && probes.iter().all(|probe| reports_failure(probe) == Some(true))
+}
+
+async fn other_primaries(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> Vec<NodeProbe> {
+    let other_primaries: Vec<&TopologyShard> =
+        job.topology.shards.iter().filter(|other| other.id != shard.id).collect();
+    probe_primaries(pool, job.into(), other_primaries, &[]).await.into_iter().filter_map(Result::ok).collect()
+}

@@ -1,0 +1,259 @@
+//! Plans switchovers, and decides whether nodes may be stopped or are back in service.
+//!
+//! Only shards that own slots count. A shard without slots has no data to protect, and cannot hold an election.
+
+mod spread;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use slotkeeper_core::domain::{
+    ActionKind, Check, CheckName, Condition, Drift, DriftKind, Node, NodeFacts, NodeId, NodeState, ShardId, Topology,
+    TopologyShard,
+};
+
+use self::spread::Domain;
+use crate::Facts;
+use crate::review::preflight::LAG_MAX_BYTES;
+
+/// The nodes of a cluster and what is known about them.
+#[derive(Clone, Copy, Debug)]
+pub struct Roles<'a> {
+    /// The shards and their nodes.
+    pub topology: &'a Topology,
+    /// The live state of the nodes. Without it, every replica counts as synchronized.
+    pub facts: Option<&'a Facts>,
+    /// The nodes in maintenance.
+    pub reserved: &'a BTreeSet<NodeId>,
+}
+
+/// Why a switchover or a maintenance is not possible now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// The shard that it concerns, if any.
+    pub shard: Option<ShardId>,
+    /// A message that names nodes by address.
+    pub reason: String,
+}
+
+impl<'a> Roles<'a> {
+    /// Returns the fewest promotions that spread the primaries as evenly as possible over zones, and then over hosts.
+    #[must_use]
+    pub fn balance(&self) -> Vec<ActionKind> {
+        let options = |shard: &'a TopologyShard| {
+            let replicas = self.find_successors(shard).unwrap_or_default();
+            let active = replicas.into_iter().filter(|node| node.state == NodeState::Active);
+            std::iter::once(&shard.primary).chain(active).collect()
+        };
+        spread::promote(&self.shards().map(|shard| (shard, options(shard))).collect::<Vec<_>>())
+    }
+
+    /// Returns the promotions that give each of the `requested` shards a new primary: the given node, or else the
+    /// replica that spreads the primaries best. A shard whose primary is the given node needs none.
+    ///
+    /// # Errors
+    /// Fails if a shard is unknown or owns no slots, or if no such replica is synchronized and outside maintenance.
+    pub fn switch(&self, requested: &[(ShardId, Option<NodeId>)]) -> Result<Vec<ActionKind>, Refusal> {
+        if let Some((id, _)) = requested.iter().find(|(id, _)| self.shards().all(|shard| shard.id != *id)) {
+            let reason = format!("shard {id} cannot switch over: it owns no slots");
+            return Err(Refusal { shard: Some(id.clone()), reason });
+        }
+        let options = |shard: &'a TopologyShard| match requested.iter().find(|(id, _)| *id == shard.id) {
+            None => Ok(vec![&shard.primary]),
+            Some((_, None)) => self.find_successors(shard),
+            Some((_, Some(to))) if *to == shard.primary.id => Ok(vec![&shard.primary]),
+            Some((_, Some(to))) => {
+                let node = shard.replicas.iter().find(|node| node.id == *to);
+                let node = node.ok_or_else(|| format!("node {to} is not one of its replicas"))?;
+                self.find_replica_problem(node).map_or_else(|| Ok(vec![node]), Err)
+            }
+        };
+        self.promote("cannot switch over", options)
+    }
+
+    /// Returns the promotions after which `nodes` may be stopped. They must be among [`Self::reserved`].
+    ///
+    /// # Errors
+    /// Fails unless a majority of the primaries is up, the nodes agree with the topology, and every shard keeps a
+    /// synchronized copy outside all maintenance.
+    pub fn evacuate(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<ActionKind>, Refusal> {
+        self.check_majority()?;
+        let options = |shard: &'a TopologyShard| {
+            let primary = &shard.primary;
+            if let Some(problem) = self.find_primary_problem(primary) {
+                return Err(format!("its primary {problem}"));
+            }
+            if nodes.contains(&primary.id) {
+                self.find_successors(shard)
+            } else if self.reserved.contains(&primary.id) {
+                Err(format!("its primary {primary} is in another maintenance"))
+            } else {
+                Ok(vec![primary])
+            }
+        };
+        let promotions = self.promote("would have no synchronized copy outside maintenance", options)?;
+        self.check_agreement()?;
+        self.shards().try_for_each(|shard| self.check_writable(shard, nodes))?;
+        Ok(promotions)
+    }
+
+    /// Returns why `node` is not back in service, as a sentence about it.
+    #[must_use]
+    pub fn find_unready(&self, node: &Node) -> Option<String> {
+        let is_primary = self.topology.shards.iter().any(|shard| shard.primary.id == node.id);
+        let problem = if is_primary { self.find_outage(node) } else { self.find_sync_problem(node) };
+        let is_disputed = |drift: &&Drift| {
+            use DriftKind::{MarkedFailed, MissingNode, OtherNode, StaleAddress};
+            drift.node.as_ref() == Some(&node.id)
+                && matches!(drift.kind, MarkedFailed | MissingNode | OtherNode | StaleAddress)
+        };
+        problem.or_else(|| Some(self.facts?.drift.iter().find(is_disputed)?.message.clone()))
+    }
+
+    /// Warns if one zone or host has so many primaries that the others could not elect their replicas. With fewer than
+    /// three zones or hosts, that is always so, and is not reported.
+    #[must_use]
+    pub fn check_concentration(&self) -> Option<Check> {
+        let primaries: Vec<&Node> = self.shards().map(|shard| &shard.primary).collect();
+        let nodes: Vec<&Node> = self.shards().flat_map(members).collect();
+        let (domain, count) = [Domain::zone_of, Domain::host_of].into_iter().find_map(|domain_of| {
+            let domains: BTreeSet<Domain<'_>> = nodes.iter().map(|node| domain_of(node)).collect();
+            let fullest = spread::find_fullest(&primaries, domain_of)?;
+            (domains.len() >= 3 && primaries.len() >= 3 && 2 * fullest.1 >= primaries.len()).then_some(fullest)
+        })?;
+        let hint = if self.balance().is_empty() { "" } else { ": run `plan create --balance-primaries`" };
+        let text = format!(
+            "{domain} has {count} of {} primaries, so losing it leaves no majority to elect their replicas{hint}",
+            primaries.len()
+        );
+        Some(Check::warn(CheckName::PrimariesConcentrated, text))
+    }
+
+    fn shards(&self) -> impl Iterator<Item = &'a TopologyShard> + use<'a> {
+        let topology = self.topology;
+        let counts = topology.shards.iter().zip(topology.table.counts());
+        counts.filter(|(_, slots)| *slots > 0).map(|(shard, _)| shard)
+    }
+
+    /// Chooses each shard's primary among its `options`. `failure` is the predicate of the message if there are none.
+    fn promote(
+        &self,
+        failure: &str,
+        options: impl Fn(&'a TopologyShard) -> Result<Vec<&'a Node>, String>,
+    ) -> Result<Vec<ActionKind>, Refusal> {
+        let refuse = |shard: &TopologyShard, why| Refusal {
+            shard: Some(shard.id.clone()),
+            reason: format!("the shard of {} {failure}: {why}", shard.primary),
+        };
+        let choices = self.shards().map(|shard| Ok((shard, options(shard).map_err(|why| refuse(shard, why))?)));
+        Ok(spread::promote(&choices.collect::<Result<Vec<_>, _>>()?))
+    }
+
+    /// Returns the replicas that can take over, or why there are none. A draining replica is the last resort.
+    fn find_successors(&self, shard: &'a TopologyShard) -> Result<Vec<&'a Node>, String> {
+        let mut ready = Vec::new();
+        let mut problems = Vec::new();
+        for replica in &shard.replicas {
+            match self.find_replica_problem(replica) {
+                None => ready.push(replica),
+                Some(problem) => problems.push(problem),
+            }
+        }
+        if ready.iter().any(|node| node.state == NodeState::Active) {
+            ready.retain(|node| node.state == NodeState::Active);
+        }
+        match (ready.is_empty(), problems.is_empty()) {
+            (false, _) => Ok(ready),
+            (true, true) => Err("it has no replica".to_owned()),
+            (true, false) => Err(problems.join("; ")),
+        }
+    }
+
+    fn find_replica_problem(&self, node: &Node) -> Option<String> {
+        if self.reserved.contains(&node.id) {
+            return Some(format!("{node} is in maintenance"));
+        }
+        if node.state == NodeState::Lost {
+            return Some(format!("{node} is marked as lost"));
+        }
+        self.find_sync_problem(node)
+    }
+
+    fn find_sync_problem(&self, node: &Node) -> Option<String> {
+        let facts = self.facts?.nodes.get(&node.id);
+        if let Some(diagnosis) = facts.and_then(|facts| facts.diagnosis.as_ref()) {
+            return Some(format!("{node} is not synchronized ({diagnosis})"));
+        }
+        match facts.and_then(|facts| facts.lag_bytes) {
+            None => Some(format!("the replication lag of {node} is unknown")),
+            Some(lag_bytes) => (lag_bytes > LAG_MAX_BYTES).then(|| format!("{node} lags behind its primary")),
+        }
+    }
+
+    fn find_outage(&self, node: &Node) -> Option<String> {
+        let Some(facts) = self.facts?.nodes.get(&node.id) else { return Some(format!("{node} was not queried")) };
+        let is_other_server = facts.diagnosis.as_ref().filter(|known| known.condition == Condition::WrongIdentity);
+        facts.outage().or(is_other_server).map(|diagnosis| format!("{node} is unavailable ({diagnosis})"))
+    }
+
+    fn find_primary_problem(&self, node: &Node) -> Option<String> {
+        let is_replica = self.facts_of(node).is_some_and(|facts| facts.link_up.is_some());
+        self.find_outage(node).or_else(|| is_replica.then(|| format!("{node} has become a replica")))
+    }
+
+    fn facts_of(&self, node: &Node) -> Option<&'a NodeFacts> {
+        self.facts?.nodes.get(&node.id)
+    }
+
+    fn check_majority(&self) -> Result<(), Refusal> {
+        let total = self.shards().count();
+        let down: Vec<&TopologyShard> =
+            self.shards().filter(|shard| self.find_outage(&shard.primary).is_some()).collect();
+        let Some(first) = down.first().filter(|_| 2 * down.len() >= total) else { return Ok(()) };
+        let up = total - down.len();
+        let outage = self.find_outage(&first.primary).unwrap_or_default();
+        let reason = format!("only {up} of {total} primaries are up, which is no majority: {outage}");
+        Err(Refusal { shard: Some(first.id.clone()), reason })
+    }
+
+    /// Refuses while the slots may not be where the topology has them.
+    fn check_agreement(&self) -> Result<(), Refusal> {
+        let Some(facts) = self.facts else { return Ok(()) };
+        let is_primary = |id: &NodeId| self.shards().any(|shard| shard.primary.id == *id);
+        let drift = facts.drift.iter().find(|drift| match drift.kind {
+            DriftKind::ClusterDown
+            | DriftKind::Failover
+            | DriftKind::ForeignClaim
+            | DriftKind::OpenSlot
+            | DriftKind::TwoOwners => true,
+            DriftKind::MarkedFailed => drift.node.as_ref().is_some_and(is_primary),
+            _ => false,
+        });
+        let drift = drift.map(|drift| Refusal { shard: drift.shard.clone(), reason: drift.message.clone() });
+        let migration = facts.other_migrations.first().map(|reason| Refusal { shard: None, reason: reason.clone() });
+        drift.or(migration).map_or(Ok(()), Err)
+    }
+
+    /// Refuses if stopping `nodes` would leave fewer replicas than `min-replicas-to-write` requires.
+    fn check_writable(&self, shard: &'a TopologyShard, nodes: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+        let is_up = |node: &&Node| {
+            !self.reserved.contains(&node.id) && (node.id == shard.primary.id || self.find_sync_problem(node).is_none())
+        };
+        let staying: Vec<&Node> = members(shard).filter(is_up).collect();
+        let required = staying.iter().filter_map(|node| Some(self.facts_of(node)?.min_replicas)).max().unwrap_or(0);
+        let replicas = staying.len().saturating_sub(1) as u64;
+        if replicas >= required || members(shard).all(|node| !nodes.contains(&node.id)) {
+            return Ok(());
+        }
+        let reason = format!(
+            "the shard of {} would reject writes: min-replicas-to-write is {required}, and {replicas} would be left",
+            shard.primary
+        );
+        Err(Refusal { shard: Some(shard.id.clone()), reason })
+    }
+}
+
+fn members(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
+    std::iter::once(&shard.primary).chain(&shard.replicas)
+}

@@ -1,0 +1,113 @@
+//! Chooses primaries by a minimum-cost flow from shards through hosts to zones.
+//!
+//! It minimizes, in this order, the sum of the squared numbers of primaries per zone, the same sum for hosts, and the
+//! number of promotions. The `k`th primary of a zone or host adds `2k − 1` to its sum, so each gets one arc per
+//! primary, with rising costs (Ahuja, Magnanti and Orlin, "Network Flows", section 14.3).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use slotkeeper_core::domain::{ActionKind, Host, Node, TopologyShard, Zone};
+
+use crate::min_cost_flow::Network;
+
+const SOURCE: usize = 0;
+const SINK: usize = 1;
+const FIRST_SHARD: usize = 2;
+
+/// A set of nodes that can fail together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Domain<'a> {
+    Zone(&'a Zone),
+    Host(&'a Host),
+}
+
+impl<'a> Domain<'a> {
+    /// A host without a zone counts as a zone of its own.
+    pub fn zone_of(node: &'a Node) -> Self {
+        node.zone.as_ref().map_or(Self::Host(&node.host), Self::Zone)
+    }
+
+    pub const fn host_of(node: &'a Node) -> Self {
+        Self::Host(&node.host)
+    }
+}
+
+impl fmt::Display for Domain<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Zone(zone) => write!(f, "zone {zone}"),
+            Self::Host(host) => write!(f, "host {host}"),
+        }
+    }
+}
+
+/// Returns the domain with the most of `nodes`, and their number.
+pub(super) fn find_fullest<'a>(
+    nodes: &[&'a Node],
+    domain_of: fn(&'a Node) -> Domain<'a>,
+) -> Option<(Domain<'a>, usize)> {
+    let mut counts = BTreeMap::new();
+    for node in nodes {
+        *counts.entry(domain_of(node)).or_default() += 1;
+    }
+    counts.into_iter().max_by_key(|(_, count)| *count)
+}
+
+/// A host or a zone in the network.
+struct Group {
+    vertex: usize,
+    /// The number of its nodes that can become primaries.
+    options: i64,
+}
+
+/// Chooses one of the listed nodes, of which there is at least one, as the primary of each shard. Returns the
+/// promotions that this takes.
+pub(super) fn promote(choices: &[(&TopologyShard, Vec<&Node>)]) -> Vec<ActionKind> {
+    let mut vertices = FIRST_SHARD + choices.len();
+    let mut add_group = || {
+        vertices += 1;
+        Group { vertex: vertices - 1, options: 0 }
+    };
+    let mut zones = BTreeMap::new();
+    let mut hosts = BTreeMap::new();
+    for node in choices.iter().flat_map(|(_, nodes)| nodes) {
+        zones.entry(Domain::zone_of(node)).or_insert_with(&mut add_group).options += 1;
+        hosts.entry((Domain::zone_of(node), &node.host)).or_insert_with(&mut add_group).options += 1;
+    }
+    let demand = u32::try_from(choices.len()).expect("a cluster has at most 4096 shards");
+    let shards = i64::from(demand);
+    let host_weight = shards + 1;
+    let zone_weight = host_weight * (shards * shards + 1);
+    let mut network = Network::new(vertices);
+    let mut connect = |group: &Group, to: usize, weight: i64| {
+        for primaries in 1..=group.options.min(shards) {
+            network.arc(group.vertex, to, 1, (2 * primaries - 1) * weight);
+        }
+    };
+    for zone in zones.values() {
+        connect(zone, SINK, zone_weight);
+    }
+    for ((zone, _), host) in &hosts {
+        connect(host, zones[zone].vertex, host_weight);
+    }
+    let mut promotions = Vec::new();
+    for (vertex, (shard, nodes)) in (FIRST_SHARD..).zip(choices) {
+        network.arc(SOURCE, vertex, 1, 0);
+        for node in nodes {
+            let is_promotion = node.id != shard.primary.id;
+            let host = &hosts[&(Domain::zone_of(node), &node.host)];
+            let arc = network.arc(vertex, host.vertex, 1, i64::from(is_promotion));
+            promotions.extend(is_promotion.then_some((arc, shard, node)));
+        }
+    }
+    assert_eq!(network.send(SOURCE, SINK, demand), demand, "a shard has no node that can become its primary");
+    let chosen = promotions.into_iter().filter(|(arc, ..)| network.flow(*arc) > 0);
+    chosen
+        .map(|(_, shard, node)| ActionKind::Promote {
+            shard: shard.id.clone(),
+            from: shard.primary.id.clone(),
+            to: node.id.clone(),
+        })
+        .collect()
+}

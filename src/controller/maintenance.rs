@@ -1,0 +1,295 @@
+//! Begins and ends maintenance.
+//!
+//! Each request takes the steps that are possible now, and succeeds only if its goal is reached. Otherwise the caller
+//! repeats it, at any member. No task runs between requests, so a leader change loses nothing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{
+    CheckLevel, ClusterName, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget, NodeId, Permission,
+    Plan, PlanState, Rejection, Rollout, RolloutState,
+};
+use slotkeeper_planner::{Refusal, Roles};
+use tokio::time::{Instant, timeout_at};
+
+use super::change::is_concurrent_change;
+use super::planning::draft::{Observations, draft};
+use super::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Switchover};
+use crate::state::MaintenanceStep;
+
+/// How long a request waits for its switchovers before it answers that they are pending.
+const ROLLOUT_WAIT: Duration = Duration::from_secs(5);
+/// A request takes at most this many steps, including those that it repeats because the cluster has changed.
+const STEPS_MAX: usize = 6;
+
+/// The permission to stop the nodes of a maintenance.
+#[derive(Clone, Debug)]
+pub struct Grant {
+    /// The cluster, which has the maintenance.
+    pub cluster: Arc<Cluster>,
+    /// The maintenance.
+    pub maintenance: Maintenance,
+    /// The run IDs of its servers that are running.
+    pub run_ids: Vec<String>,
+}
+
+/// How a maintenance ends.
+#[derive(Clone, Debug, Default)]
+pub struct EndOptions {
+    /// Whether to make the former primaries primaries again.
+    pub restore: bool,
+    /// Whether to skip the check of the nodes.
+    pub force: bool,
+    /// The run IDs of the servers that must restart first.
+    pub run_ids: Vec<String>,
+}
+
+/// One request.
+struct Request<'a> {
+    controller: &'a Controller,
+    caller: Caller,
+    name: &'a ClusterName,
+    key: MaintenanceKey,
+}
+
+impl Controller {
+    /// Moves the primaries away from the nodes of `target`, and grants the maintenance once they may be stopped. A
+    /// repeated request checks the nodes again. After `duration_ms`, the maintenance is overdue.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::MaintenancePending`] while the switchovers await approval or run,
+    /// [`Rejection::RolloutActive`] during another rollout, and [`Rejection::MaintenanceRefused`] if stopping the nodes
+    /// is not safe.
+    pub async fn begin_maintenance(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        target: &MaintenanceTarget,
+        duration_ms: Option<u64>,
+    ) -> Result<Grant, ControlError> {
+        let request = Request::new(self, caller, cluster, target);
+        for _ in 0..STEPS_MAX {
+            match request.step_to_begin(duration_ms).await {
+                Ok(Some(grant)) => return Ok(grant),
+                Err(error) if !is_concurrent_change(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Err(keeps_changing())
+    }
+
+    /// Ends the caller's maintenance of `target` once its nodes are synchronized. An operator who has none ends that of
+    /// another principal. Returns whether there was one.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::MaintenancePending`] while a node is not synchronized, and while switchovers await approval
+    /// or run.
+    pub async fn end_maintenance(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        target: &MaintenanceTarget,
+        options: &EndOptions,
+    ) -> Result<bool, ControlError> {
+        let mut request = Request::new(self, caller, cluster, target);
+        let current = request.read_cluster().await?;
+        // A mistyped target must not look like a maintenance that has ended.
+        let other = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
+        if other.is_none() {
+            current.select_maintenance_nodes(&request.key)?;
+        }
+        if current.maintenance_of(&request.key).is_none() {
+            let Some(other) = other.filter(|_| caller.principal.role.may(Permission::Operate)) else {
+                return Ok(false);
+            };
+            request.key = other.key.clone();
+        }
+        for _ in 0..STEPS_MAX {
+            let cluster = request.read_cluster().await?;
+            let Some(maintenance) = cluster.maintenance_of(&request.key) else { return Ok(true) };
+            match request.step_to_end(&cluster, maintenance, options).await {
+                Err(error) if !is_concurrent_change(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Err(keeps_changing())
+    }
+}
+
+impl<'a> Request<'a> {
+    /// Drops the idempotency key: a request commits several commands, and is safe to repeat without one.
+    fn new(controller: &'a Controller, caller: &Caller, name: &'a ClusterName, target: &MaintenanceTarget) -> Self {
+        let key = MaintenanceKey { target: target.clone(), by: caller.principal.name.clone() };
+        Self { controller, caller: Caller { idempotency: None, ..caller.clone() }, name, key }
+    }
+
+    async fn read_cluster(&self) -> Result<Arc<Cluster>, ControlError> {
+        self.controller.linearize_for(&self.caller.principal).await?;
+        let cluster = self.controller.cluster(self.name)?;
+        self.caller.precondition.iter().try_for_each(|precondition| precondition.check(&cluster))?;
+        Ok(cluster)
+    }
+
+    async fn submit(&self, step: MaintenanceStep) -> Result<(), ControlError> {
+        let op = Op::Maintain { cluster: self.name.clone(), key: self.key.clone(), step };
+        self.controller.submit(&self.caller, op).await.map(drop)
+    }
+
+    /// Returns the grant, or `None` if another step must follow.
+    async fn step_to_begin(&self, duration_ms: Option<u64>) -> Result<Option<Grant>, ControlError> {
+        let cluster = self.read_cluster().await?;
+        self.controller.require_inspector(&cluster)?;
+        let nodes = cluster.select_maintenance_nodes(&self.key)?;
+        let is_restoring = cluster.maintenance_of(&self.key).is_some_and(is_restoring);
+        if let Some(record) = self.find_usable_plan(&cluster).filter(|record| !is_restoring || record.rollout.is_some())
+        {
+            return self.advance_plan(&cluster, record).await.map(|()| None);
+        }
+        cluster.ensure_no_rollout()?;
+        let observations = self.controller.observe_nodes(&cluster).await?;
+        let reserved = &cluster.reserved_nodes() | &nodes;
+        let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
+        let promotions = roles.evacuate(&nodes).map_err(refuse)?;
+        let plan = self.plan(&cluster, Switchover::of(&promotions), "begin", &observations)?;
+        let is_granted = plan.is_none();
+        self.submit(MaintenanceStep::Begin { base: cluster.version(), duration_ms, plan }).await?;
+        if !is_granted {
+            return Ok(None);
+        }
+        let cluster = self.read_cluster().await?;
+        let running = nodes.iter().filter_map(|node| observations.facts.nodes.get(node));
+        let run_ids = running.map(|facts| facts.run_id.clone()).filter(|run_id| !run_id.is_empty()).collect();
+        let maintenance = cluster.maintenance_of(&self.key).cloned();
+        let granted = maintenance.filter(|maintenance| maintenance.state == MaintenanceState::Granted);
+        Ok(granted.map(|maintenance| Grant { cluster, maintenance, run_ids }))
+    }
+
+    async fn step_to_end(
+        &self,
+        cluster: &Cluster,
+        maintenance: &Maintenance,
+        options: &EndOptions,
+    ) -> Result<(), ControlError> {
+        if options.force {
+            return self.submit(MaintenanceStep::End { plan: None, forced: true }).await;
+        }
+        let restores = options.restore && is_restoring(maintenance);
+        if let Some(record) = self.find_usable_plan(cluster).filter(|record| restores || record.rollout.is_some()) {
+            return self.advance_plan(cluster, record).await;
+        }
+        let mut released = cluster.clone();
+        released.maintenance.retain(|other| other.key != self.key);
+        let observations = self.controller.observe_nodes(cluster).await?;
+        let reserved = released.reserved_nodes();
+        // The nodes of a maintenance that was never granted have not been stopped.
+        if maintenance.state == MaintenanceState::Granted {
+            check_returned(cluster, &(&maintenance.nodes - &reserved), &observations, &options.run_ids)?;
+        }
+        let former = maintenance.former_primaries.difference(&reserved).filter(|_| options.restore);
+        let shards = former.filter_map(|node| Some((cluster.shard_of(node)?.value.id.clone(), Some(node.clone()))));
+        let shards = shards.filter(|(shard, _)| cluster.table.count_of(shard) > 0).collect();
+        let plan = self.plan(&released, Switchover::Shards(shards), "end", &observations)?;
+        self.submit(MaintenanceStep::End { plan, forced: false }).await
+    }
+
+    /// Returns the maintenance's plan if it is running or can still start.
+    fn find_usable_plan<'c>(&self, cluster: &'c Cluster) -> Option<&'c Arc<PlanRecord>> {
+        let record = cluster.maintenance_plan(&self.key)?;
+        let is_fresh =
+            || self.controller.now() < record.plan.expires_at && cluster.stale_reasons(&record.plan).is_empty();
+        (record.rollout.is_some() || is_fresh()).then_some(record)
+    }
+
+    /// Returns the plan for `switchover`, or `None` if it needs none. `verb` is `begin` or `end`.
+    fn plan(
+        &self,
+        cluster: &Cluster,
+        switchover: Switchover,
+        verb: &str,
+        observations: &Observations,
+    ) -> Result<Option<Arc<Plan>>, ControlError> {
+        let Self { controller, caller, key, .. } = self;
+        let subject = match &key.target {
+            MaintenanceTarget::Node(id) => format!("node {}", cluster.nodes[id].value),
+            target => target.to_string(),
+        };
+        let reason = caller.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason = format!("{verb} maintenance of {subject}{reason}");
+        let propose = Propose { reason, switchover: Some(switchover), ..Propose::default() };
+        let random = &*controller.inner.random;
+        let Some(plan) = draft(cluster, &[], &propose, caller, controller.now(), random, Some(observations))?.plan
+        else {
+            return Ok(None);
+        };
+        cluster.ensure_no_rollout()?;
+        let own = controller.cluster(self.name)?.maintenance_plan(key).map(|record| record.plan.id.clone());
+        if let Some(open) = plan.supersedes.as_ref().filter(|open| own.as_ref() != Some(open)) {
+            let reason = format!("no switchover can be planned while plan {open} is open: run or withdraw it first");
+            return Err(refuse(Refusal { shard: None, reason }));
+        }
+        if let Some(check) = plan.checks.iter().find(|check| check.level == CheckLevel::Fail) {
+            let reason = format!("the switchover fails the check {}: {}", check.name, check.text);
+            return Err(refuse(Refusal { shard: None, reason }));
+        }
+        Ok(Some(Arc::new(Plan { supersedes: None, ..plan })))
+    }
+
+    /// Starts the maintenance's plan if it is approved, and returns once it has succeeded.
+    async fn advance_plan(&self, cluster: &Cluster, record: &PlanRecord) -> Result<(), ControlError> {
+        let id = &record.plan.id;
+        let pending = |reason| Err(Rejection::MaintenancePending { plan: Some(id.to_string()), reason }.into());
+        match record.state {
+            PlanState::Proposed => return pending(format!("the switchover plan {id} awaits approval")),
+            PlanState::Approved => {
+                self.controller.repeat_preflight(cluster, record).await?;
+                self.submit(MaintenanceStep::Start).await?;
+            }
+            _ => {}
+        }
+        let deadline = Instant::now() + ROLLOUT_WAIT;
+        let mut applied = self.controller.applied();
+        loop {
+            let cluster = self.controller.cluster(self.name)?;
+            let rollout = cluster.plans.get(id).and_then(|record| record.rollout.as_ref());
+            let state = rollout.map_or(RolloutState::Running, |rollout| rollout.state);
+            let status = format!("the rollout of the switchover plan {id} is {}", state.as_str().replace('_', " "));
+            if state.is_final() {
+                return if state == RolloutState::Succeeded { Ok(()) } else { Err(Rejection::conflict(status).into()) };
+            }
+            if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
+                let cause = rollout.and_then(Rollout::effective_cause);
+                return pending(status + &cause.map(|cause| format!(": {}", cause.message)).unwrap_or_default());
+            }
+        }
+    }
+}
+
+fn is_restoring(maintenance: &Maintenance) -> bool {
+    maintenance.state == MaintenanceState::Restoring
+}
+
+/// Checks that `nodes` are synchronized, and that none has one of `run_ids`.
+fn check_returned(
+    cluster: &Cluster,
+    nodes: &BTreeSet<NodeId>,
+    observations: &Observations,
+    run_ids: &[String],
+) -> Result<(), Rejection> {
+    let facts = &observations.facts;
+    let roles = Roles { topology: &cluster.topology(), facts: Some(facts), reserved: &BTreeSet::new() };
+    let reason = nodes.iter().map(|id| &cluster.nodes[id].value).find_map(|node| {
+        let is_same_process = facts.nodes.get(&node.id).is_some_and(|facts| run_ids.contains(&facts.run_id));
+        roles.find_unready(node).or_else(|| is_same_process.then(|| format!("{node} has not restarted")))
+    });
+    reason.map_or(Ok(()), |reason| Err(Rejection::MaintenancePending { plan: None, reason }))
+}
+
+fn refuse(Refusal { shard, reason }: Refusal) -> ControlError {
+    Rejection::MaintenanceRefused { shard: shard.map(|shard| shard.to_string()), reason }.into()
+}
+
+fn keeps_changing() -> ControlError {
+    Rejection::MaintenancePending { plan: None, reason: "other requests keep changing the cluster".to_owned() }.into()
+}

@@ -1,0 +1,72 @@
+//! Handlers that begin and end maintenance.
+
+use axum::Json;
+use axum::extract::State;
+use slotkeeper_core::domain::{ClusterName, MaintenanceTarget};
+use slotkeeper_core::wire::{
+    FieldError, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, MaintenanceSelector,
+};
+
+use super::{ClusterPath, ConditionalHeaders, node_id};
+use crate::controller::{EndOptions, Grant, Resource};
+use crate::server::error::ApiError;
+use crate::server::extract::query::PathParams;
+use crate::server::extract::write::{ConditionalWrite, Json as Body};
+use crate::server::{App, Shared, views};
+
+impl App {
+    async fn resolve_target(
+        &self,
+        cluster: &ClusterName,
+        selector: &MaintenanceSelector,
+    ) -> Result<MaintenanceTarget, ApiError> {
+        self.controller.linearize().await?;
+        let cluster = self.controller.cluster(cluster)?;
+        selector.to_target(|node| Ok(node_id(&cluster, node)?))
+    }
+}
+
+/// Begin a maintenance.
+///
+/// Moves the primaries away from the nodes, and succeeds only if they may be stopped now. The error
+/// `maintenance-pending` means that the switchovers await approval or are running: repeat the request.
+/// `maintenance-refused` gives the shard and the reason why stopping the nodes is not safe. A repeated request checks
+/// the nodes again, with or without an `Idempotency-Key`. Needs the `redis` driver.
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/maintenance/begin", tag = "maintenance",
+    params(ClusterPath, ConditionalHeaders), request_body = MaintenanceBegin,
+    responses((status = 200, description = "The nodes may be stopped.", body = MaintenanceGrant)))]
+pub async fn begin_maintenance(
+    State(app): State<Shared>,
+    PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
+    input: ConditionalWrite<Body<MaintenanceBegin>>,
+) -> Result<Json<MaintenanceGrant>, ApiError> {
+    let Body(request) = &input.body;
+    let target = app.resolve_target(&name, &request.target).await?;
+    let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
+    let result = app.controller.begin_maintenance(&caller, &name, &target, request.duration_ms).await;
+    let Grant { cluster, maintenance, run_ids } = result.map_err(|error| app.cluster_error(&name, error))?;
+    Ok(Json(MaintenanceGrant { maintenance: views::maintenance(&cluster, &maintenance), run_ids }))
+}
+
+/// End a maintenance.
+///
+/// Succeeds once the nodes are synchronized again and, with `restore`, the former primaries have taken over. Until
+/// then, the error is `maintenance-pending`: repeat the request. It also cancels a maintenance that was not granted.
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/maintenance/end", tag = "maintenance",
+    params(ClusterPath, ConditionalHeaders), request_body = MaintenanceEnd,
+    responses((status = 200, description = "The nodes are in service.", body = MaintenanceEnded)))]
+pub async fn end_maintenance(
+    State(app): State<Shared>,
+    PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
+    input: ConditionalWrite<Body<MaintenanceEnd>>,
+) -> Result<Json<MaintenanceEnded>, ApiError> {
+    let Body(request) = &input.body;
+    if request.force && request.restore {
+        return Err(FieldError::new("force", "cannot be combined with restore").into());
+    }
+    let target = app.resolve_target(&name, &request.target).await?;
+    let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
+    let options = EndOptions { restore: request.restore, force: request.force, run_ids: request.run_ids.clone() };
+    let result = app.controller.end_maintenance(&caller, &name, &target, &options).await;
+    Ok(Json(MaintenanceEnded { existed: result.map_err(|error| app.cluster_error(&name, error))? }))
+}

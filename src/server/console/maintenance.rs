@@ -1,0 +1,43 @@
+//! The page that begins, lists and ends maintenance.
+
+use serde_json::{Value, json};
+use slotkeeper_core::wire::ClusterView;
+use slotkeeper_render::html::{MaintenancePage, Page};
+
+use super::{PageRequest, Reply, Result, invalid};
+
+pub async fn show(request: &mut PageRequest<'_>, name: &str) -> Result<Reply> {
+    let path = format!("/clusters/{name}");
+    let mut pending = None;
+    if request.is_post {
+        match submit(request, &format!("/v1{path}/maintenance")).await {
+            Ok(()) => {
+                let cluster: ClusterView = request.rest.read(&format!("/v1{path}")).await?;
+                request.console.health.forget(&cluster.id);
+                return Ok(Reply::Redirect(format!("/ui{path}/maintenance")));
+            }
+            Err(problem) if problem.code == "maintenance-pending" => pending = Some(problem.detail),
+            Err(problem) => request.form.error = Some(request.locate_error(problem)),
+        }
+    }
+    let cluster = request.rest.read(&format!("/v1{path}")).await?;
+    let now = request.console.app.controller.now();
+    let page = MaintenancePage { cluster, pending, now, user: &request.user, form: &request.form };
+    let page = Page::new("Maintenance", &page).under(&[name]);
+    // A live update would remove the answer to the request.
+    Ok(Reply::Page(if request.is_post { page } else { page.live() }))
+}
+
+async fn submit(request: &PageRequest<'_>, path: &str) -> Result<()> {
+    let form = &request.form;
+    let name = form.text("name").ok_or_else(|| invalid("name", "", "a node, a host or a zone"))?;
+    let target = json!({form.get("kind"): name});
+    let reason = form.text("reason");
+    let (verb, body) = match form.get("op") {
+        "begin" | "continue" => {
+            ("begin", json!({"target": target, "duration": form.text("duration"), "reason": reason}))
+        }
+        op => ("end", json!({"target": target, "restore": op == "restore", "force": op == "force", "reason": reason})),
+    };
+    request.rest.post::<Value>(&format!("{path}/{verb}"), body).await.map(drop)
+}

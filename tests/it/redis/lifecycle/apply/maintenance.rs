@@ -1,0 +1,185 @@
+//! `maintenance begin` and `maintenance end` with a controller group.
+
+use serde_json::json;
+
+use super::*;
+use crate::e2e::cli_json;
+use crate::redis::lifecycle::CLUSTER;
+use crate::support::harness::{Group, eventually};
+
+/// A group of three controllers that manages the user's cluster.
+struct Team {
+    group: Group,
+    user: User,
+}
+
+impl Team {
+    /// Imports three shards with one replica each, and creates the token files `robot` and `other` for maintainers.
+    async fn start(policy: &[&str]) -> Self {
+        let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+        let group = Group::start(user.home.path(), [0, 1, 2]).await;
+        let admin = &group.members[0];
+        admin.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+        admin.cli_ok(&[&["cluster", "set"], policy].concat());
+        for name in ["robot", "other"] {
+            let token = admin.post("/v1/tokens", json!({"name": name, "role": "maintainer"})).await.expect(201);
+            let path = user.home.path().join(name);
+            std::fs::write(&path, token["secret"].as_str().unwrap()).unwrap();
+            std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        }
+        Self { group, user }
+    }
+
+    /// Starts a command with a token. It tries the member at `first` before the others.
+    fn spawn(&self, token: &str, first: usize, line: &str) -> Run {
+        let urls: Vec<&str> = (0..3).map(|offset| self.group.members[(first + offset) % 3].url.as_str()).collect();
+        self.user.start(&format!("{line} --endpoint {} --token-file {token}", urls.join(",")))
+    }
+
+    /// Runs `maintenance VERB` for a server as `robot`.
+    #[track_caller]
+    fn run(&self, verb: &str, server: usize, code: i32) -> String {
+        self.spawn("robot", 0, &format!("maintenance {verb} --node {}", self.user.address(server))).finish(code)
+    }
+
+    async fn wait_for_metric(&self, prefix: &str, value: &str) {
+        let has_value = |line: &str| line.starts_with(prefix) && line.ends_with(value);
+        let request = || {
+            slotkeeper_test_support::http_client().build().unwrap().get(self.group.members[0].url.clone() + "/metrics")
+        };
+        eventually(prefix, || async {
+            let text = request().bearer_auth(&self.group.members[0].token).send().await.unwrap().text().await.unwrap();
+            text.lines().any(has_value).then_some(())
+        })
+        .await;
+    }
+}
+
+const WITHOUT_REVIEW: [&str; 2] = ["--auto-approve-max-slots", "0"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_one_of_two_racing_requests_is_granted() {
+    let team = Team::start(&WITHOUT_REVIEW).await;
+    for primary in 0..3 {
+        let servers = [primary, primary + 3];
+        let begin = |side: usize| format!("maintenance begin --node {}", team.user.address(servers[side]));
+        let mut runs = [team.spawn("robot", 0, &begin(0)), team.spawn("other", 1, &begin(1))];
+        let codes = runs.each_mut().map(|run| run.child.wait().unwrap().code().unwrap());
+        assert!(matches!(codes, [0, 3] | [3, 0]), "{codes:?}\n{}\n{}", runs[0].text(), runs[1].text());
+        let winner = servers[usize::from(codes[0] != 0)];
+        assert!(!team.user.primaries().contains(&winner));
+        assert_eq!(cli_json(&team.group.members[2], &["maintenance", "list"]).as_array().unwrap().len(), 1);
+        // A maintainer ends only its own maintenance, and an admin that of anyone.
+        let end = format!("maintenance end --node {}", team.user.address(winner));
+        let loser = if codes[0] == 0 { "other" } else { "robot" };
+        assert_contains(&team.spawn(loser, 0, &end).finish(0), "no maintenance");
+        assert_contains(&team.group.members[0].cli_ok(&end.split(' ').collect::<Vec<_>>()), "has ended");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn begin_survives_the_leader() {
+    let mut team = Team::start(&WITHOUT_REVIEW).await;
+    // The replica has just been the primary, so its next election must wait.
+    team.run("begin", 0, 0);
+    team.run("end --restore", 0, 0);
+    assert_eq!(team.user.primaries(), [0, 1, 2]);
+    let leader = team.group.leader().await;
+    let run = team.spawn("robot", leader, &format!("maintenance begin --node {}", team.user.address(0)));
+    run.wait_for("must wait up to 20 s after its last election");
+    team.group.members[leader].kill_9();
+    team.group.leader().await;
+
+    let conflicting = format!("maintenance begin --node {}", team.user.address(3));
+    team.spawn("other", leader, &conflicting).finish(3);
+    assert_contains(&run.finish(0), "You may stop");
+    assert_eq!(team.user.primaries(), [1, 2, 3]);
+    assert_contains(&team.spawn("other", leader, &conflicting).finish(3), "is in maintenance");
+    team.user.assert_no_failed_election();
+    team.user.assert_intact();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shard_without_a_working_replica_is_refused_until_it_has_one() {
+    let mut team = Team::start(&["--approvals", "0"]).await;
+    let admin = &team.group.members[0];
+    let (primary, replica) = (team.user.address(0), team.user.address(3));
+    team.user.cluster.servers[1].query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    assert_contains(&team.run("begin", 4, 3), "would reject writes");
+
+    team.user.cluster.servers[3].kill_9();
+    assert_contains(&team.run("begin", 0, 3), &format!("{replica} is not synchronized (unreachable"));
+    let removal = cli_json(admin, &["node", "remove", &replica, "--yes"]);
+    admin.cli_ok(&["plan", "start", removal["plan"]["id"].as_str().unwrap(), "--yes", "--watch"]);
+    let request = json!({"target": {"node": primary}});
+    let problem = admin.post(&format!("{CLUSTER}/maintenance/begin"), request).await.expect(409);
+    let shard = team.user.cluster.servers[0].id();
+    assert_eq!((&problem["code"], &problem["shard"]), (&json!("maintenance-refused"), &json!(shard)));
+    assert_contains(problem["detail"].as_str().unwrap(), "it has no replica");
+    let roll = team.spawn("robot", 0, "maintenance roll --yes --exec {port}").finish(3);
+    assert_contains(&roll, &format!("the shard of {primary} cannot restart without an outage: it has no replica"));
+
+    let waiting = team.spawn("robot", 0, &format!("maintenance begin --node {primary} --wait"));
+    waiting.wait_for("it has no replica");
+    let new = team.user.add_server();
+    let join = cli_json(admin, &["node", "add", &new, "--replica-of", &primary]);
+    admin.cli_ok(&["plan", "start", join["plan"]["id"].as_str().unwrap(), "--yes"]);
+    waiting.finish(0);
+    assert_eq!(team.user.primaries(), [1, 2, 6]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_does_not_come_back_stays_in_maintenance_and_becomes_overdue() {
+    let mut team = Team::start(&WITHOUT_REVIEW).await;
+    let admin = &team.group.members[0];
+    team.run("begin --duration 1s", 3, 0);
+    team.user.kill_and_wait_for_failure(3);
+    let id = cli_json(admin, &["node", "show", &team.user.address(3)])["id"].take();
+    team.wait_for_metric(&format!("slotkeeper_node_maintenance{{cluster=\"default\",node={id}"), " 1").await;
+    team.wait_for_metric("slotkeeper_maintenance_overdue{", " 1").await;
+    assert_contains(&admin.cli_ok(&["check"]), "in maintenance");
+    assert_contains(&team.run("end --wait 1s", 3, 3), "is not synchronized (unreachable");
+    let drain = admin.cli(&["node", "drain", &team.user.address(0), "--yes"]);
+    assert_contains(&String::from_utf8_lossy(&drain.stderr), "is in maintenance and cannot be promoted");
+    assert_contains(&admin.cli_ok(&["maintenance", "list"]), "granted, overdue");
+
+    team.run("end --force", 3, 0);
+    team.wait_for_metric("slotkeeper_maintenance_overdue{", " 0").await;
+    assert_eq!(admin.cli(&["check"]).status.code(), Some(3));
+    team.user.cluster.servers[3].restart();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
+    let team = Team::start(&["--approvals", "1"]).await;
+    let admin = &team.group.members[0];
+    for line in ["plan create", &format!("node drain {} --yes", team.user.address(1)), "token list"] {
+        team.spawn("robot", 0, line).finish(4);
+    }
+    let open = cli_json(admin, &["shard", "set", &team.user.address(1), "--weight", "2"])["plan"]["id"].take();
+    assert_contains(&team.run("begin", 0, 3), &format!("while plan {} is open", open.as_str().unwrap()));
+    // A replica needs no plan.
+    team.run("begin", 5, 0);
+    admin.cli_ok(&["plan", "withdraw", open.as_str().unwrap(), "--yes"]);
+    admin.cli_ok(&["shard", "set", &team.user.address(1), "--weight", "2", "--no-propose"]);
+
+    let begin = format!("maintenance begin --node {} --wait", team.user.address(0));
+    let propose = || {
+        let run = team.spawn("robot", 0, &begin);
+        run.wait_for("awaits approval");
+        let id = cli_json(admin, &["maintenance", "list"])[1]["plan"].take();
+        (run, cli_json(admin, &["plan", "show", id.as_str().unwrap()]))
+    };
+    let (run, plan) = propose();
+    admin.cli_ok(&["plan", "reject", plan["id"].as_str().unwrap(), "--yes"]);
+    assert_contains(&run.finish(3), "was rejected");
+    assert_eq!(cli_json(admin, &["maintenance", "list"]).as_array().unwrap().len(), 1);
+
+    let (run, plan) = propose();
+    assert_eq!(team.user.primaries(), [0, 1, 2]);
+    admin.cli_ok(&["plan", "approve", plan["id"].as_str().unwrap(), "--digest", plan["digest"].as_str().unwrap()]);
+    run.finish(0);
+    assert_eq!(team.user.primaries(), [1, 2, 3]);
+    assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
+    assert_eq!(admin.get(CLUSTER).await.expect(200)["pending_changes"].as_array().unwrap().len(), 1);
+}

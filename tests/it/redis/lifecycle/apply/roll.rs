@@ -1,0 +1,93 @@
+//! `maintenance roll`.
+
+use super::*;
+use crate::redis::counters::Counters;
+use crate::redis::restarts;
+
+impl User {
+    /// Runs a roll in which `restart` stands for the user's command. Returns the servers in the order of their
+    /// restarts, and the output.
+    #[track_caller]
+    fn roll(&mut self, flags: &str, code: i32, restart: impl FnMut(&mut Server)) -> (Vec<usize>, String) {
+        let line = format!("maintenance roll --yes {flags}");
+        let mut run = self.spawn(self.command(&line).args(["--exec", restarts::COMMAND]));
+        let order = restarts::serve(&mut self.cluster, self.home.path(), &mut run.child, restart);
+        (order, run.finish(code))
+    }
+
+    /// Restarts all six servers under writes, and checks the order, the roles and the data.
+    fn roll_under_writes(&mut self, mut restart: impl FnMut(&mut Server)) {
+        let counters = Counters::start(&self.cluster);
+        let (mut order, output) = self.roll(&format!("--seed {}", self.address(0)), 0, |server| {
+            assert_eq!(server.query(&["ROLE"]).array().remove(0).text(), "slave");
+            restart(server);
+        });
+        let tally = counters.stop();
+        assert!(tally.lost == 0 && tally.acknowledged > 100, "{tally:?}\n{output}");
+        order.chunks_mut(3).for_each(<[usize]>::sort_unstable);
+        assert_eq!(order, [3, 4, 5, 0, 1, 2]);
+        assert_eq!(self.primaries(), [0, 1, 2]);
+        self.assert_no_failed_election();
+        self.assert_intact();
+    }
+}
+
+#[test]
+#[ignore = "requires Redis 8"]
+fn roll_upgrades_redis7_to_redis8_under_writes() {
+    let mut user = User::with_cluster(3, 1, &Options { durable: true, ..options(Flavor::Redis7) });
+    user.roll_under_writes(|server| {
+        server.terminate();
+        server.set_binary(Flavor::Redis8.binary());
+        server.restart();
+    });
+    let report = user.run(&format!("check --seed {}", user.address(0)), 0);
+    assert_eq!(report.matches("redis 8.").count(), 6, "{report}");
+}
+
+async fn roll_restarts_servers_without_persistence(flavor: Flavor) {
+    User::with_cluster(3, 1, &options(flavor)).roll_under_writes(|server| {
+        server.kill_9();
+        // A replica leaves the snapshot of its last full synchronization behind.
+        drop(std::fs::remove_file(server.dir.join("dump.rdb")));
+        server.restart();
+    });
+}
+test_on!(roll_restarts_servers_without_persistence: redis7, redis8, valkey);
+
+#[test]
+fn roll_stops_at_a_node_that_does_not_come_back_and_continues_later() {
+    let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let restart = |server: &mut Server| {
+        server.terminate();
+        server.restart();
+    };
+    let seed = format!("--seed {}", user.address(0));
+    assert_contains(&user.run(&format!("maintenance roll {seed} --yes --exec false"), 2), "names no node");
+    assert_contains(&user.run(&format!("maintenance roll {seed} --yes --exec {{host}}"), 3), "are on one host");
+    let failed = user.run(&format!("maintenance roll {seed} --yes --exec false;{{port}}"), 1);
+    assert_contains(&failed, "the command failed");
+    assert_contains(&user.roll(&format!("{seed} --wait 1s"), 3, |_| {}).1, "has not restarted");
+
+    let mut restarts = 0;
+    let (first, output) = user.roll(&format!("{seed} --wait 15s"), 3, |server| {
+        restarts += 1;
+        if restarts < 4 { restart(server) } else { server.kill_9() }
+    });
+    assert_contains(&output, "stays in maintenance");
+    let (down, successor) = (first[3], first[3] + 3);
+    let seed = format!("--seed {}", user.address(successor));
+    assert_contains(&user.run(&format!("maintenance list {seed}"), 0), &user.address(down));
+    let refusal = user.run(&format!("maintenance begin {seed} --node {}", user.address(successor)), 3);
+    assert_contains(&refusal, &format!("{} is in maintenance", user.address(down)));
+
+    user.cluster.servers[down].restart();
+    let (rest, output) = user.roll(&seed, 0, restart);
+    assert_contains(&output, "has restarted 3 nodes");
+    let mut all = [first, rest].concat();
+    all.sort_unstable();
+    assert_eq!(all, [0, 1, 2, 3, 4, 5]);
+    assert_eq!(user.primaries(), [0, 1, 2]);
+    assert_contains(&user.run(&format!("maintenance list {seed}"), 0), "No node is in maintenance");
+    user.assert_intact();
+}
