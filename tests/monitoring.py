@@ -126,6 +126,27 @@ def check_rollout(prometheus, cluster):
     eventually(lambda: drift in Path("controller.log").read_text(), "the drift log line")
 
 
+def check_maintenance(prometheus):
+    """Kills a replica in maintenance, which must raise an outage alert only after the maintenance has ended."""
+    (primary, _), (replica, process) = start_node("atomic"), start_node("atomic")
+    address = f"127.0.0.1:{replica}"
+    os.environ["SLOTKEEPER_CLUSTER"] = "maintained"
+    cli("cluster", "create", "maintained", "--driver=redis", "--auto-approve-max-slots=16384")
+    run(BINARY, "apply", "--yes", "--file=-", stdin=f'[[shard]]\nnodes = ["127.0.0.1:{primary}", "{address}"]')
+    cli("maintenance", "begin", f"--node={address}", "--wait", "--duration=1s")
+    prometheus.expect(f'slotkeeper_node_maintenance{{address="{address}"}} == 1')
+    prometheus.expect('ALERTS{alertname="SlotkeeperMaintenanceOverdue",cluster="maintained"}')
+    process.kill()
+    alert = f'ALERTS{{alertname="SlotkeeperReplicaDown",address="{address}"}}'
+    # The rules are evaluated several times during this range.
+    prometheus.expect(f'max_over_time(slotkeeper_node_up{{address="{address}"}}[8s]) == 0')
+    assert not prometheus.get("query", query=alert)["result"]
+    cli("maintenance", "end", f"--node={address}", "--force")
+    prometheus.expect(alert)
+    # `check_rules` needs a series of every metric.
+    cli("maintenance", "begin", f"--node={address}", "--wait")
+
+
 def check_rules(prometheus):
     headings = re.findall(r"^#+ (.*)", (ROOT / "docs/troubleshooting.md").read_text(), re.MULTILINE)
     entries = {"docs/troubleshooting.md#" + heading.lower().replace(" ", "-") for heading in headings}
@@ -174,9 +195,10 @@ def main():
         prometheus = Prometheus(address, token)
         for cluster in SERVERS:
             check_rollout(prometheus, cluster)
+        check_maintenance(prometheus)
         check_rules(prometheus)
         check_dashboard(prometheus)
-        check_exposition(address, token, {"default", *SERVERS})
+        check_exposition(address, token, {"default", "maintained", *SERVERS})
         check_exposition(address, create_token("team", "--clusters=classic"), {"classic"})
     print("monitoring: ok")
 

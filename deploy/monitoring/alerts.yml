@@ -113,7 +113,9 @@ groups:
           runbook: docs/troubleshooting.md#slots-are-unassigned
 
       - alert: SlotkeeperPrimaryDown
-        expr: max without (instance, pod) (slotkeeper_node_up{role="primary"}) == 0
+        expr: |
+          max without (instance, pod) (slotkeeper_node_up{role="primary"}) == 0
+          unless on (job, cluster, node) slotkeeper_node_maintenance
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -121,7 +123,9 @@ groups:
           runbook: docs/troubleshooting.md#a-node-is-unreachable
 
       - alert: SlotkeeperReplicaDown
-        expr: max without (instance, pod) (slotkeeper_node_up{role="replica"}) == 0
+        expr: |
+          max without (instance, pod) (slotkeeper_node_up{role="replica"}) == 0
+          unless on (job, cluster, node) slotkeeper_node_maintenance
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -132,11 +136,20 @@ groups:
         expr: >-
           max without (instance, pod)
           (slotkeeper_node_condition{condition=~"out-of-memory|refusing-writes|replication-down|wrong-identity"})
+          unless on (job, cluster, node) slotkeeper_node_maintenance
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.address }} of cluster {{ $labels.cluster }} is in condition {{ $labels.condition }}"
           runbook: docs/troubleshooting.md#a-node-is-not-healthy
+
+      - alert: SlotkeeperMaintenanceOverdue
+        expr: max without (instance, pod) (slotkeeper_maintenance_overdue) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A maintenance in cluster {{ $labels.cluster }} is overdue"
+          runbook: docs/troubleshooting.md#a-maintenance-is-overdue
 
       - alert: SlotkeeperTopologyDrift
         expr: max without (instance, pod) (slotkeeper_cluster_drift{kind!="unreachable"}) > 0

@@ -294,3 +294,81 @@ tests:
             exp_annotations:
               summary: Node h:1 of cluster c is in condition out-of-memory
               runbook: docs/troubleshooting.md#a-node-is-not-healthy
+
+  # Nodes 1 to 3 are in maintenance for 10 minutes and do not recover. Node 4 is in maintenance only elsewhere.
+  - interval: 1m
+    input_series:
+      - series: slotkeeper_node_up{job="slotkeeper",instance="a",cluster="c",node="1",address="h:1",role="primary"}
+        values: 0x20
+      - series: slotkeeper_node_up{job="slotkeeper",instance="a",cluster="c",node="2",address="h:2",role="replica"}
+        values: 0x20
+      - series: >-
+          slotkeeper_node_condition{job="slotkeeper",cluster="c",node="3",address="h:3",condition="replication-down"}
+        values: 1x20
+      - series: slotkeeper_node_up{job="slotkeeper",instance="a",cluster="c",node="4",address="h:4",role="replica"}
+        values: 0x20
+      - series: slotkeeper_node_maintenance{job="slotkeeper",instance="b",cluster="c",node="1"}
+        values: 1x9 stale
+      - series: slotkeeper_node_maintenance{job="slotkeeper",instance="b",cluster="c",node="2"}
+        values: 1x9 stale
+      - series: slotkeeper_node_maintenance{job="slotkeeper",instance="b",cluster="c",node="3"}
+        values: 1x9 stale
+      - series: slotkeeper_node_maintenance{job="slotkeeper",instance="b",cluster="other",node="4"}
+        values: 1x20
+      - series: slotkeeper_node_maintenance{job="slotkeeper-other",instance="c",cluster="c",node="4"}
+        values: 1x20
+    alert_rule_test:
+      - {alertname: SlotkeeperPrimaryDown, eval_time: 9m, exp_alerts: []}
+      - {alertname: SlotkeeperNodeUnhealthy, eval_time: 9m, exp_alerts: []}
+      - alertname: SlotkeeperReplicaDown
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: slotkeeper, cluster: "c", node: "4", address: "h:4", role: "replica"}
+            exp_annotations:
+              summary: Replica h:4 of cluster c is unreachable
+              runbook: docs/troubleshooting.md#a-node-is-unreachable
+      - alertname: SlotkeeperPrimaryDown
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: slotkeeper, cluster: "c", node: "1", address: "h:1", role: "primary"}
+            exp_annotations:
+              summary: Primary h:1 of cluster c is unreachable
+              runbook: docs/troubleshooting.md#a-node-is-unreachable
+      - alertname: SlotkeeperReplicaDown
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: slotkeeper, cluster: "c", node: "2", address: "h:2", role: "replica"}
+            exp_annotations:
+              summary: Replica h:2 of cluster c is unreachable
+              runbook: docs/troubleshooting.md#a-node-is-unreachable
+          - exp_labels: {severity: warning, job: slotkeeper, cluster: "c", node: "4", address: "h:4", role: "replica"}
+            exp_annotations:
+              summary: Replica h:4 of cluster c is unreachable
+              runbook: docs/troubleshooting.md#a-node-is-unreachable
+      - alertname: SlotkeeperNodeUnhealthy
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels:
+              {severity: warning, job: slotkeeper, cluster: c, node: "3", address: "h:3", condition: replication-down}
+            exp_annotations:
+              summary: Node h:3 of cluster c is in condition replication-down
+              runbook: docs/troubleshooting.md#a-node-is-not-healthy
+
+  - interval: 1m
+    input_series:
+      - series: slotkeeper_maintenance_overdue{job="slotkeeper",instance="a",cluster="c"}
+        values: 0 0 1 1 1 0
+      - series: slotkeeper_maintenance_overdue{job="slotkeeper",instance="b",cluster="c"}
+        values: 0 0 1 1 1 0
+      - series: slotkeeper_maintenance_overdue{job="slotkeeper",instance="a",cluster="other"}
+        values: 0x5
+    alert_rule_test:
+      - {alertname: SlotkeeperMaintenanceOverdue, eval_time: 2m, exp_alerts: []}
+      - alertname: SlotkeeperMaintenanceOverdue
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: slotkeeper, cluster: "c"}
+            exp_annotations:
+              summary: A maintenance in cluster c is overdue
+              runbook: docs/troubleshooting.md#a-maintenance-is-overdue
+      - {alertname: SlotkeeperMaintenanceOverdue, eval_time: 5m, exp_alerts: []}

@@ -64,10 +64,12 @@ class Kubelet(threading.Thread):
         self.volumes = defaultdict(directory)
         self.stopping = threading.Event()
 
-    def api(self, path, patch=None):
-        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/merge-patch+json"}
+    def api(self, path, body=None, method="PATCH"):
+        """Sends `body` with `method`, or a GET request if there is no body."""
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": content_type}
         url = f"https://127.0.0.1:6443/api/v1/namespaces/{self.namespace}/{path}"
-        request = Request(url, patch and json.dumps(patch).encode(), headers, method="PATCH" if patch else "GET")
+        request = Request(url, body and json.dumps(body).encode(), headers, method=method if body else "GET")
         with HTTP.open(request, timeout=60) as response:
             return json.load(response)
 

@@ -61,7 +61,7 @@ class Process(subprocess.Popen):
 
     def stop(self):
         # bwrap does not forward signals.
-        if self.args[0] == "bwrap" and self.poll() is None:
+        if "bwrap" in self.args and self.poll() is None:
             for child in self.children():
                 os.kill(int(child), signal.SIGTERM)
         else:
