@@ -78,7 +78,7 @@ dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packag
 	PATH="$(abspath $(TOOLS))/cargo-deb/bin:$$PATH" scripts/dist $(BINARY)
 
 .PHONY: test-deploy
-test-deploy: dist ## Test the packages, the installation guide, the chart and the Compose file (as root; BINARY=FILE)
+test-deploy: dist ## Test the packages, the installation guide and the files in deploy/ (as root; BINARY=FILE)
 	@scripts/install-deps deploy
 	@scripts/install-tools $(TOOLS) servers kubernetes debian
 	cargo package $(CARGO_FLAGS) --workspace --exclude slotkeeper-test-support --allow-dirty $(if $(BINARY),--no-verify)
@@ -160,6 +160,10 @@ bench-classic: deps ## Compare classic migration with a tuned redis-cli, with on
 .PHONY: bench-redis
 bench-redis: ## Compare with redis-cli --cluster rebalance
 	cargo bench $(CARGO_FLAGS) --bench redis_rebalance
+
+.PHONY: bench-maintenance
+bench-maintenance: ## Compare the write pauses of `maintenance roll` with those of plain restarts
+	cargo bench $(CARGO_FLAGS) --bench maintenance
 
 .PHONY: verify
 verify: test-full lint ## Run everything that CI runs, with more simulation seeds
