@@ -676,11 +676,12 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
 }
 
 /// Returns the reason of the request. Without one, a plan that continues the work of the open plan keeps its reason.
+/// A switchover continues nothing.
 fn reason(cluster: &Cluster, propose: &Propose) -> String {
-    let kind = (propose.repair, !propose.remove.is_empty(), propose.switchover.is_some(), &propose.reverts);
+    let kind = (propose.repair, !propose.remove.is_empty(), &propose.reverts);
     let open = cluster.open_plan().map(|open| &open.plan);
-    let continued = open
-        .filter(|open| (open.body.is_repair(), open.body.is_removal(), open.intent.switchover, &open.reverts) == kind);
+    let open = open.filter(|open| !open.intent.switchover && propose.switchover.is_none());
+    let continued = open.filter(|open| (open.body.is_repair(), open.body.is_removal(), &open.reverts) == kind);
     continued.filter(|_| propose.reason.is_empty()).map_or(&propose.reason, |open| &open.intent.reason).clone()
 }
 

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, Permission, Plan, PlanBody, PlanState,
-    Rejection, ShardId, Version,
+    ActionKind, Maintenance, MaintenanceKey, MaintenanceState, NodeId, NodeState, Permission, Plan, PlanBody,
+    PlanState, Rejection, ShardId, Version,
 };
 
 use super::{Context, Outcome, propose, review, rollout};
@@ -70,14 +70,14 @@ impl Cluster {
         if nodes.is_empty() { Err(Rejection::not_found(target.kind(), &target.name())) } else { Ok(nodes) }
     }
 
-    /// Describes the first action of a plan that relies on a node in maintenance.
+    /// Describes an action of a plan that relies on a node in maintenance, or takes away a copy that a grant relies on.
     #[must_use]
     pub fn find_maintenance_conflict(&self, body: &PlanBody) -> Option<String> {
         if self.maintenance.is_empty() {
             return None;
         }
         let primary_of = |shard: &ShardId| Some(&self.shards.get(shard)?.value.primary);
-        body.actions.iter().find_map(|action| {
+        let conflict = body.actions.iter().find_map(|action| {
             let (needed, task) = match &action.kind {
                 ActionKind::Promote { to, .. } => ([Some(to), None], "be promoted"),
                 ActionKind::MoveSlots { from, to, .. } => ([primary_of(to), primary_of(from)], "move slots"),
@@ -92,6 +92,23 @@ impl Cluster {
             };
             let node = needed.into_iter().flatten().find(|node| self.is_reserved(node))?;
             Some(format!("{} is in maintenance and cannot {task}", self.nodes[node].value))
+        });
+        conflict.or_else(|| self.find_withdrawn_copy(body))
+    }
+
+    /// Describes a node that the plan takes out of a shard while another node of that shard stays in maintenance.
+    fn find_withdrawn_copy(&self, body: &PlanBody) -> Option<String> {
+        let stays_reserved = |id: &&NodeId| self.is_reserved(id) && body.removed_nodes().all(|node| node != *id);
+        body.actions.iter().find_map(|action| {
+            let (ActionKind::Remove { node } | ActionKind::SetReplicaOf { node, .. }) = &action.kind else {
+                return None;
+            };
+            let shard = &self.shard_of(node)?.value;
+            let leaves = !matches!(&action.kind, ActionKind::SetReplicaOf { shard: id, .. } if *id == shard.id);
+            let copy = &self.nodes[node].value;
+            let is_needed = leaves && copy.state != NodeState::Lost && !self.is_reserved(node);
+            let reserved = shard.nodes().find(stays_reserved).filter(|_| is_needed)?;
+            Some(format!("{copy} cannot leave its shard while {} is in maintenance", self.nodes[reserved].value))
         })
     }
 

@@ -59,6 +59,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(replica_lag(&participants, facts));
     findings.extend(big_keys(&participants, body, facts));
     findings.extend(memory(&participants, body, facts));
+    findings.extend(promotion_memory(body, facts));
     findings.extend(stray_keys(&participants, facts));
     findings.extend(replica_migration(&participants, body, facts));
     findings.extend(node_timeout(&participants).filter(|_| body.summary.slots > 0));
@@ -375,7 +376,8 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
     (!messages.is_empty()).then(|| Check::ack(CheckName::LessDurable, text()))
 }
 
-/// Warns if a shard that receives its first slots has a server that differs from a source.
+/// Warns if a shard that receives its first slots has a server that differs from a source, or if a replica to promote
+/// differs from its primary.
 fn server_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let new_shards: BTreeSet<&ShardId> =
         body.shards.iter().filter(|change| change.before == 0).map(|change| &change.id).collect();
@@ -391,6 +393,16 @@ fn server_settings(participants: &Participants<'_>, body: &PlanBody, facts: &Fac
             if !differences.is_empty() {
                 messages.push(format!("unlike {}, {} {}", source.address, node.address, differences.join(", ")));
             }
+        }
+    }
+    let available = |id| facts.nodes.get(id).filter(|node| node.outage().is_none());
+    for (old, new) in promotions(body).filter_map(|(from, to)| available(from).zip(available(to))) {
+        let mut differences = new.compare_with(old);
+        if new.durability != Durability::Unknown && new.durability < old.durability {
+            differences.push(format!("has {} instead of {}", new.durability.as_str(), old.durability.as_str()));
+        }
+        if !differences.is_empty() {
+            messages.push(format!("unlike {}, {} {}", old.address, new.address, differences.join(", ")));
         }
     }
     (!messages.is_empty()).then(|| Check::warn(CheckName::ServerSettings, summarize(&messages)))
@@ -583,6 +595,13 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
         ([], _) => Some(Check::warn(CheckName::Memory, names(&near_limit))),
         _ => Some(Check::fail(CheckName::Memory, names(&over))),
     }
+}
+
+/// Fails if a replica to promote has too little memory for the data of its primary.
+fn promotion_memory(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let find_shortage = |(from, to)| facts.nodes.get(to)?.find_memory_shortage(facts.nodes.get(from)?);
+    let messages: Vec<String> = promotions(body).filter_map(find_shortage).collect();
+    (!messages.is_empty()).then(|| Check::fail(CheckName::Memory, summarize(&messages)))
 }
 
 /// Finds keys that would stay behind on a source that loses all of its slots. Only keys in a node's own slots migrate.

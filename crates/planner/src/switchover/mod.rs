@@ -66,7 +66,7 @@ impl<'a> Roles<'a> {
             Some((_, Some(to))) => {
                 let node = shard.replicas.iter().find(|node| node.id == *to);
                 let node = node.ok_or_else(|| format!("node {to} is not one of its replicas"))?;
-                self.find_replica_problem(node).map_or_else(|| Ok(vec![node]), Err)
+                self.find_replica_problem(shard, node).map_or_else(|| Ok(vec![node]), Err)
             }
         };
         self.promote("cannot switch over", options)
@@ -86,10 +86,13 @@ impl<'a> Roles<'a> {
             }
             if nodes.contains(&primary.id) {
                 self.find_successors(shard)
-            } else if self.reserved.contains(&primary.id) {
+            } else if !self.reserved.contains(&primary.id) {
+                Ok(vec![primary])
+            } else if members(shard).any(|node| nodes.contains(&node.id)) {
                 Err(format!("its primary {primary} is in another maintenance"))
             } else {
-                Ok(vec![primary])
+                // The other maintenance is not granted before it has switched over.
+                self.find_successors(shard).map(|_| vec![primary])
             }
         };
         let promotions = self.promote("would have no synchronized copy outside maintenance", options)?;
@@ -155,7 +158,7 @@ impl<'a> Roles<'a> {
         let mut ready = Vec::new();
         let mut problems = Vec::new();
         for replica in &shard.replicas {
-            match self.find_replica_problem(replica) {
+            match self.find_replica_problem(shard, replica) {
                 None => ready.push(replica),
                 Some(problem) => problems.push(problem),
             }
@@ -170,14 +173,15 @@ impl<'a> Roles<'a> {
         }
     }
 
-    fn find_replica_problem(&self, node: &Node) -> Option<String> {
+    fn find_replica_problem(&self, shard: &TopologyShard, node: &Node) -> Option<String> {
         if self.reserved.contains(&node.id) {
             return Some(format!("{node} is in maintenance"));
         }
         if node.state == NodeState::Lost {
             return Some(format!("{node} is marked as lost"));
         }
-        self.find_sync_problem(node)
+        let find_shortage = || self.facts_of(node)?.find_memory_shortage(self.facts_of(&shard.primary)?);
+        self.find_sync_problem(node).or_else(find_shortage)
     }
 
     fn find_sync_problem(&self, node: &Node) -> Option<String> {

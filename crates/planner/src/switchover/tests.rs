@@ -115,6 +115,8 @@ fn evacuation_needs_a_synchronized_copy_of_every_shard() {
         )
     );
     assert!(evacuate("s1-1", "s1-0", "").ends_with("its primary b1:7010 is in another maintenance"));
+    assert_eq!(evacuate("s0-1", "s1-0", ""), "");
+    assert!(evacuate("s0-1", "s1-0", "s1-1").starts_with("s1: the shard of b1:7010 would have no"));
     assert!(evacuate("s0-1", "", "s2-0").starts_with("s2: the shard of c1:7020 would have no"));
     assert!(evacuate("s0-1", "", "s1-0 s2-0").starts_with("s1: only 1 of 3 primaries are up"));
 }

@@ -98,7 +98,7 @@ pub fn check_revert(
 }
 
 /// Verifies a plan from [`repair`](super::repair). It may contain only promotions, node removals and repairs, at most
-/// one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
+/// one per slot, and must preserve the owner of every assigned slot. The goal-independent rules of [`check`] apply too.
 ///
 /// # Errors
 /// Returns one message per violation.

@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use slotkeeper_core::domain::NodeId;
+use slotkeeper_core::domain::{MaintenanceTarget, NodeId};
 use slotkeeper_core::wire::Timestamp;
 
 use crate::error::CliError;
@@ -18,8 +18,16 @@ pub struct Progress {
     pub started_at: Timestamp,
     /// The nodes that have restarted and are back in service.
     pub done: BTreeSet<NodeId>,
-    /// If the command has succeeded for nodes that are not done yet: those nodes, and their run IDs from before.
-    pub restarting: Option<(BTreeSet<NodeId>, Vec<String>)>,
+    /// The step that has begun.
+    pub current: Option<CurrentStep>,
+}
+
+/// A step whose maintenance belongs to the roll.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CurrentStep {
+    pub target: MaintenanceTarget,
+    /// The run IDs from before the command, if it has started and is not known to have failed.
+    pub run_ids: Option<Vec<String>>,
 }
 
 /// The file with the progress of one cluster's roll.

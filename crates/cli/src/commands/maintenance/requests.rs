@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{PlanId, PlanState, RolloutState};
+use slotkeeper_core::domain::{CheckLevel, PlanId, PlanState, RolloutState};
 use slotkeeper_core::wire::{
     ApprovalRequest, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
 };
@@ -52,13 +52,21 @@ impl<'a> Requests<'a> {
         Ok(Self(session))
     }
 
+    /// Begins a maintenance, and prints the warnings of its switchover plan, which may have had no reviewer.
     pub fn begin(
         &self,
         request: &MaintenanceBegin,
         patience: Patience,
         timeout: Duration,
     ) -> Result<MaintenanceGrant, CliError> {
-        self.repeat(patience, timeout, async || self.0.api.cluster.begin_maintenance(request).await)
+        let Session { api, settings, .. } = self.0;
+        let grant = self.repeat(patience, timeout, async || api.cluster.begin_maintenance(request).await)?;
+        // Old plans are pruned, and the grant holds without its plan.
+        let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
+        for check in plan.iter().flat_map(|plan| &plan.checks).filter(|check| check.level == CheckLevel::Warn) {
+            settings.output.note(&format!("warning: {}: {}", check.name, escape(&check.message)));
+        }
+        Ok(grant)
     }
 
     pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {

@@ -11,7 +11,7 @@ use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, N
 use slotkeeper_render::format::duration;
 
 use super::WaitArgs;
-use super::journal::{Journal, Progress};
+use super::journal::{CurrentStep, Journal, Progress};
 use super::requests::{Patience, Requests};
 use crate::api::Api;
 use crate::commands::plan::now;
@@ -73,7 +73,7 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
             }
         };
         let unfinished = if args.start_over { None } else { journal.read()? };
-        let new = || Progress { started_at: now().into(), done: BTreeSet::new(), restarting: None };
+        let new = || Progress { started_at: now().into(), done: BTreeSet::new(), current: None };
         Roll { args, session, journal, progress: unfinished.unwrap_or_else(new) }.run()
     })
 }
@@ -147,9 +147,10 @@ impl Roll<'_> {
     /// Returns the remaining steps: first one that has begun, and then those with the fewest primaries.
     ///
     /// # Errors
-    /// Fails if a step has every node of a shard, so that the roll does not stop halfway for that reason.
+    /// Fails if a step has every node of a shard, or a node that is in another maintenance, so that the roll does not
+    /// stop halfway for those reasons.
     fn plan_steps(&self) -> Result<Vec<Step>, CliError> {
-        let api = &self.session.api;
+        let Session { api, settings, .. } = self.session;
         let mut nodes = api.call(api.cluster.nodes())?;
         nodes.retain(|node| !node.unjoined && node.state != NodeState::Lost);
         nodes.sort_by_key(NodeView::address);
@@ -164,10 +165,20 @@ impl Roll<'_> {
         let shards = api.call(api.cluster.shards())?;
         let owners: BTreeSet<&ShardId> = shards.iter().filter(|shard| shard.slots > 0).map(|shard| &shard.id).collect();
         steps.iter().try_for_each(|step| check_copies(step, &nodes, &owners))?;
+        let is_new = |step: &&Step| self.find_current(step).is_none();
         let begun = api.call(api.cluster.show())?.maintenance;
-        let has_begun = |step: &Step| begun.iter().any(|maintenance| maintenance.target == step.target);
-        steps.sort_by_cached_key(|step| (!has_begun(step), step.count_primaries(), step.nodes[0].address()));
+        steps.iter().filter(is_new).try_for_each(|step| check_unreserved(step, &begun, settings))?;
+        steps.sort_by_cached_key(|step| (is_new(&step), step.count_primaries(), step.nodes[0].address()));
         Ok(steps)
+    }
+
+    fn find_current(&self, step: &Step) -> Option<&CurrentStep> {
+        self.progress.current.as_ref().filter(|current| current.target == step.target)
+    }
+
+    fn record_current(&mut self, step: &Step, run_ids: Option<Vec<String>>) -> Result<(), CliError> {
+        self.progress.current = Some(CurrentStep { target: step.target.clone(), run_ids });
+        self.journal.write(&self.progress)
     }
 
     fn show(&self, steps: &[Step]) -> Result<(), CliError> {
@@ -202,24 +213,27 @@ impl Roll<'_> {
             report("switching over");
         }
         let begin = MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, reason: reason.clone() };
+        let earlier = self.find_current(step).and_then(|current| current.run_ids.clone());
+        self.record_current(step, earlier.clone())?;
         let running = requests.begin(&begin, Patience::AnyObstacle, timeout)?.run_ids;
-        let has_restarted = |(nodes, before): &&(BTreeSet<NodeId>, Vec<String>)| {
-            *nodes == step.ids() && running.len() >= nodes.len() && running.iter().all(|id| !before.contains(id))
-        };
-        let run_ids = if let Some((_, before)) = self.progress.restarting.as_ref().filter(has_restarted) {
-            before.clone()
+        // The restart of an earlier command can still come. A second command would let it hit a restored primary.
+        let run_ids = if let Some(earlier) = earlier {
+            report("the command is not run twice; restart the server yourself if it has not done that");
+            earlier
         } else {
             report("restarting");
-            self.execute(&step.expand(&self.args.exec))?;
-            self.progress.restarting = Some((step.ids(), running.clone()));
-            self.journal.write(&self.progress)?;
+            self.record_current(step, Some(running.clone()))?;
+            if let Err(error) = self.execute(&step.expand(&self.args.exec)) {
+                self.record_current(step, None)?;
+                return Err(error);
+            }
             running
         };
         report("synchronizing");
         requests
             .end(&MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, reason }, timeout)?;
         self.progress.done.extend(step.ids());
-        self.progress.restarting = None;
+        self.progress.current = None;
         self.journal.write(&self.progress)
     }
 
@@ -246,6 +260,18 @@ fn check_copies(step: &Step, nodes: &[NodeView], owners: &BTreeSet<&ShardId>) ->
         "it has no replica"
     };
     Err(CliError::conflict(format!("the shard of {} cannot restart without an outage: {reason}", primary.address())))
+}
+
+/// Fails if a node of `step` is in one of the maintenances in `begun`, whose owner may be working on it.
+fn check_unreserved(step: &Step, begun: &[MaintenanceView], settings: &Settings) -> Result<(), CliError> {
+    for address in step.nodes.iter().map(NodeView::address) {
+        if let Some(maintenance) = begun.iter().find(|maintenance| maintenance.addresses.contains(&address)) {
+            let end = super::format_command("end", maintenance, settings);
+            let owner = &maintenance.by;
+            return Err(CliError::conflict(format!("{address} is in a maintenance of {owner}\n  to end that: {end}")));
+        }
+    }
+    Ok(())
 }
 
 /// Adds where the roll has stopped, and how to go on.

@@ -111,6 +111,18 @@ impl NodeFacts {
         self.diagnosis.as_ref().filter(|diagnosis| !diagnosis.condition.is_available())
     }
 
+    /// Describes why this replica could not hold the data of `primary`, as a sentence about the replica.
+    ///
+    /// A replica ignores its `maxmemory` until it is promoted. A full cache with the same limit on both is no problem.
+    #[must_use]
+    pub fn find_memory_shortage(&self, primary: &Self) -> Option<String> {
+        let is_lower = self.max_bytes > 0 && (primary.max_bytes == 0 || self.max_bytes < primary.max_bytes);
+        let Self { address, used_bytes, max_bytes, .. } = self;
+        (is_lower && primary.outage().is_none() && used_bytes > max_bytes).then(|| {
+            format!("{address} uses {used_bytes} bytes, and would evict keys or reject writes at maxmemory {max_bytes}")
+        })
+    }
+
     /// Describes each way in which this new server would serve clients worse than `member`, or differently. Every
     /// entry is a phrase whose subject is the new server. Settings that could not be read are in [`Self::unknown`].
     #[must_use]

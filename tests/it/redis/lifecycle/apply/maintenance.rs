@@ -183,3 +183,38 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
     assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
     assert_eq!(admin.get(CLUSTER).await.expect(200)["pending_changes"].as_array().unwrap().len(), 1);
 }
+
+#[test]
+fn replica_that_cannot_hold_the_data_is_not_promoted_and_other_differences_are_reported() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let (seed, primary) = (format!("--seed {}", user.address(1)), user.address(0));
+    let replica = &user.cluster.servers[3];
+    replica.query(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "200kb"]);
+    let begin = format!("maintenance begin {seed} --node {primary}");
+    assert_contains(&user.run(&begin, 3), "would evict keys or reject writes at maxmemory 204800");
+    assert_contains(&user.run(&format!("apply {seed} --drain {primary} --yes"), 3), "at maxmemory 204800");
+
+    replica.query(&["CONFIG", "SET", "maxmemory-policy", "noeviction", "maxmemory", "0"]);
+    user.cluster.servers[0].query(&["ACL", "SETUSER", "webshop"]);
+    user.cluster.servers[0].query(&["CONFIG", "SET", "save", "3600 1"]);
+    let warning = "lacks the ACL user \"webshop\", has no persistence instead of snapshots only";
+    assert_contains(&user.run(&begin, 0), warning);
+    user.assert_intact();
+}
+
+#[test]
+fn plan_cannot_remove_the_replica_that_a_grant_relies_on() {
+    let user = User::with_cluster(3, 2, &options(Flavor::Redis7));
+    let primary = user.cluster.servers[0].id();
+    let follows = |index: &usize| {
+        let id = user.cluster.servers[*index].id();
+        user.cluster.view(*index).iter().any(|line| line.id == id && line.primary.as_ref() == Some(&primary))
+    };
+    let replicas: Vec<String> = (3..9).filter(follows).map(|index| user.address(index)).collect();
+    let seed = format!("--seed {}", user.address(0));
+    user.run(&format!("maintenance begin {seed} --node {}", replicas[0]), 0);
+    let refusal = user.run(&format!("apply {seed} --drain {} --yes", replicas[1]), 3);
+    assert_contains(&refusal, &format!("cannot leave its shard while {} is in maintenance", replicas[0]));
+    user.run(&format!("apply {seed} --drain {} --yes", replicas[0]), 0);
+    assert_contains(&user.run(&format!("maintenance list {seed}"), 0), "No node is in maintenance");
+}

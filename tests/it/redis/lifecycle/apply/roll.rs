@@ -67,15 +67,22 @@ fn roll_stops_at_a_node_that_does_not_come_back_and_continues_later() {
     assert_contains(&user.run(&format!("maintenance roll {seed} --yes --exec {{host}}"), 3), "are on one host");
     let failed = user.run(&format!("maintenance roll {seed} --yes --exec false;{{port}}"), 1);
     assert_contains(&failed, "the command failed");
-    assert_contains(&user.roll(&format!("{seed} --wait 1s"), 3, |_| {}).1, "has not restarted");
+    let (delayed, output) = user.roll(&format!("{seed} --wait 1s"), 3, |_| {});
+    assert_contains(&output, "has not restarted");
+    // That restart can still come, so a second command must not run. Nor may a new roll adopt the maintenance.
+    assert_eq!(user.roll(&format!("{seed} --wait 1s"), 3, restart).0, [0; 0]);
+    let (none, output) = user.roll(&format!("{seed} --start-over"), 3, restart);
+    assert_contains(&output, &format!("{} is in a maintenance of local", user.address(delayed[0])));
+    assert_eq!(none, [0; 0]);
+    restart(&mut user.cluster.servers[delayed[0]]);
 
-    let mut restarts = 0;
+    let mut restarts = 1;
     let (first, output) = user.roll(&format!("{seed} --wait 15s"), 3, |server| {
         restarts += 1;
         if restarts < 4 { restart(server) } else { server.kill_9() }
     });
     assert_contains(&output, "stays in maintenance");
-    let (down, successor) = (first[3], first[3] + 3);
+    let (down, successor) = (first[2], first[2] + 3);
     let seed = format!("--seed {}", user.address(successor));
     assert_contains(&user.run(&format!("maintenance list {seed}"), 0), &user.address(down));
     let refusal = user.run(&format!("maintenance begin {seed} --node {}", user.address(successor)), 3);
@@ -84,10 +91,23 @@ fn roll_stops_at_a_node_that_does_not_come_back_and_continues_later() {
     user.cluster.servers[down].restart();
     let (rest, output) = user.roll(&seed, 0, restart);
     assert_contains(&output, "has restarted 3 nodes");
-    let mut all = [first, rest].concat();
+    let mut all = [delayed, first, rest].concat();
     all.sort_unstable();
     assert_eq!(all, [0, 1, 2, 3, 4, 5]);
     assert_eq!(user.primaries(), [0, 1, 2]);
     assert_contains(&user.run(&format!("maintenance list {seed}"), 0), "No node is in maintenance");
     user.assert_intact();
+}
+
+#[test]
+fn roll_that_is_killed_does_not_run_its_command_again() {
+    let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let seed = format!("--seed {}", user.address(0));
+    user.run(&format!("maintenance roll {seed} --yes --exec false;{{port}}"), 1);
+    let mut command = user.command(&format!("maintenance roll {seed} --yes"));
+    let killed = user.spawn(command.args(["--exec", "kill -KILL $PPID # {port}"])).child.wait().unwrap();
+    assert_eq!(killed.code(), None);
+    let (restarted, output) = user.roll(&format!("{seed} --wait 1s"), 3, |_| {});
+    assert_contains(&output, "has not restarted");
+    assert_eq!(restarted, [0; 0]);
 }
