@@ -54,6 +54,7 @@ async fn every_write_to_a_cluster_checks_if_match() {
             "approvals" => json!({"digest": plan["digest"]}),
             "throttle" => json!({"slots_per_second": 1}),
             "failed" => json!({"error": "disk full"}),
+            _ if route.path.contains("/maintenance/") => json!({"target": {"node": "new-1"}}),
             _ => json!({}),
         });
         let path = names.iter().fold(route.path.to_owned(), |path, (key, id)| path.replace(&format!("{{{key}}}"), id));
