@@ -194,7 +194,7 @@ fn check_same_cluster(
 
 /// Keeps each replica that is in maintenance in its shard, if the import omits it or shows it as an empty shard.
 ///
-/// A former primary that stops directly after a switchover has not told every peer about its new role.
+/// A former primary that stops directly after a switchover has not announced its new role to every peer.
 fn keep_reserved_replicas(before: &Cluster, nodes: &mut Vec<Node>, shards: &mut Vec<Shard>, table: &mut SlotTable) {
     for id in before.reserved_nodes() {
         let Some(old) = before.shard_of(&id).filter(|old| old.value.primary != id) else { continue };

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Host, MaintenanceTarget, Zone};
 use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView};
 
-use self::requests::{Patience, Requests};
+use self::requests::{Requests, WaitPolicy};
 use super::plan::now;
 use crate::api::Api;
 use crate::error::CliError;
@@ -126,8 +126,8 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
         duration_ms: args.duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
         reason: args.reason.text()?,
     };
-    let patience = if args.wait.is_some() { Patience::AnyObstacle } else { Patience::Switchovers };
-    let grant = requests.begin(&request, patience, args.wait.unwrap_or(DEFAULT_WAIT))?;
+    let policy = if args.wait.is_some() { WaitPolicy::AnyObstacle } else { WaitPolicy::Switchovers };
+    let grant = requests.begin(&request, policy, args.wait.unwrap_or(DEFAULT_WAIT))?;
     let output = session.settings.output;
     if !output.is_human_readable() {
         return output.json(&grant);

@@ -20,12 +20,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const SILENT_PERIOD: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const PENDING: &str = "maintenance-pending";
-/// The other error codes of obstacles that can go away by themselves.
+/// The other error codes of conditions that can be temporary.
 const OBSTACLES: [&str; 3] = ["maintenance-refused", "rollout-active", "checks-failed"];
 
 /// What a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum WaitPolicy {
     /// Only its own switchovers, while they make progress.
     Switchovers,
     /// Also approvals, nodes, other rollouts and other maintenance.
@@ -56,11 +56,11 @@ impl<'a> Requests<'a> {
     pub fn begin(
         &self,
         request: &MaintenanceBegin,
-        patience: Patience,
+        policy: WaitPolicy,
         timeout: Duration,
     ) -> Result<MaintenanceGrant, CliError> {
         let Session { api, settings, .. } = self.0;
-        let grant = self.repeat(patience, timeout, async || api.cluster.begin_maintenance(request).await)?;
+        let grant = self.repeat(policy, timeout, async || api.cluster.begin_maintenance(request).await)?;
         // Old plans are pruned, and the grant holds without its plan.
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
         for check in plan.iter().flat_map(|plan| &plan.checks).filter(|check| check.level == CheckLevel::Warn) {
@@ -70,12 +70,12 @@ impl<'a> Requests<'a> {
     }
 
     pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {
-        self.repeat(Patience::AnyObstacle, timeout, async || self.0.api.cluster.end_maintenance(request).await)
+        self.repeat(WaitPolicy::AnyObstacle, timeout, async || self.0.api.cluster.end_maintenance(request).await)
     }
 
     fn repeat<T>(
         &self,
-        patience: Patience,
+        policy: WaitPolicy,
         timeout: Duration,
         send: impl AsyncFn() -> Result<T, ClientError>,
     ) -> Result<T, CliError> {
@@ -97,7 +97,7 @@ impl<'a> Requests<'a> {
                     reason.clone_from(&problem.detail);
                     let id = problem.plan.as_deref().filter(|_| problem.code == PENDING);
                     plan = id.map(PlanId::new).transpose()?.map(|id| api.cluster.plan(&id));
-                    let is_obstacle = patience == Patience::AnyObstacle && OBSTACLES.contains(&problem.code.as_str());
+                    let is_obstacle = policy == WaitPolicy::AnyObstacle && OBSTACLES.contains(&problem.code.as_str());
                     problem.code == PENDING || is_obstacle
                 }
                 _ => false,
@@ -116,14 +116,14 @@ impl<'a> Requests<'a> {
             api.pause(RETRY_INTERVAL);
             // An unreadable plan is no reason to stop: the next request tells whether the controller is back.
             if let Some((handle, Ok(view))) = plan.as_ref().map(|handle| (handle, api.wait(handle.show()))) {
-                self.attend(handle, &view, patience, &reason)?;
+                self.attend(handle, &view, policy, &reason)?;
             }
         }
     }
 
     /// Approves the plan of a local controller. Fails if the plan has been stopped, so that the next request does not
     /// propose it again, or if it needs a person and the command does not wait for one.
-    fn attend(&self, handle: &PlanHandle, plan: &PlanView, patience: Patience, reason: &str) -> Result<(), CliError> {
+    fn attend(&self, handle: &PlanHandle, plan: &PlanView, policy: WaitPolicy, reason: &str) -> Result<(), CliError> {
         let Session { api, local, .. } = self.0;
         let is_stopped = matches!(plan.rollout_state, Some(RolloutState::Paused | RolloutState::Blocked));
         let again = "run this command again to continue, or `maintenance end` to cancel";
@@ -132,10 +132,10 @@ impl<'a> Requests<'a> {
                 let approval = ApprovalRequest { digest: plan.digest, acks: Vec::new(), reason: None };
                 api.call(handle.approve(&approval)).map(drop)
             }
-            PlanState::Proposed if patience == Patience::Switchovers => {
+            PlanState::Proposed if policy == WaitPolicy::Switchovers => {
                 Err(CliError::conflict(format!("{reason}: {}\n  {again}", plan_title(plan))))
             }
-            PlanState::Running if is_stopped && patience == Patience::Switchovers => {
+            PlanState::Running if is_stopped && policy == WaitPolicy::Switchovers => {
                 Err(self.name_servers(CliError::Exit(Exit::RolloutStopped, format!("{reason}\n  {again}"))))
             }
             PlanState::Proposed | PlanState::Approved | PlanState::Running | PlanState::Succeeded => Ok(()),

@@ -12,7 +12,7 @@ use slotkeeper_render::format::duration;
 
 use super::WaitArgs;
 use super::journal::{CurrentStep, Journal, Progress};
-use super::requests::{Patience, Requests};
+use super::requests::{Requests, WaitPolicy};
 use crate::api::Api;
 use crate::commands::plan::now;
 use crate::error::CliError;
@@ -215,7 +215,7 @@ impl Roll<'_> {
         let begin = MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, reason: reason.clone() };
         let earlier = self.find_current(step).and_then(|current| current.run_ids.clone());
         self.record_current(step, earlier.clone())?;
-        let running = requests.begin(&begin, Patience::AnyObstacle, timeout)?.run_ids;
+        let running = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout)?.run_ids;
         // The restart of an earlier command can still come. A second command would let it hit a restored primary.
         let run_ids = if let Some(earlier) = earlier {
             report("the command is not run twice; restart the server yourself if it has not done that");
