@@ -1,56 +1,342 @@
 """The pymemcache adapter. Install it with the `memcached` extra."""
 
-import time
+import random
+from collections.abc import Callable, Iterable, Mapping
+from hashlib import sha256
 from typing import Any
 
-from pymemcache.client.base import PooledClient
-from pymemcache.exceptions import MemcacheError
+from pymemcache.client.base import Client, PooledClient
+from pymemcache.client.hash import HashClient
+from pymemcache.exceptions import MemcacheIllegalInputError
 
-from ._adapter import Adapter
-from ._topology import Key, Node
+from ._cache import TopologyCache, log
+from ._errors import NoRouteError
+from ._fork import reset_after_fork
+from ._memcached_server import Entry, Item, Server
+from ._memcached_store import SERVER_ERRORS, Store
+from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, Placement, ServerKind
 
-# memcached reads a larger expiry as a Unix time.
-_RELATIVE_EXPIRY_MAX = 30 * 24 * 3600
+_DEFAULT_TIMEOUT_SECONDS = 1.0
+_CAS_RANGE = 2**64
+# Forked workers and applications that seed `random` must not all read the same hot copy.
+_random = random.SystemRandom()
 
 
-class MemcachedClient(Adapter[PooledClient]):
-    """A thread-safe client for a fleet of memcached servers. Previous-owner reads need memcached 1.6 or later.
+class MemcachedClient:
+    """A client for a fleet of memcached 1.6 or later, with the commands of pymemcache. Thread-safe and fork-safe.
 
-    `read_previous=False` disables previous-owner reads. Other keyword arguments go to `pymemcache.PooledClient`.
-    Timeouts default to one second.
+    Every command waits for its reply, so `noreply` and `default_noreply` have no effect. A command raises pymemcache's
+    errors or `OSError` if a server fails, and `NoRouteError` if the key has no owner. A write that raises may have
+    changed some copies. `get_many` and `gets_many` leave out the keys of failed servers.
+
+    Args:
+        cache: The topology of the cluster.
+        hot: Returns whether a key is hot. `get` and `get_many` spread the reads of such a key over several servers.
+        hot_ttl: The TTL of hot copies in whole seconds. A hot read can be stale for this time.
+        adopt: The application's former `HashClient`, or a function that returns the former `(host, port)` of a key.
+            Reads move values from there, and writes invalidate them.
+        read_previous: Whether a read that misses moves the value from the previous owner or the adopted server.
+        ignore_exc: Whether a failed read is a miss and a failed write returns `False`, as in `HashClient`.
+        timeout: Seconds to wait for a reply or a move lock. `None` means one second.
+        connect_timeout: Seconds to wait for a connection. `None` means `timeout`.
+        options: Other arguments of `pymemcache.PooledClient`, such as `serde` and `key_prefix`.
     """
 
-    _node_errors = (MemcacheError, OSError)
+    def __init__(
+        self,
+        cache: TopologyCache,
+        *,
+        hot: Callable[[Any], bool] | None = None,
+        hot_ttl: int = 2,
+        adopt: HashClient | Callable[[Any], tuple[str, int]] | None = None,
+        read_previous: bool = True,
+        ignore_exc: bool = False,
+        timeout: float | None = None,
+        connect_timeout: float | None = None,
+        **options: Any,
+    ) -> None:
+        if type(hot_ttl) is not int or hot_ttl < 1:
+            raise ValueError(f"invalid hot_ttl {hot_ttl!r}: expected a positive whole number of seconds")
+        if isinstance(adopt, HashClient):
+            if not adopt.clients or not all(isinstance(client.server, tuple) for client in adopt.clients.values()):
+                raise ValueError("cannot adopt the HashClient: it must have servers, all with a host and a port")
+        elif adopt is not None and not callable(adopt):
+            raise TypeError(f"invalid adopt {adopt!r}: expected a HashClient or a function")
+        self._cache, self._hot, self._hot_ttl, self._adopt = cache, hot, hot_ttl, adopt
+        self._read_previous, self._ignore_exc = read_previous, ignore_exc
+        self._timeout = timeout or _DEFAULT_TIMEOUT_SECONDS
+        # This client never connects. It has pymemcache's rules for keys and values.
+        names = "serde", "serializer", "deserializer", "key_prefix", "allow_unicode_keys", "encoding", "default_noreply"
+        self._codec = Client("unused", **{name: options.pop(name) for name in names if name in options})
+        timeouts = {"timeout": self._timeout, "connect_timeout": connect_timeout or self._timeout}
+        self._options = {"no_delay": True} | timeouts | options
+        # The pool connects lazily, so this only validates the options.
+        Server(Node("unused", 1), self._options)
+        self._servers: dict[Node, Server] = {}
+        self._adopted_nodes: set[Node] = set()
+        reset_after_fork(self)
 
-    def set(self, key: Key, value: Any, expire: int = 0) -> None:
-        """Stores a value for `expire` seconds (0 means no limit) and deletes it on the previous owner."""
-        with self._writing(key) as owner:
-            owner.set(key, value, expire)
+    def get(self, key: Key, default: Any = None) -> Any:
+        """Returns the value, or `default` after a miss."""
+        return self._get([key], partial=False).get(key, default)
 
-    def _create_client(self, node: Node) -> PooledClient:
-        if self._options.get("key_prefix"):
-            raise ValueError("key_prefix is not supported because routing needs the entire key; prefix the keys")
-        if self._options.get("default_noreply"):
-            raise ValueError("default_noreply is not supported because an invalidation must finish before the write")
-        defaults = {"connect_timeout": 1, "timeout": 1, "no_delay": True, "default_noreply": False}
-        return PooledClient(tuple(node), **(defaults | self._options))
+    def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
+        """Returns the values that exist on the servers that respond."""
+        return self._get(keys, partial=True)
 
-    def _read(self, client: PooledClient, keys: list[Key]) -> dict[Key, Any]:
-        return dict(client.get_many(keys))
+    def gets(self, key: Key, default: Any = None, cas_default: Any = None) -> tuple[Any, Any]:
+        """Returns the value and a token for `cas`, or the defaults after a miss. Never reads a hot copy."""
+        return self._gets([key], partial=False).get(key, (default, cas_default))
 
-    def _copy(self, key: Key, previous: PooledClient, owner: PooledClient) -> tuple[dict[Key, Any], bool]:
-        found = previous.gets_many([key])
-        if not found:
-            return {}, False
-        value, cas = found[key]
-        # Only the meta protocol reports the TTL. The reply is `HD tSECONDS fFLAGS cCAS`, or `EN` for a miss.
-        reply = previous.raw_command(b"mg %s t f c" % previous.check_key(key))
-        fields = {field[:1]: int(field[1:]) for field in reply.split()[1:]}
-        ttl = fields.get(b"t", 0)
-        # A different CAS value means that the TTL and flags belong to a later write.
-        if ttl == 0 or fields[b"c"] != int(cas):
-            return {key: value}, False
-        expire = int(time.time()) + ttl if ttl > _RELATIVE_EXPIRY_MAX else max(ttl, 0)
-        # A serializer encodes the value again and chooses the flags itself.
-        flags = None if self._options.get("serde") or self._options.get("serializer") else fields[b"f"]
-        return {key: value}, bool(owner.add(key, value, expire, flags=flags))
+    def gets_many(self, keys: Iterable[Key]) -> dict[Key, tuple[Any, Any]]:
+        """Returns the value and the token of each key that exists on the servers that respond."""
+        return self._gets(keys, partial=True)
+
+    def set(self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None) -> bool:
+        """Stores a value for `expire` seconds, where 0 means no limit. Returns whether it was stored."""
+        return not self.set_many({key: value}, expire, noreply, flags)
+
+    def set_many(
+        self, values: Mapping[Key, Any], expire: int = 0, noreply: bool | None = None, flags: int | None = None
+    ) -> list[Key]:
+        """Stores values and returns the keys that were not stored. Tries every server before it raises an error."""
+        items = {key: self._serialize(key, value, flags) for key, value in values.items()}
+        store = self._create_store()
+        declined = store.set(self._locate(values, store), items, expire)
+        self._raise_first(store.errors.values())
+        return [key for key in values if key in store.errors or key in declined]
+
+    def add(self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None) -> Any:
+        """Stores a value if the key is missing. Returns whether it was stored."""
+        return self._store_if(PooledClient.add, key, value, expire, flags)
+
+    def replace(
+        self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None
+    ) -> Any:
+        """Stores a value if the key exists. Returns whether it was stored."""
+        return self._store_if(PooledClient.replace, key, value, expire, flags)
+
+    def append(
+        self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None
+    ) -> Any:
+        """Adds bytes to the end of a value. Returns whether the key exists."""
+        return self._store_if(PooledClient.append, key, value, expire, flags)
+
+    def prepend(
+        self, key: Key, value: Any, expire: int = 0, noreply: bool | None = None, flags: int | None = None
+    ) -> Any:
+        """Adds bytes to the start of a value. Returns whether the key exists."""
+        return self._store_if(PooledClient.prepend, key, value, expire, flags)
+
+    def cas(
+        self,
+        key: Key,
+        value: Any,
+        cas: bytes | str | int,
+        expire: int = 0,
+        noreply: bool | None = False,
+        flags: int | None = None,
+    ) -> Any:
+        """Stores a value if it has not changed since `gets` returned the token `cas`.
+
+        Returns `True` if it was stored, `None` if the key is missing, and `False` if the value changed or is now on
+        another server.
+        """
+        if (
+            not isinstance(cas, bytes | str | int)
+            or not (cas if isinstance(cas, bytes) else str(cas).encode()).isdigit()
+        ):
+            raise MemcacheIllegalInputError(f"invalid cas {cas!r}: expected a token from gets")
+        origin, unique = divmod(int(cas), _CAS_RANGE)
+        item = self._serialize(key, value, flags)
+
+        def compare_and_set(server: Server, stored: bytes) -> Any:
+            # No server counts up to the last CAS value, so it yields the result for a changed or missing key.
+            expected = unique if origin == _identify(server.node, stored) else _CAS_RANGE - 1
+            return server.call(PooledClient.cas, stored, item, expected, expire)
+
+        return self._update(key, compare_and_set)
+
+    def incr(self, key: Key, value: int, noreply: bool | None = False) -> Any:
+        """Adds to a counter. Returns its new value, or `None` if the key is missing."""
+        return self._update(key, lambda server, stored: server.call(PooledClient.incr, stored, value))
+
+    def decr(self, key: Key, value: int, noreply: bool | None = False) -> Any:
+        """Subtracts from a counter, down to zero. Returns its new value, or `None` if the key is missing."""
+        return self._update(key, lambda server, stored: server.call(PooledClient.decr, stored, value))
+
+    def touch(self, key: Key, expire: int = 0, noreply: bool | None = None) -> Any:
+        """Sets the TTL of a key. Returns whether the key exists."""
+        return self._update(key, lambda server, stored: server.call(PooledClient.touch, stored, expire))
+
+    def delete(self, key: Key, noreply: bool | None = None) -> bool:
+        """Deletes a key. Returns whether it existed."""
+        store = self._create_store()
+        existed = store.delete(self._locate([key], store))
+        self._raise_first(store.errors.values())
+        return existed and not store.errors
+
+    def delete_many(self, keys: Iterable[Key], noreply: bool | None = None) -> bool:
+        """Deletes keys and returns `True`. Tries every server before it raises an error."""
+        store = self._create_store()
+        store.delete(self._locate(keys, store))
+        self._raise_first(store.errors.values())
+        return not store.errors
+
+    def flush_all(self, delay: int = 0, noreply: bool | None = None) -> bool:
+        """Empties every server of the cluster and of an adopted `HashClient`, and returns `True`.
+
+        If `adopt` is a function, only the servers that it has returned so far are known. Flush the others yourself.
+        """
+        nodes = self._adopted_nodes.copy()
+        if isinstance(self._adopt, HashClient):
+            nodes.update(_to_node(client.server) for client in self._adopt.clients.values())
+        errors: list[Exception] = []
+        try:
+            nodes |= self._cache.topology.nodes
+        except NoRouteError as error:
+            errors.append(error)
+        for node in nodes:
+            try:
+                self._server(node).call(PooledClient.flush_all, delay)
+            except SERVER_ERRORS as error:
+                errors.append(error)
+        self._raise_first(errors)
+        return not errors
+
+    def close(self) -> None:
+        """Closes the connections to the servers. The next command reconnects, and the topology cache stays open."""
+        for server in self._servers.values():
+            server.close()
+
+    get_multi = get_many
+    set_multi = set_many
+    delete_multi = delete_many
+    disconnect_all = close
+
+    def _get(self, keys: Iterable[Key], partial: bool) -> dict[Key, Any]:
+        # A read does not wait for a move lock, because the previous owner's value is current.
+        store = Store(self._server, lock_wait_seconds=0)
+        keys = list(keys)
+        hot = dict.fromkeys(filter(self._hot, keys)) if self._hot else {}
+        found = self._read(store, [key for key in keys if key not in hot])
+        for key in hot:
+            if entry := self._read_hot(store, key):
+                found[key] = entry
+        return self._deserialize(found, store, partial)
+
+    def _gets(self, keys: Iterable[Key], partial: bool) -> dict[Key, tuple[Any, Any]]:
+        store = self._create_store()
+        found = self._read(store, keys)
+        return {key: (value, _cas_token(found[key])) for key, value in self._deserialize(found, store, partial).items()}
+
+    def _read(self, store: Store, keys: Iterable[Key]) -> dict[Key, Entry]:
+        placements = self._locate(keys, store)
+        return store.read_and_move(placements) if self._read_previous else store.read(placements)
+
+    def _read_hot(self, store: Store, key: Key) -> Entry | None:
+        prefixed, draw = self._check_key(key), _random.getrandbits(32)
+        try:
+            path = self._cache.topology.locate_hot_copies(prefixed, ServerKind.MEMCACHED, self._hot_ttl, draw)
+        except NoRouteError:
+            path = []
+        return store.read_hot(path, self._hot_ttl, lambda: self._read(store, [key]).get(key))
+
+    def _store_if(self, command: Callable[..., Any], key: Key, value: Any, expire: int, flags: int | None) -> Any:
+        item = self._serialize(key, value, flags)
+        return self._update(key, lambda server, stored: server.call(command, stored, item, expire))
+
+    def _update(self, key: Key, command: Callable[[Server, bytes], Any]) -> Any:
+        store = self._create_store()
+        placement = self._locate([key], store).get(key)
+        result = store.update(key, placement, command) if placement else None
+        self._raise_first(store.errors.values())
+        return False if store.errors else result
+
+    def _create_store(self) -> Store:
+        return Store(self._server, lock_wait_seconds=self._timeout)
+
+    def _raise_first(self, errors: Iterable[Exception]) -> None:
+        for error in errors:
+            if not self._ignore_exc or isinstance(error, MemcacheIllegalInputError):
+                raise error
+
+    def _check_key(self, key: Key) -> bytes:
+        prefixed: bytes = self._codec.check_key(key, self._codec.key_prefix)
+        return prefixed
+
+    def _serialize(self, key: Key, value: Any, flags: int | None) -> Item:
+        data, serde_flags = self._codec.serde.serialize(self._check_key(key), value)
+        if not isinstance(data, bytes):
+            try:
+                data = str(data).encode(self._codec.encoding)
+            except UnicodeEncodeError as error:
+                raise MemcacheIllegalInputError(f"cannot encode the value of {key!r}: {error}") from error
+        return Item(data, serde_flags if flags is None else flags)
+
+    def _deserialize(self, found: dict[Key, Entry], store: Store, partial: bool) -> dict[Key, Any]:
+        if store.errors:
+            errors = [error for key, error in store.errors.items() if key not in found]
+            self._raise_first(error for error in errors if not partial or isinstance(error, NoRouteError))
+        values = {}
+        for key, entry in found.items():
+            try:
+                values[key] = self._codec.serde.deserialize(key, *entry.item)
+            except Exception as error:
+                self._raise_first([error])
+                log.debug("cannot deserialize the value of %r: %r", key, error)
+        return values
+
+    def _locate(self, keys: Iterable[Key], store: Store) -> dict[Key, Placement]:
+        placements = {}
+        for key in keys:
+            prefixed = self._check_key(key)
+            adopted = self._locate_adopted(key, prefixed)
+            try:
+                placements[key] = self._cache.topology.locate(prefixed, ServerKind.MEMCACHED, adopted)
+            except NoRouteError as error:
+                store.errors[key] = error
+        return placements
+
+    def _locate_adopted(self, key: Key, prefixed: bytes) -> Location | None:
+        if self._adopt is None:
+            return None
+        if not isinstance(self._adopt, HashClient):
+            location = Location(_to_node(self._adopt(key)), prefixed)
+        elif former := self._adopt.clients.get(self._adopt.hasher.get_node(key)):
+            location = Location(
+                _to_node(former.server), former.key_prefix + prefixed.removeprefix(self._codec.key_prefix)
+            )
+        else:
+            return None
+        # The former client cannot have stored a key that its prefix makes too long.
+        if len(location.key) > MEMCACHED_KEY_MAX_BYTES:
+            return None
+        self._adopted_nodes.add(location.node)
+        return location
+
+    def _server(self, node: Node) -> Server:
+        server = self._servers.get(node)
+        if server is None:
+            server = Server(node, self._options)
+            # Another thread may still use a removed node's server, so garbage collection closes it. Replacing the
+            # dictionary needs no lock: a lost update only creates a server twice.
+            nodes = self._cache.topology.nodes | self._adopted_nodes
+            self._servers = {known: kept for known, kept in self._servers.items() if known in nodes} | {node: server}
+        return server
+
+    def _after_fork(self) -> None:
+        self._servers = {}
+
+
+def _to_node(server: tuple[str, int]) -> Node:
+    return Node(server[0], int(server[1]))
+
+
+def _identify(node: Node, stored: bytes) -> int:
+    return int.from_bytes(sha256(b"%s %s" % (str(node).encode(), stored)).digest()[:8], "big")
+
+
+def _cas_token(entry: Entry) -> bytes:
+    """Adds the location to a CAS value, because servers count their CAS values independently."""
+    return b"%d" % (_identify(entry.server.node, entry.key) * _CAS_RANGE + int(entry.cas))
