@@ -1,0 +1,603 @@
+"""Tests the Redis adapters on real servers. Most tests run with both the synchronous and the asyncio adapter."""
+
+import asyncio
+import inspect
+import itertools
+import multiprocessing
+import random
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+
+import pytest
+import redis
+import redis.retry
+from redis.backoff import NoBackoff
+
+from fleet import ROOT, TIMEOUT, Fleet, eventually, free_port
+from slotkeeper import Node, NoRouteError, Topology, _redis_commands, _redis_router, slot_of_key
+from slotkeeper._redis_router import Command
+from slotkeeper.redis import AsyncRedisClient, RedisClient, _Server
+
+BINARY_VALUE = b"\xff\x00\xfe"
+VALUES = {
+    "string": (["SET", "text"], lambda client, key: client.get(key)),
+    "empty": (["SET", ""], lambda client, key: client.get(key)),
+    "hash": (["HSET", "book", 1, "pen", 2], lambda client, key: client.hgetall(key)),
+    "list": (["RPUSH", "a", "b"], lambda client, key: client.lrange(key, 0, -1)),
+    "set": (["SADD", "a", "b"], lambda client, key: client.smembers(key)),
+    "zset": (["ZADD", 1.5, "a"], lambda client, key: client.zrange(key, 0, -1, withscores=True)),
+    "stream": (["XADD", "1-1", "a", "b"], lambda client, key: client.xrange(key)),
+    "hyperloglog": (["PFADD", "a", "b"], lambda client, key: client.pfcount(key)),
+}
+
+
+def build_topology(owners, previous=None, number=2):
+    """Gives the owners equal shares under one ownership number. `previous` had all slots under the number before."""
+    shards = [{"id": str(node), "primary": node._asdict(), "replicas": [], "ranges": []} for node in owners]
+    moving = []
+    for index, shard in enumerate(shards):
+        slots = [index * 16384 // len(owners), (index + 1) * 16384 // len(owners) - 1]
+        shard["ranges"] = [slots]
+        move = {"range": slots, "from": str(previous), "to": shard["id"], "serving": "to", "ownership": number - 1}
+        moving += [move] if previous else []
+    if previous:
+        shards.append({"id": str(previous), "primary": previous._asdict(), "replicas": [], "ranges": []})
+    return Topology(
+        {"kind": "full", "slots": 16384, "key_hash": "crc16-xmodem", "hash_tag": "{}", "cluster_id": "test"}
+        | {"generation": 1, "epoch": 1, "shards": shards, "unassigned": [], "moving": moving}
+        | {"ownership": [[0, 16383, number]] if number else []}
+    )
+
+
+class Blocking:
+    """Runs the methods of an asyncio adapter or pipeline on an event loop in another thread."""
+
+    def __init__(self, target, loop):
+        self.target, self.loop = target, loop
+
+    def __getattr__(self, name):
+        async def call(*args, **options):
+            result = getattr(self.target, name)(*args, **options)
+            if inspect.isasyncgen(result):
+                return [item async for item in result]
+            result = await result if inspect.isawaitable(result) else result
+            return Blocking(result, self.loop) if hasattr(result, "execute") else result
+
+        return lambda *args, **options: asyncio.run_coroutine_threadsafe(call(*args, **options), self.loop).result()
+
+
+@pytest.fixture(scope="module")
+def loop():
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    yield loop
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+@pytest.fixture(scope="module")
+def shared_fleet(tmp_path_factory):
+    with Fleet(tmp_path_factory.mktemp("redis")) as fleet:
+        for _ in range(4):
+            fleet.start_server("redis")
+        yield fleet
+
+
+@pytest.fixture
+def nodes(shared_fleet):
+    for node in shared_fleet.servers:
+        connect(node).flushall()
+    return list(shared_fleet.servers)
+
+
+@pytest.fixture(scope="module")
+def redis_8(tmp_path_factory):
+    """A server whose DUMP payloads are too new for the system's Redis, unless that is as new."""
+    with Fleet(tmp_path_factory.mktemp("redis-8")) as fleet:
+        node = Node("127.0.0.1", free_port())
+        binary = ROOT / "target/tools/redis/bin/redis-server"
+        fleet.spawn("redis-8", binary, "--bind", node.host, "--port", node.port, "--save", "")
+        eventually(lambda: connect(node).ping(), ignore=(redis.ConnectionError,))
+        yield node
+
+
+@pytest.fixture(params=["sync", "asyncio"])
+def adapter(request, loop):
+    """Returns a function that creates an adapter for a topology."""
+    with ExitStack() as stack:
+
+        def create(topology, **options):
+            cache, options = SimpleNamespace(topology=topology), {"socket_timeout": TIMEOUT} | options
+            if request.param == "sync":
+                return stack.enter_context(RedisClient(cache, **options))
+            client = Blocking(AsyncRedisClient(cache, **options), loop)
+            stack.callback(client.aclose)
+            return client
+
+        yield create
+
+
+@pytest.fixture
+def move(nodes):
+    """An overlap in which a key `k` moves from `1:k` on `old` to `2:k` on `new`."""
+    return SimpleNamespace(topology=build_topology([nodes[1]], nodes[0]), old=connect(nodes[0]), new=connect(nodes[1]))
+
+
+@pytest.fixture
+def round_trips(monkeypatch):
+    """Lists the server of each round trip that an adapter starts."""
+    started, send = [], _Server.send
+    monkeypatch.setattr(_Server, "send", lambda server, calls: (started.append(calls[0].node), send(server, calls))[1])
+    return started
+
+
+def connect(node, **options):
+    return redis.Redis(*node, socket_timeout=TIMEOUT, retry=redis.retry.Retry(NoBackoff(), 0), **options)
+
+
+@contextmanager
+def stopped(process):
+    process.child.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        process.child.send_signal(signal.SIGCONT)
+
+
+def start(client, *args):
+    """Starts a command of a synchronous adapter. The result yields the next call to a server, and then sends it."""
+    operation, replies = client._router.execute(client._cache.topology, Command(args, {})), None
+    while True:
+        try:
+            calls = operation.send(replies)
+        except StopIteration as stop:
+            return stop.value
+        yield [call.args[0] for call in calls]
+        replies = client._send(calls[0].node, calls) if calls else []
+        replies = [replies] if len(calls) == 1 else replies
+
+
+def finish(steps):
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            return stop.value
+
+
+@pytest.mark.parametrize("options", [{"protocol": 2}, {"protocol": 3, "decode_responses": True}], ids=str)
+def test_read_moves_a_value_of_any_type_with_its_ttl(adapter, nodes, move, options):
+    client, reference = adapter(move.topology, **options), connect(nodes[0], **options)
+    for (kind, ((name, *arguments), read)), ttl in itertools.product(VALUES.items(), [None, 5000]):
+        key = f"{kind}:{ttl}"
+        move.old.execute_command(name, f"1:{key}", *arguments)
+        if ttl:
+            move.old.expire(f"1:{key}", ttl)
+        expected, payload = read(reference, f"1:{key}"), move.old.dump(f"1:{key}")
+        assert read(client, key) == read(client, key) == expected
+        assert kind == "set" or move.new.dump(f"2:{key}") == payload  # The order of a set's members can change.
+        assert 4000 < move.new.ttl(f"2:{key}") <= 5000 if ttl else move.new.ttl(f"2:{key}") == -1
+    assert (move.old.dbsize(), move.new.dbsize()) == (0, 2 * len(VALUES))
+
+
+def test_read_of_the_wrong_type_keeps_the_value(adapter, move):
+    client = adapter(move.topology)
+    move.old.hset("1:a", "field", 1)
+    move.old.hset("1:b", "field", 1)
+    with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+        client.get("a")
+    assert client.mget("b") == [None]
+    assert client.hgetall("a") == client.hgetall("b") == {b"field": b"1"}
+
+
+@pytest.mark.parametrize("read_previous", [True, False])
+def test_writes_see_the_value_of_the_previous_owner(adapter, move, read_previous):
+    client = adapter(move.topology, read_previous=read_previous)
+    move.old.mset({"1:counter": 41, "1:taken": "old", "1:replaced": "old", "1:deleted": "old", "1:read": "old"})
+    move.old.hset("1:cart", mapping={"book": 1})
+    move.old.expire("1:cart", 5000)
+    assert client.incr("counter") == 42
+    assert client.set("taken", "new", nx=True) is None
+    assert client.set("replaced", "new") is True
+    assert client.delete("deleted", "absent") == 1
+    assert client.hset("cart", "pen", 2) == 1
+    assert (client.hlen("cart"), client.ttl("cart") > 4000) == (2, True)
+    assert client.mget("taken", "replaced", "deleted") == [b"old", b"new", None]
+    assert client.get("read") == (b"old" if read_previous else None)
+    assert move.old.keys() == ([] if read_previous else [b"1:read"])
+
+
+def test_owner_wins_over_a_lagging_writer(adapter, move):
+    client = adapter(move.topology)
+    move.new.set("2:k", 10)
+    move.old.set("1:k", 1)
+    assert (client.get("k"), client.incr("k"), move.old.dbsize()) == (b"10", 11, 0)
+
+
+def test_concurrent_increments_are_exact(adapter, move):
+    client, keys = adapter(move.topology), [f"counter:{number}" for number in range(30)]
+    move.old.mset({f"1:{key}": 100 for key in keys})
+    barrier = threading.Barrier(4, timeout=TIMEOUT)
+
+    def increment(_):
+        for key in keys:
+            barrier.wait()
+            client.incr(key)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(increment, range(4)))
+    assert client.mget(keys) == [b"104"] * len(keys)
+
+
+@pytest.mark.parametrize(
+    "writes, expected",
+    [([["DEL"]], None), ([["SET", 7]], b"7"), ([["INCR"], ["INCR"]], b"43"), ([["GET"]], b"41")],
+    ids=["delete", "set", "incr", "get"],
+)
+def test_interleavings_with_a_reader_that_moves(move, writes, expected):
+    client = RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT)
+    for seed in range(60):
+        generator = random.Random(seed)
+        move.old.set(f"1:{seed}", 41)
+        running = [start(client, name, seed, *rest) for name, *rest in [["GET"], *writes]]
+        while running:
+            steps = generator.choice(running)
+            try:
+                for _ in range(generator.randint(1, 4)):
+                    next(steps)
+            except StopIteration as stop:
+                assert stop.value is not None or expected is None, f"seed {seed}"
+                running.remove(steps)
+        assert (move.old.dbsize(), move.new.get(f"2:{seed}")) == (0, expected), f"seed {seed}"
+
+
+@pytest.mark.parametrize("pause_before", [["MULTI", "DUMP", "PTTL", "EXEC"], ["RESTORE"], ["DEL"]], ids=str)
+def test_stalled_mover_does_not_undo_a_delete(move, pause_before):
+    reader, writer = (RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT) for _ in range(2))
+    writer._router.lock_wait_seconds = 0
+    move.old.set("1:k", 41)
+    steps = start(reader, "GET", "k")
+    assert pause_before in steps
+    assert writer.get("k") == b"41"
+    with pytest.raises(redis.TimeoutError, match="another client has the move lock"):
+        writer.incr("k")
+    assert writer.delete("k") == 1
+    finish(steps)
+    assert (move.old.dbsize(), move.new.dbsize()) == (0, 0)
+
+
+def test_mover_with_an_old_lock_stores_nothing(move, monkeypatch):
+    monkeypatch.setattr(_redis_router, "LOCK_USABLE_SECONDS", 0)
+    move.old.set("1:k", 41)
+    assert RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT).get("k") == b"41"
+    assert (move.old.get("1:k"), move.new.dbsize()) == (b"41", 0)
+
+
+def test_cancelled_command_completes_its_move(move):
+    async def cancel():
+        async with AsyncRedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT) as client:
+            task = asyncio.create_task(client.get("k"))
+            while not move.new.exists("lock:2:k") and not task.done():
+                await asyncio.sleep(0)
+            assert task.cancel()
+
+    move.old.set("1:k", 41)
+    asyncio.run(cancel())
+    assert (move.old.keys(), move.new.keys()) == ([], [b"2:k"])
+
+
+def test_rejected_restore_loses_nothing(adapter, nodes, redis_8):
+    old, new = connect(redis_8), connect(nodes[0])
+    old.flushall()
+    old.set("1:string", BINARY_VALUE, ex=5000)
+    for key in "1:hash", "1:replaced", "1:deleted":
+        old.hset(key, "field", 1)
+    options = {}
+    if new.info()["redis_version"] >= old.info()["redis_version"]:
+        # This system's Redis accepts the payloads, so an ACL rejects them.
+        for server in old, new:
+            server.execute_command("ACL SETUSER", "limited", "on", ">secret", "~*", "+@all", "-restore")
+        options = {"username": "limited", "password": "secret"}
+    client = adapter(build_topology([nodes[0]], redis_8), **options)
+    assert client.get("string") == new.get("2:string") == BINARY_VALUE
+    assert 4000 < new.ttl("2:string") <= 5000
+    with pytest.raises(redis.ResponseError, match=f"cannot move key b'1:hash' from {redis_8} to {nodes[0]}"):
+        client.hset("hash", "other", 2)
+    assert client.hgetall("hash") == {b"field": b"1"}
+    assert (client.set("replaced", "new", ex=5000), client.delete("deleted")) == (True, 1)
+    assert (old.keys(), sorted(new.keys())) == ([b"1:hash"], [b"2:replaced", b"2:string"])
+
+
+def test_commands_return_what_redis_py_returns(adapter, nodes):
+    def run(client):
+        return [
+            client.mset({f"k{number}": number for number in range(20)}),
+            client.mget([f"k{number}" for number in range(25, -1, -1)] + ["k1"]),
+            client.mget([]),
+            client.exists("k1", "k1", "k2", "absent"),
+            client.touch("k1", "k2", "absent"),
+            client.unlink("k1", "k2", "absent"),
+            client.set(7, 1.5, ex=5000),
+            client.incrbyfloat(b"7", 1),
+            client.set("é", "é", get=True),
+            client.zadd("{z}a", {"a": 1}),
+            client.zunionstore("{z}b", {"{z}a": 2, "{z}c": 1}),
+            client.zunion(["{z}a", "{z}b"], withscores=True),
+            client.rename("{z}b", "{z}c"),
+            list(client.zscan_iter("{z}c")),
+            client.eval("return redis.call('INCRBY', KEYS[1], ARGV[1])", 1, "k3", 5),
+            client.evalsha(client.script_load("return redis.call('GET', KEYS[1])"), 1, "k3"),
+            client.xgroup_create("stream", "group", mkstream=True),
+            client.execute_command("get", "k4"),
+            sorted(client.scan_iter("k1*", count=3)),
+            sorted(client.scan_iter(_type="zset")),
+            client.ping(),
+            client.flushdb(),
+            client.keys(),
+        ]
+
+    assert run(adapter(build_topology(nodes[1:]))) == run(connect(nodes[0]))
+
+
+def test_keys_matches_like_redis_and_lists_only_current_values(adapter, nodes, move):
+    reference, client = connect(nodes[2]), adapter(move.topology)
+    keys = ["a", "b", "ab", "x:a", "2:a", "a*", "a\nb", "-", "]", "^", "\\"]
+    reference.mset(dict.fromkeys(keys, 1))
+    move.old.mset({f"1:{key}": 1 for key in keys[::2]})
+    move.new.mset({f"2:{key}": 1 for key in keys[1::2]} | {"1:earlier": 1, "lock:2:a": 1, "hot:2:2:a": 1})
+    for pattern in "*", "a", "a*", "?", "a?b", r"a\*", "[ab]", "[^a]", "[b-a]*", r"[\]^]", "[]", "[a", "*:a", "\\\\":
+        assert sorted(client.keys(pattern)) == sorted(reference.keys(pattern)), pattern
+
+
+def test_command_tables_agree_with_the_server(redis_8):
+    server = connect(redis_8, protocol=2, decode_responses=True)
+    server.response_callbacks.clear()
+    for name in _redis_commands.KEY_SLICES | _redis_commands.KEY_COUNT_INDEXES:
+        ((_, arity, flags, *_),) = server.execute_command("COMMAND", "INFO", name.replace(" ", "|"))
+        assert "blocking" not in flags, name
+        assert (name in _redis_commands.READS) == ("readonly" in flags and not name.startswith(("EVAL", "FCALL"))), name
+        count = (arity if arity > 0 else 4 - arity) - len(name.split())
+        args = [name, *(f"argument{index}" for index in range(count))]
+        if count_index := _redis_commands.KEY_COUNT_INDEXES.get(name):
+            args[count_index] = "2"
+        keys = [args[index] for index in _redis_commands.find_keys(name, args)]
+        assert keys == server.execute_command("COMMAND", "GETKEYS", *name.split(), *args[1:]), name
+
+
+def test_unroutable_commands_send_nothing(adapter, nodes, round_trips):
+    client = adapter(build_topology(nodes))
+    for message, command in [
+        ("RENAME: its keys are in different slots", lambda: client.rename("a", "b")),
+        ("MSETNX: its keys are in different slots", lambda: client.msetnx({"a": 1, "b": 2})),
+        ("EVAL: the command has no key", lambda: client.eval("return 1", 0)),
+        ("cannot route BLPOP", lambda: client.blpop("a")),
+        ("cannot route SORT", lambda: client.sort("a", by="weight:*")),
+        ("cannot route DBSIZE", client.dbsize),
+        ("cannot route WATCH", client.pipeline().execute_command("WATCH", "a").execute),
+        ("transaction: its keys are in different slots", client.pipeline(True).incr("a").incr("b").execute),
+        ("NoneType", lambda: client.mset({"a": 1, "b": None})),
+    ]:
+        with pytest.raises(redis.DataError, match=message):
+            command()
+    unassigned = Topology(build_topology(nodes).document | {"shards": [], "unassigned": [[0, 16383]]})
+    with pytest.raises(NoRouteError):
+        adapter(unassigned).get("a")
+    assert round_trips == []
+
+
+@pytest.mark.parametrize("option", [{"connection_pool": "x"}, {"host": "x"}, {"hot_ttl": 0}, {"hot_ttl": 0.5}], ids=str)
+def test_invalid_options_are_rejected(adapter, nodes, option):
+    with pytest.raises(ValueError, match=next(iter(option))):
+        adapter(build_topology(nodes), **option)
+
+
+def test_pipeline_takes_one_round_trip_per_server(adapter, nodes, round_trips):
+    client = adapter(build_topology(nodes))
+    pipeline = client.pipeline()
+    for number in range(20):
+        pipeline.set(number, number).incr(number)
+    replies = pipeline.mget(range(20)).lpop(0).execute(raise_on_error=False)
+    assert replies[:40] == [reply for number in range(20) for reply in (True, number + 1)]
+    assert replies[40] == [b"%d" % (number + 1) for number in range(20)]
+    assert isinstance(replies[41], redis.ResponseError)
+    assert sorted(round_trips) == sorted(nodes)
+    assert (pipeline.execute(), client.get(0), len(round_trips)) == ([], b"1", len(nodes) + 1)
+    with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+        pipeline.lpop(0).incr(1).execute()
+    assert client.get(1) == b"3"
+
+
+@pytest.mark.parametrize("transaction, is_atomic", [(True, True), (None, True), (False, False)])
+def test_pipeline_in_one_slot_is_a_transaction(adapter, move, transaction, is_atomic):
+    client = adapter(move.topology)
+    move.old.mset({"1:{t}a": 1, "1:{t}b": 2})
+    assert client.pipeline(transaction).incr("{t}a").mget("{t}a", "{t}b").execute() == [2, [b"2", b"2"]]
+    with pytest.raises(redis.ResponseError, match="wrong number of arguments"):
+        client.pipeline(transaction).incr("{t}a").execute_command("SET", "{t}b").execute()
+    assert client.get("{t}a") == (b"2" if is_atomic else b"3")
+
+
+def test_moves_of_one_command_share_their_round_trips(adapter, move, round_trips):
+    client = adapter(move.topology)
+    move.old.mset({f"1:{number}": number for number in range(50)})
+    assert client.mget(range(51)) == [b"%d" % number for number in range(50)] + [None]
+    assert len(round_trips) == 8
+    assert None not in client.mget(range(50))
+    assert len(round_trips) == 9
+
+
+def test_registered_script_runs_on_the_owner(move):
+    client = RedisClient(SimpleNamespace(topology=move.topology), socket_timeout=TIMEOUT)
+    increment = client.register_script("return redis.call('INCRBY', KEYS[1], ARGV[1])")
+    move.old.set("1:k", 40)
+    assert increment(["k"], [2]) == 42
+    assert increment(["k"], [2], client=client.pipeline()).execute() == [44]
+
+
+@pytest.mark.parametrize("number", [0, 2], ids=["plain", "numbered"])
+def test_adoption_moves_values_and_invalidates_them(adapter, nodes, number):
+    def former_node(key):
+        return nodes[int(key) % 3]
+
+    client = adapter(build_topology(nodes[1:], number=number), adopt=lambda key: tuple(former_node(key)))
+    for key in range(30):
+        connect(former_node(key)).set(key, key, ex=5000)
+    assert client.delete(*range(10)) == 10
+    assert [client.incr(key) for key in range(10, 20)] == list(range(11, 21))
+    assert client.mget(range(30)) == [None] * 10 + [b"%d" % value for value in [*range(11, 21), *range(20, 30)]]
+    assert client.ttl(29) > 4000
+    assert connect(nodes[0]).dbsize() == 0
+    assert sum(connect(node).dbsize() for node in nodes) == 20
+
+
+def test_previous_owner_precedes_the_adopted_server(adapter, nodes, move):
+    client, former = adapter(move.topology, adopt=lambda key: nodes[2]), connect(nodes[2])
+    move.old.set("1:k", "previous")
+    former.mset({"k": "adopted", "other": "adopted"})
+    assert client.mget("k", "other") == [b"previous", b"adopted"]
+    assert (move.old.dbsize(), former.dbsize()) == (0, 0)
+
+
+def test_hot_reads_spread_over_servers(adapter, nodes, round_trips):
+    topology = build_topology(nodes)
+    client = adapter(topology, hot=lambda key: key == "hot", hot_ttl=5000, decode_responses=True)
+    assert client.get("hot") is None
+    client.mset({"hot": "é", "cold": "é"})
+    round_trips.clear()
+    assert {client.get("hot") for _ in range(200)} == {"é"}
+    assert set(round_trips) == set(nodes)
+    assert round_trips.count(topology.route("hot")) < 120
+    assert client.get("cold") == "é"
+    assert {key for node in nodes for key in connect(node).keys()} == {b"2:hot", b"2:cold", b"hot:5000:2:hot"}
+
+
+@pytest.mark.parametrize("hot_ttl, value_ttl", [(100, None), (100, 5000), (5000, 100)])
+def test_hot_copies_expire_with_what_they_were_copied_from(adapter, nodes, hot_ttl, value_ttl):
+    topology = build_topology(nodes)
+    client = adapter(topology, hot=lambda key: True, hot_ttl=hot_ttl)
+    servers, stored = [connect(node) for node in nodes if node != topology.route("hot")], f"hot:{hot_ttl}:2:hot"
+    client.set("hot", "old", ex=value_ttl)
+    eventually(lambda: [client.get("hot") for _ in range(20)] and all(server.exists(stored) for server in servers))
+    assert all(0 < server.ttl(stored) <= 100 for server in servers)
+    # A copy of a copy must not extend the bound.
+    for kept in servers:
+        for server in servers:
+            server.delete(stored)
+        kept.set(stored, "stale", ex=50)
+        client.set("hot", "new")
+        for _ in range(30):
+            client.get("hot")
+        assert all(server.ttl(stored) <= 50 for server in servers if server.get(stored) == b"stale")
+
+
+def test_hot_read_sees_a_write_after_the_ttl(adapter, nodes):
+    client = adapter(build_topology(nodes), hot=lambda key: True, hot_ttl=1)
+    client.set("hot", "old")
+    assert {client.get("hot") for _ in range(30)} == {b"old"}
+    client.set("hot", "new")
+    time.sleep(1.01)
+    assert {client.get("hot") for _ in range(30)} == {b"new"}
+
+
+def test_hung_server_costs_one_timeout(adapter, shared_fleet, nodes, round_trips, monkeypatch):
+    monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 3600)
+    topology, retries = build_topology(nodes), []
+    backoff = SimpleNamespace(reset=lambda: None, compute=lambda failures: retries.append(failures) or 0)
+    retrying = {"retry": redis.retry.Retry(backoff, 5), "retry_on_timeout": True, "retry_on_error": [OSError]}
+    client = adapter(topology, socket_timeout=None, health_check_interval=1e-9, hot=lambda key: True, **retrying)
+    client.mset(dict.fromkeys(range(40), "v"))
+    expected = [None if topology.route(str(key)) == nodes[0] else b"v" for key in range(40)]
+    round_trips.clear()
+    with stopped(shared_fleet.servers[nodes[0]]):
+        assert client.mget(range(40)) == client.mget(range(40)) == expected
+        assert all(client.get(key) == b"v" for key in range(40) if expected[key])
+        pipeline = client.pipeline()
+        for key in range(40):
+            pipeline.get(key)
+        replies = pipeline.execute(raise_on_error=False)
+        assert [None if isinstance(reply, redis.ConnectionError) else reply for reply in replies] == expected
+        with pytest.raises(redis.ConnectionError, match=f"{nodes[0]} is skipped after a recent failure: Timeout"):
+            client.delete(*range(40))
+    assert (round_trips.count(nodes[0]), retries) == (1, [])
+
+
+def test_server_is_used_again_after_it_recovers(adapter, shared_fleet, nodes, monkeypatch):
+    monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 0)
+    client = adapter(build_topology(nodes[:1]), socket_timeout=0.2)
+    connect(nodes[0]).mset({"2:a": "a", "2:b": "b"})
+    with stopped(shared_fleet.servers[nodes[0]]), pytest.raises(redis.TimeoutError):
+        client.get("a")
+    assert eventually(lambda: client.get("b"), ignore=(redis.RedisError,)) == b"b"
+
+
+def test_idle_connection_that_the_server_closed_is_not_a_failure(adapter, nodes):
+    client = adapter(build_topology(nodes[:1]))
+    client.set("k", 1)
+    assert connect(nodes[0]).client_kill_filter(_type="normal", skipme=True)
+    assert client.get("k") == b"1"
+
+
+def test_dead_previous_owner_is_a_miss_but_fails_a_write(adapter, nodes):
+    client = adapter(build_topology(nodes[:1], Node("127.0.0.1", free_port())))
+    assert client.get("k") is None
+    for write in lambda: client.set("k", 1), lambda: client.incr("k"), lambda: client.set("k", 3, xx=True):
+        with pytest.raises(redis.ConnectionError):
+            write()
+        assert client.get("k") == b"1"
+    with pytest.raises(redis.ConnectionError):
+        client.pipeline(transaction=True).set("{k}a", 1).incr("k").execute()
+    with pytest.raises(redis.ConnectionError):
+        client.delete("k")
+    assert connect(nodes[0]).dbsize() == 0
+
+
+def test_returning_slot_has_no_old_values(adapter, nodes):
+    adapter(build_topology(nodes[:1], number=1)).set("k", "old")
+    assert adapter(build_topology(nodes[:1], nodes[1], number=3)).get("k") is None
+
+
+def test_forked_child_uses_its_own_connections(nodes):
+    client = RedisClient(SimpleNamespace(topology=build_topology(nodes)), socket_timeout=TIMEOUT)
+
+    def round_trip(key):
+        assert client.set(key, key)
+        assert client.get(key) == key.encode()
+
+    def use_from_threads(prefix):
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(round_trip, (f"{prefix}:{number}" for number in range(100))))
+
+    client.ping()
+    child = multiprocessing.get_context("fork").Process(target=lambda: (use_from_threads("child"), client.close()))
+    # The child must not need a lock that a thread of its parent holds.
+    with client._server(nodes[0]).client.connection_pool._lock:
+        child.daemon = True
+        child.start()
+    use_from_threads("parent")
+    child.join(TIMEOUT)
+    assert child.exitcode == 0
+    assert len(client.keys()) == 200
+
+
+def test_values_survive_a_real_scale_out(fleet):
+    fleet.start_controllers()
+    old, new = fleet.start_server("redis"), fleet.start_server("redis")
+    fleet.assign(old)
+    cache = fleet.cache()
+    eventually(lambda: cache.topology.node(0))
+    client = fleet.enter_context(RedisClient(cache, socket_timeout=TIMEOUT))
+    keys = [f"cart:{number}" for number in range(40)]
+    for key in keys:
+        client.hset(key, mapping={"book": 1, "pen": 2})
+    fleet.configure("--slots-per-second=100000", "--slots-per-move=1024", "--overlap=1h")
+    fleet.roll_out("node", "add", new)
+    eventually(lambda: any(cache.topology.previous_node(slot_of_key(key)) for key in keys))
+    assert [client.hincrby(key, "pen") for key in keys] == [3] * len(keys)
+    assert all(client.hgetall(key) == {b"book": b"1", b"pen": b"3"} for key in keys)
+    assert 0 < connect(new).dbsize() == len(keys) - connect(old).dbsize()
