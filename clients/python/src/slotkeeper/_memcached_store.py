@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from pymemcache.client.base import PooledClient
 from pymemcache.exceptions import MemcacheClientError, MemcacheError
 
+from ._adapter import LOCK_POLL_SECONDS, LOCK_TTL_SECONDS, LOCK_USABLE_SECONDS
 from ._cache import log
 from ._memcached_server import NO_RESPONSE, Entry, Item, Server
 from ._topology import Key, Location, Node, Placement
@@ -19,9 +20,6 @@ Placements = Mapping[Key, Placement]
 _Copy = tuple[Server, dict[Key, bytes]]
 
 SERVER_ERRORS = (OSError, MemcacheError)
-LOCK_TTL_SECONDS = 10
-LOCK_USE_SECONDS = 5
-LOCK_POLL_SECONDS = 0.002
 
 
 class Store:
@@ -76,8 +74,10 @@ class Store:
             with suppress(*SERVER_ERRORS):
                 expire = entry.read_expiry()
             if expire is not None:
+                # memcached rounds the remaining TTL up. Copies that refill each other could otherwise live forever.
+                limit = min(expire - 1, ttl_seconds) if expire else ttl_seconds
                 for node, stored in missed:
-                    remaining = min(expire or ttl_seconds, ttl_seconds) - int(time.monotonic() - started)
+                    remaining = limit - int(time.monotonic() - started)
                     if remaining > 0:
                         with suppress(*SERVER_ERRORS):
                             self._server(node).call(PooledClient.add, stored, entry.item, remaining)
@@ -152,7 +152,7 @@ class Store:
                     # With plain keys, an adopted address may be another name of the owner. It then has the lock too.
                     if stored == placement.copies[0].key and source.call(PooledClient.get, lock) == holder:
                         return
-                    if self._transfer(source, stored, placement, locked_at + LOCK_USE_SECONDS):
+                    if self._transfer(source, stored, placement, locked_at + LOCK_USABLE_SECONDS):
                         return
                 finally:
                     if time.monotonic() < locked_at + LOCK_TTL_SECONDS - 1:

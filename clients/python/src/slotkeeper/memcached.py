@@ -9,6 +9,7 @@ from pymemcache.client.base import Client, PooledClient
 from pymemcache.client.hash import HashClient
 from pymemcache.exceptions import MemcacheIllegalInputError
 
+from ._adapter import DEFAULT_TIMEOUT_SECONDS, check_hot_ttl
 from ._cache import TopologyCache, log
 from ._errors import NoRouteError
 from ._fork import reset_after_fork
@@ -16,7 +17,6 @@ from ._memcached_server import Entry, Item, Server
 from ._memcached_store import SERVER_ERRORS, Store
 from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, Placement, ServerKind
 
-_DEFAULT_TIMEOUT_SECONDS = 1.0
 _CAS_RANGE = 2**64
 # Forked workers and applications that seed `random` must not all read the same hot copy.
 _random = random.SystemRandom()
@@ -55,8 +55,7 @@ class MemcachedClient:
         connect_timeout: float | None = None,
         **options: Any,
     ) -> None:
-        if type(hot_ttl) is not int or hot_ttl < 1:
-            raise ValueError(f"invalid hot_ttl {hot_ttl!r}: expected a positive whole number of seconds")
+        check_hot_ttl(hot_ttl)
         if isinstance(adopt, HashClient):
             if not adopt.clients or not all(isinstance(client.server, tuple) for client in adopt.clients.values()):
                 raise ValueError("cannot adopt the HashClient: it must have servers, all with a host and a port")
@@ -64,7 +63,7 @@ class MemcachedClient:
             raise TypeError(f"invalid adopt {adopt!r}: expected a HashClient or a function")
         self._cache, self._hot, self._hot_ttl, self._adopt = cache, hot, hot_ttl, adopt
         self._read_previous, self._ignore_exc = read_previous, ignore_exc
-        self._timeout = timeout or _DEFAULT_TIMEOUT_SECONDS
+        self._timeout = timeout or DEFAULT_TIMEOUT_SECONDS
         # This client never connects. It has pymemcache's rules for keys and values.
         names = "serde", "serializer", "deserializer", "key_prefix", "allow_unicode_keys", "encoding", "default_noreply"
         self._codec = Client("unused", **{name: options.pop(name) for name in names if name in options})
