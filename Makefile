@@ -89,7 +89,7 @@ python-client: deps
 	@scripts/install-tools $(TOOLS) python-client
 
 .PHONY: test-python
-test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo benches/python_routing.py
+test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py
 test-python: python-client build ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
@@ -99,6 +99,10 @@ test-python: python-client build ## Lint the Python client and test it on real c
 .PHONY: bench-python
 bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
 	$(PYTHON_CLIENT)/python benches/python_routing.py
+
+.PHONY: bench-hung-node
+bench-hung-node: python-client build ## Compare the reads that the Python client and pymemcache serve with a hung node
+	$(PYTHON_CLIENT)/python benches/python_hung_node.py
 
 .PHONY: test-generated-clients
 test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with five generated clients
