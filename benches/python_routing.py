@@ -14,7 +14,7 @@ def build_topology(hosts):
     shards = []
     for index, host in enumerate(hosts):
         slots = [index * 16384 // len(hosts), (index + 1) * 16384 // len(hosts) - 1]
-        shards.append({"id": host, "primary": {"host": host, "port": 11211}, "ranges": [slots]})
+        shards.append({"id": host, "primary": {"host": host, "port": 11211}, "replicas": [], "ranges": [slots]})
     header = {"kind": "full", "cluster_id": "c", "generation": 1, "epoch": 1}
     hashing = {"slots": 16384, "key_hash": "crc16-xmodem", "hash_tag": "{}"}
     return Topology(header | hashing | {"shards": shards, "unassigned": [], "moving": []})
