@@ -12,7 +12,7 @@ from pymemcache import HashClient
 from pymemcache.serde import pickle_serde
 
 from fleet import TIMEOUT, Fleet, eventually
-from slotkeeper import NoRouteError
+from slotkeeper import NoRouteError, TopologyCache, _settings
 from slotkeeper import django as backends
 from slotkeeper.memcached import MemcachedClient
 
@@ -27,8 +27,9 @@ def fleets(tmp_path_factory):
         with ThreadPoolExecutor() as pool:
             list(pool.map(start_scale_out, fleets.values(), fleets))
         yield fleets
-        for _, shared, _ in backends._shared:
+        for _, shared, _ in _settings._shared:
             shared.close()
+        _settings._shared.clear()
 
 
 def start_scale_out(fleet, kind):
@@ -91,9 +92,9 @@ def test_backend_adopts_the_values_of_the_stock_backend(fleets):
 
 def test_backend_without_a_topology_waits_only_at_startup(monkeypatch):
     waits = []
-    ready = backends.TopologyCache.ready
-    monkeypatch.setattr(backends, "_STARTUP_WAIT_SECONDS", 0.1)
-    monkeypatch.setattr(backends.TopologyCache, "ready", lambda self, wait: (waits.append(wait), ready(self, wait)))
+    ready = TopologyCache.ready
+    monkeypatch.setattr(_settings, "_STARTUP_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(TopologyCache, "ready", lambda self, wait: (waits.append(wait), ready(self, wait)))
     with pytest.raises(NoRouteError):
         backends.MemcachedCache("http://127.0.0.1:1", {}).get("key")
     assert backends.MemcachedCache("http://127.0.0.1:1", {"OPTIONS": {"ignore_exc": True}}).get("key", 7) == 7
