@@ -462,6 +462,9 @@ def test_previous_owner_precedes_the_adopted_server(adapter, nodes, move):
     former.mset({"k": "adopted", "other": "adopted"})
     assert client.mget("k", "other") == [b"previous", b"adopted"]
     assert (move.old.dbsize(), former.dbsize()) == (0, 0)
+    former.set("unread", "adopted")
+    assert sorted(client.keys()) == [b"k", b"other", b"unread"]
+    assert (client.flushdb(), client.get("unread")) == (True, None)
 
 
 def test_hot_reads_spread_over_servers(adapter, nodes, round_trips):
@@ -536,10 +539,12 @@ def test_server_is_used_again_after_it_recovers(adapter, shared_fleet, nodes, mo
     assert eventually(lambda: client.get("b"), ignore=(redis.RedisError,)) == b"b"
 
 
-def test_idle_connection_that_the_server_closed_is_not_a_failure(adapter, nodes):
+def test_idle_connection_that_the_server_closed_is_not_a_failure(adapter, nodes, loop):
     client = adapter(build_topology(nodes[:1]))
     client.set("k", 1)
     assert connect(nodes[0]).client_kill_filter(_type="normal", skipme=True)
+    # The event loop must poll the socket once to notice.
+    asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result()
     assert client.get("k") == b"1"
 
 

@@ -4,20 +4,19 @@ An operation is a generator that yields a list of calls and receives their repli
 failed call is its exception. Calls to one server run in order and in one round trip. An empty list requests a pause.
 """
 
-import random
+import secrets
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 import redis
 from redis.client import NEVER_DECODE
 
+from ._adapter import LOCK_TTL_SECONDS, LOCK_USABLE_SECONDS
 from ._redis_commands import BROADCAST, READS, SPLITTABLE, compile_glob, find_keys, normalize_word, replaces_value
 from ._topology import Location, Node, Placement, ServerKind, Topology
 
-LOCK_TTL_SECONDS = 10
-LOCK_USABLE_SECONDS = 5
 SCAN_COUNT = 1000
 SERVER_FAILURES = (redis.ConnectionError, redis.TimeoutError)
 _RAW: dict[str, Any] = {NEVER_DECODE: True}
@@ -70,11 +69,12 @@ class Router:
     hot: Callable[[Any], bool] | None
     hot_ttl_seconds: int
     adopt: Callable[[Any], tuple[str, int]] | None
+    _adopted_nodes: set[Node] = field(default_factory=set)
 
     def execute(self, topology: Topology, command: Command) -> Operation[Any]:
         name = normalize_word(command.args[0])
         if name in BROADCAST:
-            replies = yield [Call(node, *command) for node in topology.primaries.values()]
+            replies = yield [Call(node, *command) for node in self._list_nodes(topology)]
             return _check(replies)[0] if replies else None
         if name == "KEYS":
             return (yield from self._scan(topology, ["MATCH", command.args[1]]))
@@ -111,6 +111,10 @@ class Router:
         replies = [_join(*pair) for pair in zip(names, splits, strict=True)]
         return _check(replies) if raise_on_error else replies
 
+    def _list_nodes(self, topology: Topology) -> set[Node]:
+        """Returns the primaries, and the servers that `adopt` has returned so far."""
+        return self._adopted_nodes.union(topology.primaries.values())
+
     def _encode(self, key: Any) -> bytes:
         return bytes(self.encoder.encode(key))
 
@@ -119,7 +123,11 @@ class Router:
 
     def _locate(self, topology: Topology, key: Any) -> Placement:
         encoded = self._encode(key)
-        adopted = Location(Node(*self.adopt(key)), encoded) if self.adopt else None
+        adopted = None
+        if self.adopt:
+            host, port = self.adopt(key)
+            adopted = Location(Node(host, int(port)), encoded)
+            self._adopted_nodes.add(adopted.node)
         return topology.locate(encoded, ServerKind.REDIS, adopted)
 
     def _split(self, topology: Topology, name: str, command: Command, atomic: bool) -> list[_Part]:
@@ -219,7 +227,7 @@ class Router:
 
     def _get_hot(self, topology: Topology, key: Any) -> Operation[Any]:
         path = topology.locate_hot_copies(
-            self._encode(key), ServerKind.REDIS, self.hot_ttl_seconds, random.getrandbits(32)
+            self._encode(key), ServerKind.REDIS, self.hot_ttl_seconds, secrets.randbits(32)
         )
         missed: list[Location] = []
         # PTTL precedes GET, so that an old value never gets the TTL of a newer one.
@@ -250,7 +258,7 @@ class Router:
         options = {"COUNT": SCAN_COUNT} | options | {"MATCH": b"*" + pattern}
         words = [word for option in options.items() for word in option]
         found: dict[bytes, None] = {}
-        cursors = dict.fromkeys(topology.primaries.values(), 0)
+        cursors = dict.fromkeys(self._list_nodes(topology), 0)
         while cursors:
             replies = yield [Call(node, ["SCAN", cursor, *words], _RAW) for node, cursor in cursors.items()]
             pages = dict(zip(cursors, _check(replies), strict=True))

@@ -14,6 +14,7 @@ import redis.retry
 from redis.backoff import NoBackoff
 from redis.commands.core import AsyncCoreCommands, CoreCommands
 
+from ._adapter import DEFAULT_TIMEOUT_SECONDS, LOCK_POLL_SECONDS, check_hot_ttl
 from ._breaker import Breaker
 from ._fork import reset_after_fork
 from ._redis_router import SERVER_FAILURES, Call, Command, Operation, Router
@@ -21,8 +22,6 @@ from ._topology import Node, Topology
 
 __all__ = ["AsyncPipeline", "AsyncRedisClient", "Pipeline", "RedisClient"]
 
-DEFAULT_TIMEOUT_SECONDS = 1.0
-LOCK_POLL_SECONDS = 0.002
 _REJECTED_OPTIONS = "host port unix_socket_path connection_pool single_connection_client cache_config".split()
 # A health check only helps a client that retries.
 _RETRY_OPTIONS = "retry", "retry_on_error", "retry_on_timeout", "health_check_interval"
@@ -92,8 +91,7 @@ class _Client:
         adopt: Callable[[Any], tuple[str, int]] | None = None,
         **options: Any,
     ) -> None:
-        if type(hot_ttl) is not int or hot_ttl < 1:
-            raise ValueError(f"hot_ttl is {hot_ttl!r}: expected a positive whole number of seconds")
+        check_hot_ttl(hot_ttl)
         for option in _REJECTED_OPTIONS:
             if options.get(option):
                 raise ValueError(f"{option} is not supported because the adapter manages the connections to each node")
