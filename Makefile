@@ -90,7 +90,7 @@ python-client: deps
 
 .PHONY: test-python
 test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py
-test-python: python-client build ## Lint the Python client and test it on real controllers, memcached and Redis
+test-python: python-client servers build ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/mypy --config-file clients/python/pyproject.toml --cache-dir target/mypy clients/python/src
