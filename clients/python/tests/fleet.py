@@ -16,6 +16,7 @@ import processes
 from processes import BINARY, TIMEOUT, Processes, free_port
 
 ROOT = processes.ROOT
+FAST_MOVES = ["--slots-per-second=100000", "--slots-per-move=1024"]
 
 
 class CommandError(Exception):
@@ -38,7 +39,7 @@ class Fleet(Processes):
             self.members.append(self.processes[member])
             self.urls.append(f"{scheme}://{address}")
         eventually(lambda: self.cli("cluster", "show", "default"))
-        self.configure("--driver=cache", "--approvals=1", "--author-may-approve=true")
+        self.configure("--driver=cache", "--approvals=1", "--author-may-approve=true", "--overlap=0s")
         self.client_token = self.cli("token", "create", "application", "--role=client")["secret"]
 
     def start_server(self, kind):
@@ -85,6 +86,17 @@ class Fleet(Processes):
 
     def has_succeeded(self, plan):
         return self.cli("rollout", "show", plan)["state"] == "succeeded"
+
+    def finish(self, *change):
+        """Rolls out a change and waits until it has succeeded. Returns the plan's ID."""
+        plan = self.roll_out(*change)
+        eventually(lambda: self.has_succeeded(plan))
+        return plan
+
+    def catch_up(self, cache):
+        """Waits until the cache has every change that was committed before this call. Returns its topology."""
+        epoch = self.cli("cluster", "show")["epoch"]
+        return eventually(lambda: cache.topology.version.epoch >= epoch and cache.topology)
 
     def cache(self, urls=None, **options):
         cache = self.enter_context(TopologyCache(urls or self.urls, token=self.client_token, **options))

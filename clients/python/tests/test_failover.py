@@ -13,13 +13,12 @@ import pymemcache
 import pytest
 import redis
 
-from fleet import TIMEOUT, CommandError, eventually, free_port
+from fleet import FAST_MOVES, TIMEOUT, CommandError, eventually, free_port
 from slotkeeper import Node
 from slotkeeper.memcached import MemcachedClient
 
 # A dead server refuses connections at once. The long timeout keeps a slow server healthy.
 PROBES = ["--probe-interval=200ms", "--probe-timeout=60s", "--probe-recovery=200ms"]
-FAST_MOVES = ["--slots-per-second=100000", "--slots-per-move=1024"]
 KEY = "bar"  # Slot 5061, which the first of three nodes owns.
 
 
@@ -83,10 +82,11 @@ def start(fleet, *options, kind="memcached", members=1):
 
 def test_first_plan_assigns_all_slots_in_one_epoch(fleet):
     fleet.start_controllers()
+    epoch = fleet.cli("cluster", "show")["epoch"]
     plan = fleet.roll_out("plan", "create", *(f"--add=127.0.0.1:{port}" for port in (1, 2, 3)))
     cluster = fleet.cli("cluster", "show")
-    # One epoch each creates the cluster, adds the nodes and assigns the slots.
-    assert (cluster["unassigned"], cluster["epoch"]) == (0, 3)
+    # One epoch adds the nodes, and one assigns the slots.
+    assert (cluster["unassigned"], cluster["epoch"]) == (0, epoch + 2)
     eventually(lambda: fleet.has_succeeded(plan))
     assert fleet.cli("rollout", "show", plan)["progress"]["actions_total"] == 18
 
@@ -136,7 +136,7 @@ def test_new_leader_ejects_a_killed_node(fleet):
 
 
 def test_flapping_node_stays_ejected_until_it_is_stable(fleet):
-    (node, other, _), cache = start(fleet, "--flush-on-return=true", *FAST_MOVES)
+    (node, other, _), cache = start(fleet, *FAST_MOVES)
     before = owners(cache)
     for outage in 1, 2:
         fleet.configure("--probe-recovery=10m")
@@ -171,7 +171,7 @@ def test_no_node_is_ejected_when_all_probes_fail(fleet):
 @pytest.mark.parametrize("mode", ["automatic", "report"])
 @pytest.mark.parametrize("victim", [0, 3], ids=["source", "target"])
 def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
-    nodes, cache = start(fleet, "--overlap=3600s", "--moves-per-target=1024")
+    nodes, cache = start(fleet, "--overlap=1h")
     fleet.configure(f"--failover={mode}")
     nodes.append(fleet.start_server("memcached"))
     scale_out = fleet.roll_out("node", "add", nodes[3])
@@ -185,9 +185,41 @@ def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
     assert fleet.cli("rollout", "show", scale_out)["state"] == "aborted"
 
 
+def test_overlaps_between_healthy_nodes_survive_a_failover(fleet):
+    (dead, *_), cache = start(fleet, "--overlap=1h", *FAST_MOVES)
+    client = fleet.enter_context(closing(MemcachedClient(cache, timeout=TIMEOUT)))
+    values = {f"key-{number}": b"%d" % number for number in range(400)}
+    client.set_many(values)
+    before, added = cache.topology, fleet.start_server("memcached")
+    fleet.roll_out("node", "add", added)
+    eventually(lambda: owners(cache).count(added) == 4096)
+    moved = {key: value for key, value in values.items() if cache.route(key) == added and before.route(key) != dead}
+    fleet.servers[dead].kill()
+    eventually(lambda: dead not in owners(cache))
+    assert client.get_many(moved) == moved != {}
+
+
+@pytest.mark.parametrize("plain_keys", [False, True])
+def test_drain_revives_no_deleted_value_unless_its_plan_warns(fleet, plain_keys):
+    _, cache = start(fleet, f"--plain-keys={json.dumps(plain_keys)}", *FAST_MOVES)
+    client = fleet.enter_context(closing(MemcachedClient(cache, timeout=TIMEOUT)))
+    keys = [f"session:{number}" for number in range(400)]
+    client.set_many(dict.fromkeys(keys, b"logged in"))
+    fleet.finish("node", "add", added := fleet.start_server("memcached"))
+    topology = fleet.catch_up(cache)
+    moved = [key for key in keys if topology.route(key) == added]
+    client.delete_many(moved)
+    plan = fleet.cli("plan", "show", fleet.finish("node", "drain", added))
+    fleet.catch_up(cache)
+    warns = any(check["name"] == "stale-cache" and check["level"] == "warn" for check in plan["checks"])
+    assert moved and bool(client.get_many(moved)) == warns == plain_keys
+
+
 @pytest.mark.parametrize(("kind", "flush"), [("memcached", False), ("memcached", True), ("redis", True)])
 def test_node_with_old_values_returns_after_a_flush_or_an_acknowledgement(fleet, kind, flush):
-    (node, *_), cache = start(fleet, f"--flush-on-return={json.dumps(flush)}", *FAST_MOVES, kind=kind)
+    (node, *_), cache = start(
+        fleet, f"--flush-on-return={json.dumps(flush)}", "--plain-keys=true", *FAST_MOVES, kind=kind
+    )
     before, server = owners(cache), fleet.enter_context(connect(node, kind))
     server.set(KEY, b"old")
     with stopped(fleet.servers[node]):
@@ -210,7 +242,7 @@ def test_node_with_old_values_returns_after_a_flush_or_an_acknowledgement(fleet,
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_server_that_another_node_uses_is_not_flushed(fleet, host):
-    (node, *_), cache = start(fleet, "--flush-on-return=true")
+    (node, *_), cache = start(fleet, "--flush-on-return=true", "--plain-keys=true")
     fleet.configure("--probe-recovery=10m")
     fleet.servers[node].kill()
     eventually(lambda: node not in owners(cache))
@@ -225,8 +257,7 @@ def test_server_that_another_node_uses_is_not_flushed(fleet, host):
 
 
 def join(fleet, replica, primary):
-    plan = fleet.roll_out("node", "add", replica, "--replica-of", primary)
-    eventually(lambda: fleet.has_succeeded(plan))
+    fleet.finish("node", "add", replica, "--replica-of", primary)
 
 
 def add_redis_replica(fleet, primary, source):
@@ -286,8 +317,8 @@ def test_promoted_replica_of_another_server_is_reported_and_not_changed(fleet):
     wait_for_status(fleet, "healthy", replica)
 
 
-def test_ejected_replica_is_reported_and_cannot_return_unnoticed(fleet):
-    (primary, *_), cache = start(fleet, kind="redis")
+def test_ejected_replica_is_reported_and_cannot_return_unnoticed_with_plain_keys(fleet):
+    (primary, *_), cache = start(fleet, "--plain-keys=true", kind="redis")
     replica, _ = add_redis_replica(fleet, primary, primary)
     fleet.servers[primary].kill()
     eventually(lambda: cache.route(KEY) == replica)

@@ -1,20 +1,34 @@
 """Runs the conformance vectors and the polling rules against a scripted controller."""
 
+import asyncio
 import json
 import queue
 import socket
 import threading
+import time
 from contextlib import ExitStack, suppress
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from fleet import ROOT, TIMEOUT
-from slotkeeper import NoRouteError, TopologyCache, read_topology_file, slot_of_key
+from fleet import ROOT, TIMEOUT, eventually
+from slotkeeper import (
+    AsyncTopologyCache,
+    Location,
+    Node,
+    NoRouteError,
+    ServerKind,
+    Topology,
+    TopologyCache,
+    read_topology_file,
+    slot_of_key,
+)
 
 VECTORS = json.loads((ROOT / "clients/conformance/topology.json").read_text())
 BASE = VECTORS["base"]["response"]
+PLACEMENT_VECTORS = json.loads((ROOT / "clients/conformance/placement.json").read_text())
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -76,6 +90,31 @@ def test_response_vector(controller, case):
         assert [node and str(node) for node in (topology.node(slot), topology.previous_node(slot))] == nodes, slot
 
 
+def build_topology(case):
+    topology = Topology(PLACEMENT_VECTORS["topologies"][case["topology"]])
+    return topology.apply(case["delta"]) if "delta" in case else topology
+
+
+def parse_location(pair):
+    host, port = pair[0].rsplit(":", 1)
+    return Location(Node(host, int(port)), pair[1].encode())
+
+
+@pytest.mark.parametrize("case", PLACEMENT_VECTORS["placements"], ids=lambda case: case["name"])
+def test_placement_vector(case):
+    adopted = parse_location(case["adopted"]) if "adopted" in case else None
+    placement = build_topology(case).locate(case["key"], ServerKind(case["server"]), adopted)
+    assert placement.copies == tuple(map(parse_location, case["copies"]))
+    assert placement.sources == tuple(map(parse_location, case["sources"]))
+    assert placement.lock == (case["lock"] and case["lock"].encode())
+
+
+@pytest.mark.parametrize("case", PLACEMENT_VECTORS["hot"], ids=lambda case: case["name"])
+def test_hot_key_vector(case):
+    path = build_topology(case).locate_hot_copies(case["key"], ServerKind(case["server"]), case["ttl"], case["leaf"])
+    assert path == list(map(parse_location, case["path"]))
+
+
 @pytest.mark.parametrize("case", VECTORS["files"], ids=lambda case: case["name"])
 def test_file_vector(controller, tmp_path, caplog, case):
     file = tmp_path / "topology.json"
@@ -109,7 +148,7 @@ def test_unwritable_file_only_causes_a_warning(controller, tmp_path, caplog):
 
 def test_polls_fall_back_to_full_topologies_and_stale_members(controller):
     cache = controller.cache()
-    poll = {"after": "7.9", "wait": "30000ms", "delta": "true", "max_stale": "10s"}
+    poll = {"after": "7.9", "wait": "3000ms", "delta": "true", "max_stale": "10s"}
     assert controller.reply(BASE) == poll
     assert controller.reply({"kind": "delta"}) == poll | {"delta": "false"}
     assert controller.reply({"detail": "no leader"}, 503) == {"after": "7.9", "wait": "2000ms", "delta": "true"}
@@ -123,8 +162,76 @@ def test_hung_endpoint_is_skipped(controller):
         for _ in range(1000):
             controller.responses.put((200, BASE))
         urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", controller.url]
-        with TopologyCache(urls, timeout=0.5, spread=False) as cache:
+        with TopologyCache(urls, wait=1, timeout=0.1, spread=False) as cache:
             assert cache.ready(TIMEOUT).version == (7, 9)
+
+
+def test_default_timeouts_leave_a_hung_endpoint_within_five_seconds(controller, monkeypatch):
+    timeouts, getresponse = [], HTTPConnection.getresponse
+
+    def record_timeout(connection):
+        if connection.port == controller.server_port:
+            timeouts.append(connection.sock.gettimeout())
+        return getresponse(connection)
+
+    monkeypatch.setattr(HTTPConnection, "getresponse", record_timeout)
+    controller.responses.put((200, BASE))
+    with TopologyCache(controller.url):
+        eventually(lambda: len(timeouts) >= 2)
+    # The first request and the long poll have the same limit.
+    assert timeouts[:2] == [4.5, 4.5]
+
+
+def test_poll_age_ignores_failures_and_stale_members(controller):
+    cache = controller.cache()
+    assert cache.poll_age is None
+    controller.reply(BASE)
+    first_poll_ended = time.monotonic()
+    for response in (BASE, 200), (None, 204), (None, 503), (BASE | {"epoch": 11}, 200):
+        controller.reply(*response)
+        assert time.monotonic() - first_poll_ended <= cache.poll_age
+    assert cache.topology.version.epoch == 11
+    last_poll_started = time.monotonic()
+    controller.reply(None, 204)
+    assert cache.poll_age <= time.monotonic() - last_poll_started
+
+
+def test_closed_cache_ignores_the_pending_response(controller, tmp_path):
+    cache = controller.cache(file=tmp_path / "file")
+    controller.reply(BASE)
+    threading.Timer(0.01, cache.close).start()
+    assert cache.wait_for_change(cache.topology.version) is None
+    controller.responses.put((200, BASE | {"epoch": 11}))
+    with pytest.raises(queue.Empty):
+        controller.queries.get(timeout=0.2)
+    assert read_topology_file(tmp_path / "file").version == cache.topology.version == (7, 9)
+
+
+def test_async_cache_waits_without_blocking_the_event_loop(controller, tmp_path):
+    async def finish(waiting, action):
+        task = asyncio.ensure_future(waiting)
+        await asyncio.sleep(0.01)
+        assert not task.done()
+        await action
+        return await asyncio.wait_for(task, TIMEOUT)
+
+    def respond(body):
+        return asyncio.to_thread(controller.responses.put, (200, body))
+
+    async def main():
+        async with AsyncTopologyCache(controller.url, timeout=TIMEOUT, file=tmp_path / "file") as cache:
+            with pytest.raises(NoRouteError):
+                await cache.ready(0.01)
+            first = await finish(cache.ready(TIMEOUT), respond(BASE))
+            assert await cache.wait_for_change(first.version, 0.01) is None
+            second = await finish(cache.wait_for_change(first.version), respond(BASE | {"epoch": 11}))
+            assert (first.version, second.version, cache.topology) == ((7, 9), (7, 11), second)
+            assert await finish(cache.wait_for_change(second.version), cache.aclose()) is None
+        async with AsyncTopologyCache(controller.url, timeout=TIMEOUT, file=tmp_path / "file") as restarted:
+            assert (await restarted.ready(0.01)).version == (7, 11)
+            assert restarted.poll_age is None
+
+    asyncio.run(main())
 
 
 def test_route_reports_why_there_is_no_node(controller):

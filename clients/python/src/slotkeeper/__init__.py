@@ -3,15 +3,19 @@
 Start with `TopologyCache`. `slotkeeper.memcached` and `slotkeeper.redis` contain the adapters for cache libraries.
 """
 
-from ._cache import TopologyCache
+from ._cache import AsyncTopologyCache, TopologyCache
 from ._errors import InvalidTopologyError, NoRouteError, SlotkeeperError
 from ._file import read_topology_file
-from ._topology import Node, Topology, Version, slot_of_key
+from ._topology import Location, Node, Placement, ServerKind, Topology, Version, slot_of_key
 
 __all__ = [
+    "AsyncTopologyCache",
     "InvalidTopologyError",
+    "Location",
     "NoRouteError",
     "Node",
+    "Placement",
+    "ServerKind",
     "SlotkeeperError",
     "Topology",
     "TopologyCache",

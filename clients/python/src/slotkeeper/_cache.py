@@ -1,14 +1,17 @@
-"""The topology cache and its polling thread."""
+"""The topology caches and their polling thread."""
 
 from __future__ import annotations
 
+import _thread
+import asyncio
 import logging
 import os
 import random
 import ssl
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
@@ -28,28 +31,8 @@ MAX_DELAY = 10.0
 STALE_POLL_WAIT = 2.0
 
 
-class TopologyCache:
-    """The newest topology of one cluster, kept up to date by a daemon thread until `close` is called.
-
-    Lookups never block and keep working while all controllers are down. The version never decreases. The cache is
-    thread-safe, and it restarts its thread in a forked child.
-
-    Args:
-        endpoints: URLs of the members of one controller group, as a sequence or separated by commas.
-        cluster: The cluster name.
-        token: A bearer token. The `client` role is sufficient.
-        ssl_context: TLS settings for `https` endpoints. The default trusts the system's certificate authorities.
-        file: Where to keep a copy of the topology, for starting while no controller responds.
-        wait: The duration of a long poll in seconds, from 1 to 55.
-        timeout: Seconds to wait for a response, in addition to `wait`.
-        spread: Whether to try the endpoints in random order, which spreads clients across members.
-
-    Attributes:
-        error: Why the last poll failed, or `None` if it succeeded.
-
-    Raises:
-        ValueError: An argument is invalid.
-    """
+class _BaseCache:
+    """The state and the polling thread of both caches. Only the way to wait differs between them."""
 
     def __init__(
         self,
@@ -59,8 +42,8 @@ class TopologyCache:
         token: str | None = None,
         ssl_context: ssl.SSLContext | None = None,
         file: str | os.PathLike[str] | None = None,
-        wait: float = 30.0,
-        timeout: float = 5.0,
+        wait: float = 3.0,
+        timeout: float = 1.5,
         spread: bool = True,
     ) -> None:
         self._urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
@@ -76,8 +59,7 @@ class TopologyCache:
         self._wait, self._timeout, self._spread = wait, timeout, spread
         self._file = None if file is None else Path(file).absolute()
         self._topology: Topology | None = None
-        # The copy may be old, so it is held back until the controllers had a chance to respond.
-        self._saved = self._load()
+        self._polled_at: float | None = None
         self._closed = False
         self._start()
         reset_after_fork(self)
@@ -89,67 +71,82 @@ class TopologyCache:
             raise NoRouteError(f"no topology is available: {self.error or 'no controller has responded yet'}")
         return self._topology
 
+    @property
+    def poll_age(self) -> float | None:
+        """Seconds since the last successful poll, or `None` before the first one.
+
+        A poll counts only if the member had contact with a leader in the 10 s before its response.
+        """
+        return None if self._polled_at is None else time.monotonic() - self._polled_at
+
     def route(self, key: Key) -> Node:
         """Returns the primary for a key. Raises `NoRouteError` if there is none."""
         return self.topology.route(key)
 
-    def ready(self, timeout: float = 10.0) -> Topology:
-        """Waits up to `timeout` seconds for the first topology, then uses the file or raises `NoRouteError`."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._topology or self._closed, timeout)
-        self._fall_back_to_saved()
-        return self.topology
+    def _newer_than(self, after: Version | None) -> Topology | None:
+        topology = self._topology
+        return topology if topology and (after is None or topology.version > after) else None
 
-    def wait_for_change(self, after: Version, timeout: float | None = None) -> Topology | None:
-        """Returns a topology newer than `after`, or `None` after `timeout` seconds or when the cache is closed."""
+    @contextmanager
+    def _watching(self, after: Version | None, wake: Callable[[], object]) -> Iterator[None]:
+        """Calls `wake`, from any thread, once the topology is newer than `after` or the cache is closed."""
 
-        def newer() -> Topology | None:
-            return self._topology if self._topology and self._topology.version > after else None
+        def check() -> None:
+            if self._closed or self._newer_than(after):
+                wake()
 
-        with self._changed:
-            self._changed.wait_for(lambda: newer() or self._closed, timeout)
-            return newer()
+        self._watchers.add(check)
+        try:
+            check()
+            yield
+        finally:
+            self._watchers.discard(check)
 
-    def close(self) -> None:
-        """Stops polling. Lookups keep using the last topology."""
-        with self._changed:
+    def _notify(self) -> None:
+        for check in self._watchers.copy():
+            # The event loop of a watcher may be closed.
+            with suppress(RuntimeError):
+                check()
+
+    def _close(self) -> None:
+        with self._lock:
             self._closed = True
-            self._changed.notify_all()
-        for endpoint in self._endpoints:
-            endpoint.interrupt()
-        self._thread.join()
-
-    def __enter__(self) -> TopologyCache:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+        self._notify()
 
     def _start(self) -> None:
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._watchers: set[Callable[[], None]] = set()
         self._endpoints = [Endpoint(url.strip(), self._token, self._ssl_context) for url in self._urls]
         if self._spread:
             _random.shuffle(self._endpoints)
-        self._thread = threading.Thread(target=self._run, name="slotkeeper", daemon=True)
-        self._thread.start()
+        # `Thread.start` waits for the thread. With gevent, that would run other greenlets in the middle of a fork.
+        _thread.start_new_thread(self._run, (self._endpoints,))
 
     def _after_fork(self) -> None:
-        if not self._closed:
-            self._start()
+        for endpoint in self._endpoints:
+            endpoint.abandon()
+        self._start()
 
-    def _run(self) -> None:
-        count, index, failures, backoff = len(self._endpoints), 0, 0, MIN_DELAY
-        while not self._closed:
-            endpoint, started = self._endpoints[index], time.monotonic()
+    def _run(self, endpoints: list[Endpoint]) -> None:
+        def is_active() -> bool:
+            # With gevent, this thread is a greenlet, which survives a fork. The child has started another one.
+            return not self._closed and endpoints is self._endpoints
+
+        count, index, failures, backoff = len(endpoints), 0, 0, MIN_DELAY
+        while is_active():
+            endpoint, started = endpoints[index], time.monotonic()
+            # Once every endpoint has failed, a member that has lost its leader is better than none.
+            require_fresh = failures < count
             try:
-                # Once every endpoint has failed, a member that has lost its leader is better than none.
-                changed = self._poll(endpoint, require_fresh=failures < count)
+                changed = self._poll(endpoint, require_fresh)
             except Exception as error:  # No response may end the thread.
+                if not is_active():
+                    break
                 endpoint.disconnect()
                 self._record_failure(f"{endpoint.url}: {error}")
                 index, failures, delay = (index + 1) % count, failures + 1, MIN_DELAY
                 if failures % count == 0:
-                    self._fall_back_to_saved()
+                    self._fall_back_to_file()
                     backoff = min(backoff * 2, MAX_DELAY)
                     retry_after = error.retry_after if isinstance(error, ResponseError) else 0
                     delay = max(backoff * _random.uniform(0.5, 1), min(retry_after, MAX_DELAY))
@@ -157,19 +154,21 @@ class TopologyCache:
                 self.error, failures, backoff = None, 0, MIN_DELAY
                 # A proxy or a member that is shutting down may end each long poll at once.
                 delay = 0 if changed else started + MIN_DELAY - time.monotonic()
-            with self._changed:
-                self._changed.wait_for(lambda: self._closed, delay)
-        self._endpoints[index].disconnect()
+            time.sleep(max(delay, 0))
+        endpoints[index].disconnect()
 
     def _poll(self, endpoint: Endpoint, require_fresh: bool, delta: bool = True) -> bool:
         """Returns whether a newer topology arrived."""
-        base, wait = self._topology, 0.0
+        base = self._topology
+        wait = self._wait if require_fresh else min(self._wait, STALE_POLL_WAIT)
         query = {"max_stale": "10s"} if require_fresh else {}
         if base:
-            wait = self._wait if require_fresh else min(self._wait, STALE_POLL_WAIT)
             query.update(after=str(base.version), wait=f"{round(wait * 1000)}ms", delta="true" if delta else "false")
+        # The first request is no long poll, but it gets as much time, because the member must encode the topology.
         body = endpoint.get(f"{self._path}?{urlencode(query)}", wait + self._timeout)
+        polled_at = time.monotonic() if require_fresh else self._polled_at
         if body is None:
+            self._polled_at = polled_at
             return False
         if base and delta and body.get("kind") == "delta":
             try:
@@ -178,34 +177,38 @@ class TopologyCache:
                 return self._poll(endpoint, require_fresh, delta=False)
         else:
             topology = Topology(body)
-        self._store(topology)
-        self._save()
+        self._store(topology, polled_at)
         return True
 
-    def _store(self, topology: Topology) -> None:
-        with self._changed:
-            cached, saved = self._topology, self._saved
+    def _store(self, topology: Topology, polled_at: float | None) -> None:
+        with self._lock:
+            if self._closed:
+                return
+            cached = self._topology
             if cached and cached.cluster_id != topology.cluster_id:
                 raise SlotkeeperError(
                     f"cluster ID changed from {cached.cluster_id} to {topology.cluster_id}; restart to switch"
                 )
             if cached and topology.version <= cached.version:
                 raise SlotkeeperError(f"version {topology.version} is not newer than {cached.version}")
+            saved = None if cached else self._load()
             if saved and saved.cluster_id == topology.cluster_id and saved.version > topology.version:
                 topology = saved
-            self._topology, self._saved = topology, None
-            self._changed.notify_all()
+            self._topology, self._polled_at = topology, polled_at
+            self._notify()
+            self._save()
 
     def _record_failure(self, message: str) -> None:
-        if not self._closed:
-            log.log(logging.DEBUG if self.error else logging.WARNING, "topology refresh failed, retrying: %s", message)
-            self.error = message
+        log.log(logging.DEBUG if self.error else logging.WARNING, "topology refresh failed, retrying: %s", message)
+        self.error = message
 
-    def _fall_back_to_saved(self) -> None:
-        with self._changed:
-            if self._saved:
-                log.warning("no controller supplied a topology; using %s from %s", self._saved.version, self._file)
-                self._store(self._saved)
+    def _fall_back_to_file(self) -> None:
+        """The file may be old, so it is used only after the controllers had a chance to respond."""
+        with self._lock:
+            if not self._topology and (saved := self._load()):
+                log.warning("no controller supplied a topology; using %s from %s", saved.version, self._file)
+                self._topology = saved
+                self._notify()
 
     def _load(self) -> Topology | None:
         try:
@@ -222,3 +225,87 @@ class TopologyCache:
                 write_topology_file(self._file, self.topology)
             except OSError as error:
                 log.warning("cannot write the topology file %s: %s", self._file, error)
+
+
+class TopologyCache(_BaseCache):
+    """The newest topology of one cluster, kept up to date by a background thread until `close` is called.
+
+    Lookups never block and keep working while all controllers are down. The version never decreases. The cache is
+    thread-safe, works with gevent, and restarts its thread in a forked child.
+
+    Args:
+        endpoints: URLs of the members of one controller group, as a sequence or separated by commas.
+        cluster: The cluster name.
+        token: A bearer token. The `client` role is sufficient.
+        ssl_context: TLS settings for `https` endpoints. The default trusts the system's certificate authorities.
+        file: Where to keep a copy of the topology, for starting while no controller responds.
+        wait: The duration of a long poll in seconds, from 1 to 55.
+        timeout: The cache leaves a member that sends nothing for `wait + timeout` seconds.
+        spread: Whether to try the endpoints in random order, which spreads clients across members.
+
+    Attributes:
+        error: Why the last poll failed, or `None` if it succeeded.
+
+    Raises:
+        ValueError: An argument is invalid.
+    """
+
+    def ready(self, timeout: float = 10.0) -> Topology:
+        """Waits up to `timeout` seconds for the first topology, then uses the file or raises `NoRouteError`."""
+        if not self._wait_for(None, timeout):
+            self._fall_back_to_file()
+        return self.topology
+
+    def wait_for_change(self, after: Version, timeout: float | None = None) -> Topology | None:
+        """Returns a topology newer than `after`, or `None` after `timeout` seconds or when the cache is closed."""
+        return self._wait_for(after, timeout)
+
+    def close(self) -> None:
+        """Stops the updates. Lookups keep using the last topology, and the thread ends with its pending request."""
+        self._close()
+
+    def __enter__(self) -> TopologyCache:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _wait_for(self, after: Version | None, timeout: float | None) -> Topology | None:
+        done = threading.Event()
+        with self._watching(after, done.set):
+            done.wait(timeout)
+        return self._newer_than(after)
+
+
+class AsyncTopologyCache(_BaseCache):
+    """A `TopologyCache` for asyncio, with the same arguments and attributes.
+
+    A background thread does all I/O, so a busy event loop does not delay the updates. The cache belongs to no event
+    loop, and an application can create it at import time.
+    """
+
+    async def ready(self, timeout: float = 10.0) -> Topology:
+        """Waits up to `timeout` seconds for the first topology, then uses the file or raises `NoRouteError`."""
+        if not await self._wait_for(None, timeout):
+            await asyncio.to_thread(self._fall_back_to_file)
+        return self.topology
+
+    async def wait_for_change(self, after: Version, timeout: float | None = None) -> Topology | None:
+        """Returns a topology newer than `after`, or `None` after `timeout` seconds or when the cache is closed."""
+        return await self._wait_for(after, timeout)
+
+    async def aclose(self) -> None:
+        """Stops the updates. Lookups keep using the last topology, and the thread ends with its pending request."""
+        await asyncio.to_thread(self._close)
+
+    async def __aenter__(self) -> AsyncTopologyCache:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def _wait_for(self, after: Version | None, timeout: float | None) -> Topology | None:
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        with self._watching(after, lambda: loop.call_soon_threadsafe(done.set)), suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(done.wait(), timeout)
+        return self._newer_than(after)

@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import os
 import socket
 import ssl
 from contextlib import suppress
@@ -24,14 +25,6 @@ class ResponseError(SlotkeeperError):
         self.retry_after = int(retry_after) if retry_after.isdecimal() else 0
 
 
-def _enable_keepalive(connection: HTTPConnection) -> None:
-    """Detects a dead host after about 10 s, instead of at the end of the long poll."""
-    connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in ("TCP_KEEPIDLE", 5), ("TCP_KEEPINTVL", 2), ("TCP_KEEPCNT", 2):
-        if hasattr(socket, option):
-            connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-
-
 class Endpoint:
     def __init__(self, url: str, token: str | None, ssl_context: ssl.SSLContext | None) -> None:
         parts = urlsplit(url)
@@ -41,32 +34,30 @@ class Endpoint:
             raise ValueError(f"invalid endpoint {url!r}: expected http://HOST:PORT or https://HOST:PORT")
         if token and not (token.isascii() and token.strip().isprintable()):
             raise ValueError("invalid token: expected printable ASCII characters")
-        if parts.scheme == "http":
-            if ssl_context:
-                raise ValueError(f"invalid endpoint {url!r}: ssl_context requires https")
-            self._connection = HTTPConnection(parts.hostname, parts.port or 80, timeout=CONNECT_TIMEOUT)
-        else:
-            self._connection = HTTPSConnection(
-                parts.hostname, parts.port or 443, timeout=CONNECT_TIMEOUT, context=ssl_context
-            )
+        if parts.scheme == "http" and ssl_context:
+            raise ValueError(f"invalid endpoint {url!r}: ssl_context requires https")
+        self._is_tls, self._ssl_context = parts.scheme == "https", ssl_context
+        self._host, self._port = parts.hostname, parts.port or (443 if self._is_tls else 80)
+        self._connection: HTTPConnection | None = None
         self.url = url
         self._prefix = parts.path.rstrip("/")
         self._headers = {"Accept": "application/json", "Accept-Encoding": "gzip", "User-Agent": "slotkeeper-python"}
         if token:
             self._headers["Authorization"] = f"Bearer {token.strip()}"
-        self._interrupted = False
+        self._is_abandoned = False
 
     def get(self, target: str, timeout: float) -> dict[str, Any] | None:
-        """Returns the JSON body, or `None` for status 204. After an exception, the caller must call `disconnect`."""
-        if self._connection.sock is None:
-            self._connection.connect()
-            _enable_keepalive(self._connection)
-        self._connection.request("GET", self._prefix + target, headers=self._headers)
-        # `interrupt` finds no socket while the connection is being established.
-        if self._interrupted:
-            raise SlotkeeperError("the cache is closed")
-        self._connection.sock.settimeout(timeout)
-        with self._connection.getresponse() as response:
+        """Returns the JSON body, or `None` for status 204. After an exception, the caller must call `disconnect`.
+
+        `timeout` limits the seconds without any data, so a large body may take longer.
+        """
+        connection = self._connect()
+        # `abandon` finds no socket while the connection is being established.
+        if self._is_abandoned:
+            raise SlotkeeperError("the connection belongs to the parent process")
+        connection.sock.settimeout(timeout)
+        connection.request("GET", self._prefix + target, headers=self._headers)
+        with connection.getresponse() as response:
             stream = gzip.GzipFile(fileobj=response) if response.getheader("Content-Encoding") == "gzip" else response
             body = stream.read(RESPONSE_MAX_BYTES + 1)
         if len(body) > RESPONSE_MAX_BYTES:
@@ -81,12 +72,26 @@ class Endpoint:
         return document
 
     def disconnect(self) -> None:
-        self._connection.close()
+        if self._connection:
+            self._connection.close()
 
-    def interrupt(self) -> None:
-        """Makes the pending request and all later ones fail. Any thread may call this method."""
-        self._interrupted = True
-        if sock := self._connection.sock:
-            with suppress(OSError):
-                # `SSLSocket.shutdown` would discard the TLS state that the polling thread is using.
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+    def abandon(self) -> None:
+        """Makes the pending request and all later ones fail in a forked child, without disturbing the parent."""
+        self._is_abandoned = True
+        if self._connection and self._connection.sock:
+            # A greenlet may still wait for this descriptor. It must stay open, but must not yield the parent's data.
+            with suppress(OSError), socket.socket() as unconnected:
+                os.dup2(unconnected.fileno(), self._connection.sock.fileno(), inheritable=False)
+
+    def _connect(self) -> HTTPConnection:
+        # The constructor does not do this, because loading the system's certificates would block an event loop.
+        if self._connection is None:
+            if self._is_tls:
+                self._connection = HTTPSConnection(
+                    self._host, self._port, timeout=CONNECT_TIMEOUT, context=self._ssl_context
+                )
+            else:
+                self._connection = HTTPConnection(self._host, self._port, timeout=CONNECT_TIMEOUT)
+        if self._connection.sock is None:
+            self._connection.connect()
+        return self._connection
