@@ -31,7 +31,7 @@ recording: build ## Regenerate the README's recording of `slotkeeper apply`
 	PATH="$(abspath $(TOOLS))/recorder/bin:$(abspath $(TOOLS))/valkey/bin:$$PATH" demo/record docs/images/apply.svg
 
 .PHONY: demo-cache
-demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (2 min)
+demo-cache: python-client build ## Plot a scale-out, a node failure and a hot key on memcached (2 min)
 	@scripts/install-tools $(TOOLS) matplotlib
 	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
@@ -89,7 +89,8 @@ python-client: deps
 	@scripts/install-tools $(TOOLS) python-client
 
 .PHONY: test-python
-test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py
+test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
+  benches/cache_overlap.py
 test-python: python-client servers build ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
@@ -103,6 +104,10 @@ bench-python: python-client ## Compare key routing in the Python client with pym
 .PHONY: bench-hung-node
 bench-hung-node: python-client build ## Compare the reads that the Python client and pymemcache serve with a hung node
 	$(PYTHON_CLIENT)/python benches/python_hung_node.py
+
+.PHONY: bench-overlap
+bench-overlap: python-client build ## Count the cache misses of a scale-out for two workloads and four overlaps
+	PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/cache_overlap.py
 
 .PHONY: test-generated-clients
 test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with five generated clients

@@ -1,7 +1,8 @@
 """Measures origin load while ten memcached servers become eleven, and while one dies. Run it with `make demo-cache`.
 
-Four read-through clients receive the same requests at a fixed rate. They share the servers but use separate key
-prefixes. The caches start warm and values do not expire, so a topology change causes every origin request.
+Five read-through clients receive the same requests at a fixed rate. They share the servers but use separate key
+prefixes. The caches start warm and values do not expire, so a topology change causes every origin request. The demo
+also shows how the reads of a hot key spread over the servers.
 """
 
 import csv
@@ -14,12 +15,12 @@ import tempfile
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing
 from pathlib import Path
 
 from matplotlib import rcParams
 from matplotlib.figure import Figure
-from pymemcache import HashClient, MemcacheError
+from pymemcache import Client, HashClient
 from pymemcache.client.rendezvous import RendezvousHash
 
 from fleet import Fleet, eventually
@@ -32,12 +33,15 @@ BATCH = 400  # Reads per multi-get. Batching saves CPU time and does not change 
 # Times are in seconds.
 ADD_AT, KILL_AT, END_AT = 5, 70, 90
 OVERLAP = 30
+HOT_READS = 10_000  # Every second one reads the hot key.
 
 MODULO = "hash mod n"
 CONSISTENT = "consistent hashing (pymemcache)"
 PACED = "slotkeeper"
 PREVIOUS = "slotkeeper, previous-owner reads"
-COLORS = {MODULO: "#999999", CONSISTENT: "#d55e00", PACED: "#56b4e9", PREVIOUS: "#004c8c"}
+COPIES = "slotkeeper, two copies"
+COLORS = {MODULO: "#999999", CONSISTENT: "#d55e00", PACED: "#56b4e9", PREVIOUS: "#004c8c", COPIES: "#009e73"}
+HOT_COLORS = {"not marked": "#d55e00", "marked as hot": "#004c8c"}
 
 
 class ModuloHash(RendezvousHash):
@@ -60,7 +64,7 @@ def time_failover(cache, node, killed_at):
 
 
 def cache_key(client_index, rank):
-    # The hash tag gives a key the same slot in both slotkeeper clients.
+    # The hash tag gives a key the same slot in all slotkeeper clients.
     return f"{client_index}:{{{rank}}}"
 
 
@@ -70,41 +74,71 @@ def read_through(client, keys):
     for key in keys:
         if key not in cached:
             origin_requests += 1
-            # If the server is down, `HashClient` returns False and `MemcachedClient` raises.
-            with suppress(OSError, MemcacheError):
-                if client.set(key, b"value") is not False:
-                    cached.add(key)
+            # This fails if the server is down.
+            if client.set(key, b"value"):
+                cached.add(key)
     return origin_requests
 
 
-def create_clients(cache, nodes):
-    eventually(lambda: cache.topology.node(0))
+def draw_ranks(count):
+    weights = list(itertools.accumulate(rank**-ZIPF_EXPONENT for rank in range(1, KEYS + 1)))
+    return random.Random(1).choices(range(KEYS), cum_weights=weights, k=count)
+
+
+def start_cluster(fleet, nodes, with_replicas):
+    """Returns the topology cache of a new cluster."""
+    fleet.start_controllers()
+    fleet.assign(*nodes)
+    fleet.configure(f"--overlap={OVERLAP}s", "--probe=memcached", "--failover=automatic")
+    for node in nodes if with_replicas else []:
+        fleet.finish("node", "add", fleet.start_server("memcached"), "--replica-of", node)
+    cache = fleet.cache()
+    fleet.catch_up(cache)
+    return cache
+
+
+def create_clients(cache, replicated_cache, nodes):
     options = {"timeout": 5, "no_delay": True, "default_noreply": False, "ignore_exc": True}
     clients = {
         MODULO: HashClient(nodes, hasher=ModuloHash, **options),
         CONSISTENT: HashClient(nodes, hasher=MemoizedRendezvousHash, **options),
         PACED: MemcachedClient(cache, read_previous=False, **options),
         PREVIOUS: MemcachedClient(cache, **options),
+        COPIES: MemcachedClient(replicated_cache, **options),
     }
     for index, client in enumerate(clients.values()):
-        for rank in range(KEYS):
-            client.set(cache_key(index, rank), b"value")
+        client.set_many({cache_key(index, rank): b"value" for rank in range(KEYS)})
     return clients
 
 
-def measure(fleet, operator):
-    """Returns each client's origin requests for each second, and the failover time in seconds."""
-    print(f"Starting a controller and 11 memcached servers. The measurement takes {END_AT} s.")
-    fleet.start_controllers()
+def count_reads(node):
+    with closing(Client(tuple(node))) as server:
+        return server.stats()[b"cmd_get"]
+
+
+def measure_hot_key(cache, nodes, is_marked):
+    """Returns each server's share of the read requests in percent, highest first."""
+    hot_key = "hot-key"
+    keys = [hot_key if number % 2 else f"key-{rank}" for number, rank in enumerate(draw_ranks(HOT_READS))]
+    with closing(MemcachedClient(cache, hot=lambda key: is_marked and key == hot_key, timeout=5)) as client:
+        client.set_many(dict.fromkeys(keys, b"value"))
+        before = list(map(count_reads, nodes))
+        for key in keys:
+            client.get(key)
+    reads = [count_reads(node) - count for node, count in zip(nodes, before, strict=True)]
+    return sorted((100 * count / sum(reads) for count in reads), reverse=True)
+
+
+def measure(fleet, replicated_fleet, operator):
+    """Returns each client's origin requests for each second, the failover time in seconds, and the read shares."""
+    print("Starting two clusters that share 11 memcached servers. One of them also has 10 replicas.")
     *nodes, added = (fleet.start_server("memcached") for _ in range(11))
-    fleet.assign(*nodes)
-    # A move is in flight during its overlap, so the default concurrency limit would lower the rate of 64 slots/s.
-    fleet.configure(f"--overlap={OVERLAP}s", "--moves-per-target=1024")
-    fleet.configure("--probe=memcached", "--failover=automatic")
-    cache = fleet.cache()
-    clients = create_clients(cache, nodes)
-    weights = list(itertools.accumulate(rank**-ZIPF_EXPONENT for rank in range(1, KEYS + 1)))
-    requests = random.Random(1).choices(range(KEYS), cum_weights=weights, k=RATE * END_AT)
+    cache = start_cluster(fleet, nodes, with_replicas=False)
+    clients = create_clients(cache, start_cluster(replicated_fleet, nodes, with_replicas=True), nodes)
+    print("Reading a hot key.")
+    shares = {name: measure_hot_key(cache, nodes, name == "marked as hot") for name in HOT_COLORS}
+    print(f"Measuring the origin load for {END_AT} s.")
+    requests = draw_ranks(RATE * END_AT)
     load = {name: [0] * END_AT for name in clients}
     started, max_lag = time.monotonic(), 0
     for number in range(0, len(requests), BATCH):
@@ -112,9 +146,11 @@ def measure(fleet, operator):
             print(f"{ADD_AT:2} s: adding the eleventh server")
             clients[MODULO].add_server(added)
             clients[CONSISTENT].add_server(added)
-            scale_out = operator.submit(fleet.roll_out, "node", "add", added)
+            scale_outs = {
+                each: operator.submit(each.roll_out, "node", "add", added) for each in (fleet, replicated_fleet)
+            }
         elif number == KILL_AT * RATE:
-            if not fleet.has_succeeded(scale_out.result()):
+            if not all(each.has_succeeded(plan.result()) for each, plan in scale_outs.items()):
                 sys.exit("error: the scale-out did not finish in time; run the demo on a less busy machine")
             print(f"{KILL_AT:2} s: killing a server")
             failover = operator.submit(time_failover, cache, nodes[3], time.monotonic())
@@ -128,40 +164,53 @@ def measure(fleet, operator):
     print(f"Requests were at most {max_lag:.1f} s late.")
     if max_lag > 2:
         print("warning: this machine did not sustain the request rate, which distorts the results")
-    return load, failover.result()
+    return load, failover.result(), shares
 
 
-def report(load):
+def report(load, shares):
     print(f"\n{'Origin requests':34}{'scale-out: peak/s':>18}{'total':>7}{'failure: peak/s':>18}{'total':>7}")
     for name, counts in load.items():
         print(f"{name:34}" + "".join(f"{max(part):18}{sum(part):7}" for part in (counts[:KILL_AT], counts[KILL_AT:])))
     print("\nScale-out peak relative to consistent hashing (target: at most 25%)")
     for name in PACED, PREVIOUS:
         print(f"{name:34}{max(load[name][:KILL_AT]) / max(load[CONSISTENT][:KILL_AT]):18.0%}")
+    print("\nFailure peak relative to consistent hashing (target: at most 10%)")
+    print(f"{COPIES:34}{max(load[COPIES][KILL_AT:]) / max(load[CONSISTENT][KILL_AT:]):18.0%}")
+    print("\nShare of the busiest of ten servers while one key gets half of the reads")
+    for name, percentages in shares.items():
+        print(f"{name:34}{percentages[0]:17.0f}%")
 
 
-def plot(load, failover):
+def plot_load(axes, load, names, seconds):
+    for name in names:
+        values = [load[name][second] for second in seconds]
+        axes.plot(seconds, values, color=COLORS[name], label=f"{name}: peak {max(values)}")
+    axes.set(xlabel="seconds", ylabel="origin requests per second")
+    # The legend needs the space above the lines.
+    axes.set_ylim(0, axes.get_ylim()[1] * 1.3)
+    axes.legend(frameon=False, loc="upper right")
+
+
+def plot(load, failover, shares):
     rcParams.update({"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False})
-    figure = Figure(figsize=(10, 5.6), layout="constrained")
-    figure.suptitle(f"Origin load behind memcached: {RATE:,} reads/s of {KEYS:,} Zipf-distributed keys")
-    figure.supylabel("origin requests per second", fontsize="medium")
-    top, bottom = figure.subplots(2, 2, sharex="col", width_ratios=[2, 1], height_ratios=[2, 3])
-    phases = [
-        (f"10 → 11 servers at {ADD_AT} s", range(KILL_AT)),
-        (f"A server dies at {KILL_AT} s\n(slotkeeper fails over in {failover:.1f} s)", range(KILL_AT - 2, END_AT)),
-    ]
-    for overview, detail, (title, seconds) in zip(top, bottom, phases, strict=True):
-        for name, counts in load.items():
-            style = "--" if name == PREVIOUS else "-"
-            values = [counts[second] for second in seconds]
-            for axes in [overview] if name == MODULO else [overview, detail]:
-                axes.plot(seconds, values, style, color=COLORS[name], label=f"{name}: peak {max(values)}")
-        overview.set_title(title, fontsize="medium")
-        detail.set_title(f"Enlarged, without {MODULO}", fontsize="medium")
-        detail.set_xlabel("seconds")
-        for axes in overview, detail:
-            axes.set_ylim(bottom=0)
-    top[0].legend(frameon=False)
+    rcParams.update({"axes.titlesize": "medium", "axes.titleweight": "bold", "legend.fontsize": "small"})
+    figure = Figure(figsize=(10, 6.6), layout="constrained")
+    figure.suptitle(f"memcached with {RATE:,} reads/s of {KEYS:,} keys (Zipf {ZIPF_EXPONENT}) that never expire")
+    (overview, detail), (failure, hot) = figure.subplots(2, 2)
+    overview.set_title(f"10 → 11 servers at {ADD_AT} s")
+    plot_load(overview, load, [MODULO, CONSISTENT, PACED, PREVIOUS], range(KILL_AT))
+    detail.set_title(f"The same without {MODULO}")
+    plot_load(detail, load, [CONSISTENT, PACED, PREVIOUS], range(KILL_AT))
+    failure.set_title(f"A server dies at {KILL_AT} s (failover after {failover:.1f} s)")
+    plot_load(failure, load, [CONSISTENT, PREVIOUS, COPIES], range(KILL_AT - 2, END_AT))
+    failure.locator_params(axis="x", integer=True)
+    for offset, (name, percentages) in zip((-0.2, 0.2), shares.items(), strict=True):
+        positions = [server + offset for server in range(1, 11)]
+        label = f"{name}: at most {percentages[0]:.0f}%"
+        hot.bar(positions, percentages, width=0.4, color=HOT_COLORS[name], label=label)
+    hot.set(title="One more key gets half of the reads", xticks=range(1, 11))
+    hot.set(xlabel="servers, busiest first", ylabel="share of the reads, %")
+    hot.legend(frameon=False)
     return figure
 
 
@@ -169,13 +218,18 @@ def main():
     # Stop the servers on SIGTERM too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     chart = Path(sys.argv[1])
-    with tempfile.TemporaryDirectory() as directory, Fleet(directory) as fleet, ThreadPoolExecutor(1) as operator:
-        load, failover = measure(fleet, operator)
-    report(load)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        Fleet(directory) as fleet,
+        Fleet(tempfile.mkdtemp(dir=directory)) as replicated_fleet,
+        ThreadPoolExecutor(2) as operator,
+    ):
+        load, failover, shares = measure(fleet, replicated_fleet, operator)
+    report(load, shares)
     print(f"\nslotkeeper's clients routed around the killed server after {failover:.1f} s (target: at most 5 s)")
     with chart.with_suffix(".csv").open("w", newline="") as file:
         csv.writer(file).writerows([["second", *load], *zip(range(END_AT), *load.values(), strict=True)])
-    plot(load, failover).savefig(chart, metadata={"Date": None})
+    plot(load, failover, shares).savefig(chart, metadata={"Date": None})
     print(f"\nWrote {chart} and {chart.with_suffix('.csv')}")
 
 
