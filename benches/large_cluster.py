@@ -101,7 +101,7 @@ def run(members, args):
         eventually(lambda: member.call("/v1/clusters/default"))
     follower, lagging, leader = sorted(members, key=lambda member: member.call("/v1/status")["role"] == "leader")
     term = leader.call("/v1/status")["term"]
-    policy = {"author_may_approve": True, "limits": {"slots_per_second": 1_000_000}}
+    policy = {"author_may_approve": True, "limits": {"slots_per_second": 1_000_000, "overlap": "0s"}}
     follower.call("/v1/clusters", {"name": "large", "driver": "cache", "policy": policy})
 
     imported = SHARDS - args.batch - 1

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use slotkeeper_cluster_nodes::{adopt, view};
 use slotkeeper_core::domain::{
-    Address, ClusterId, Node, NodeFacts, NodeId, ShardState, Topology, TopologyShard, Version, Weight,
+    Address, ClusterId, KeyLayout, Node, NodeFacts, NodeId, ShardState, Topology, TopologyShard, Version, Weight,
 };
 use slotkeeper_driver::drift::{ExpectedChanges, drift, failovers};
 use slotkeeper_driver::nodes::{NodeReport, NodeSurvey, Survey};
@@ -48,6 +48,7 @@ fn topology(text: &str) -> Topology {
         shards: shards.collect(),
         table: imported.table,
         moving: Vec::new(),
+        keys: KeyLayout::default(),
     }
 }
 

@@ -80,7 +80,11 @@ async fn begin(client: &Sdk) -> PlanHandle {
         cluster.show().await.ok().filter(|details| details.nodes > 0 && details.unassigned == 0)
     })
     .await;
-    let limits = Some(LimitsPatch { slots_per_second: Some(Some(SLOTS_PER_SECOND)), ..LimitsPatch::default() });
+    let limits = Some(LimitsPatch {
+        slots_per_second: Some(Some(SLOTS_PER_SECOND)),
+        overlap_ms: Some(0),
+        ..LimitsPatch::default()
+    });
     let policy = Some(PolicyPatch { author_may_approve: Some(true), limits, ..PolicyPatch::default() });
     let patch = ClusterPatch { policy, ..ClusterPatch::default() };
     cluster.configure(details.revision, &patch).await.expect("the newest revision");

@@ -81,6 +81,7 @@ groups:
           )
           unless max without (instance, pod, state) (changes(slotkeeper_rollout_actions[5m])) > 0
           unless max without (instance, pod) (increase(slotkeeper_migrated_keys_total[5m])) > 0
+          unless max without (instance, pod) (slotkeeper_rollout_in_overlap) == 1
         for: 15m
         labels: {severity: warning}
         annotations:

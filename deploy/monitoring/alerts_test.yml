@@ -165,6 +165,10 @@ tests:
         values: 0+9x20
       - series: slotkeeper_rollout_window_closed{job="slotkeeper",instance="a",cluster="closed"}
         values: 1x20
+      - series: slotkeeper_rollouts{job="slotkeeper",instance="a",cluster="overlap",state="running"}
+        values: 1x20
+      - series: slotkeeper_rollout_in_overlap{job="slotkeeper",instance="a",cluster="overlap"}
+        values: 1x20
     alert_rule_test:
       - {alertname: SlotkeeperRolloutStalled, eval_time: 14m, exp_alerts: []}
       - alertname: SlotkeeperRolloutStalled

@@ -35,7 +35,7 @@ pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
     let plan = json!({
         "add": [{"name": "cache-5", "host": "10.0.1.5", "port": 6379, "zone": "zone-a"}],
         "statistics": {"taken_at": now, "slots": slots},
-        "limits": {"slots_per_second": 64},
+        "limits": {"slots_per_second": 64, "overlap": "5s"},
         "reason": "Memory use is at 80%. Add a fifth shard before the spring sale.",
     });
     cluster.propose(&from_value(plan)?, false).await?;

@@ -205,8 +205,7 @@ async fn publish_changed(controller: &Controller) -> bool {
     true
 }
 
-/// On the leader, periodically submits `Op::Expire` if a plan or idempotency record has expired, and removes old
-/// expired tokens.
+/// On the leader, periodically submits `Op::Expire` if it has something to do, and removes old expired tokens.
 async fn expiry_loop(controller: &Controller) {
     let leading = controller.leading();
     let caller = Caller::system("expiry");
@@ -250,11 +249,12 @@ fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant, steady:
     purgeable.take(TOKEN_BATCH_SIZE).map(|(_, (_, id))| (*id).clone()).collect()
 }
 
-/// Returns whether a plan or an idempotency record has expired.
+/// Returns whether a plan, an overlap, a claim or an idempotency record has expired.
 fn is_due(state: &State, now: slotkeeper_core::domain::Instant) -> bool {
     let is_open = |state: PlanState| matches!(state, PlanState::Proposed | PlanState::Approved);
     let plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
     plans.into_iter().any(|record| is_open(record.state) && record.plan.expires_at <= now)
+        || state.clusters.values().any(|cluster| cluster.has_expired_moves(now))
         || state.idempotency.oldest().is_some_and(|(at, _)| at.plus_ms(IDEMPOTENCY_TTL_MS) <= now)
 }
 

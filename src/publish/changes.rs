@@ -6,9 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    ShardId, Slot, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, UNASSIGNED, Version, ranges_of,
-};
+use slotkeeper_core::domain::{ShardId, SlotRange, SlotSet, Topology, TopologyShard, Version};
 
 /// The maximum number of topology versions whose changes are kept.
 const HISTORY_MAX: usize = 1024;
@@ -38,13 +36,14 @@ impl Change {
         let is_in = |topology: &Topology, shard: &TopologyShard| {
             let index = topology.shards.binary_search_by(|other| other.id.cmp(&shard.id));
             index.is_ok_and(|index| topology.shards[index] == *shard)
+                && shard.nodes().all(|node| previous.keys.nodes.get(&node.id) == current.keys.nodes.get(&node.id))
         };
         let removed = previous.shards.iter().filter(|shard| !is_in(current, shard));
         let added = current.shards.iter().filter(|shard| !is_in(previous, shard));
         let shards: BTreeSet<&ShardId> = removed.chain(added).map(|shard| &shard.id).collect();
         Self {
             base: previous.version,
-            slots: changed_slots(&previous.table, &current.table),
+            slots: changed_slots(previous, current),
             shards: shards.into_iter().cloned().collect(),
         }
     }
@@ -54,23 +53,25 @@ impl Change {
     }
 }
 
-/// Returns the slots whose owner changed.
-fn changed_slots(previous: &SlotTable, current: &SlotTable) -> Vec<SlotRange> {
-    if current.has_shards_of(previous) {
-        return ranges_of(current.differing_slots(previous));
+/// Returns the slots whose owner or ownership number changed.
+fn changed_slots(previous: &Topology, current: &Topology) -> Vec<SlotRange> {
+    let mut slots = current.table.changed_since(&previous.table);
+    for (range, number) in current.keys.numbers.runs() {
+        let differing = previous.keys.numbers.runs_in(range).filter(|(_, old)| *old != number);
+        differing.for_each(|(range, _)| slots.insert_range(range));
     }
-    // Map old shard indexes to new ones. A removed shard maps to `None`, so all its slots count as changed.
-    let new_indexes: Vec<Option<u16>> = previous.shards().iter().map(|shard| current.index_of(shard)).collect();
-    let remap = |owner: u16| if owner == UNASSIGNED { Some(UNASSIGNED) } else { new_indexes[usize::from(owner)] };
-    let owners = previous.owners().iter().zip(current.owners()).enumerate();
-    ranges_of(owners.filter(|(_, (old, new))| remap(**old) != Some(**new)).map(|(slot, _)| Slot::at(slot)))
+    slots.ranges()
 }
 
 impl Changes {
     /// Returns a copy of the history with the changes from `previous` to `current` appended. Returns an empty history
-    /// if their cluster IDs or generations differ.
+    /// if they differ in something that a delta cannot express.
     pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
-        if previous.cluster_id != current.cluster_id || previous.version.generation != current.version.generation {
+        if previous.cluster_id != current.cluster_id
+            || previous.version.generation != current.version.generation
+            || previous.keys.hash_tags != current.keys.hash_tags
+            || previous.keys.is_plain() != current.keys.is_plain()
+        {
             return Self::default();
         }
         let change = Change::between(previous, current);

@@ -4,8 +4,8 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterId, Generation, Host, Moving, Node, NodeId, NodeState, Serving, ShardId, ShardState, Slot, SlotRange,
-    SlotTable, TopologyShard, Weight,
+    ClusterId, Generation, Host, KeyLayout, Moving, Node, NodeId, NodeState, Serving, ShardId, ShardState, Slot,
+    SlotRange, SlotTable, TopologyShard, Weight,
 };
 
 use super::*;
@@ -25,6 +25,7 @@ fn topology(generation: u64, epoch: u64) -> Topology {
         shards: Vec::new(),
         table: SlotTable::new(),
         moving: Vec::new(),
+        keys: KeyLayout::default(),
     }
 }
 

@@ -280,15 +280,24 @@ pub fn rollout(
     let plan = &record.plan;
     let progress = ProgressBody::new(&plan.body, rollout);
     let rate = rollout.slots_per_second.or(plan.limits.slots_per_second);
+    // A cache move in flight has changed its owner, and only waits for its overlap to end.
+    let overlap_end = record.find_overlap_end();
+    let in_overlap = overlap_end.map_or(0, |_| progress.slots_in_flight);
     let remaining = match rollout.state {
         _ if rollout.restored => 0,
-        RolloutState::Running => progress.slots_total - progress.slots_done,
-        RolloutState::RollingBack => progress.slots_done + progress.slots_in_flight,
+        RolloutState::Running => progress.slots_total - progress.slots_done - in_overlap,
+        RolloutState::RollingBack => progress.slots_done + progress.slots_in_flight - in_overlap,
         _ => 0,
     };
     // If the plan limits bytes per second, also use its estimated duration, which accounts for that limit.
     let (min, max) = plan.body.summary.eta_seconds.filter(|_| plan.limits.bytes_per_second.is_some()).unzip();
-    let eta = |plan_seconds| eta_ms(remaining, progress.slots_total, rate, plan_seconds).map(|ms| ms.div_ceil(1000));
+    let overlap_ms = if plan.driver.capabilities().moves_data { 0 } else { plan.limits.overlap_ms };
+    let is_advancing = !rollout.restored && matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack);
+    let wait_ms = overlap_end.filter(|_| is_advancing && remaining == 0).map(|end| end.since_ms(now));
+    let eta = |plan_seconds| {
+        let move_ms = eta_ms(remaining, progress.slots_total, rate, plan_seconds);
+        move_ms.map(|ms| ms + overlap_ms).or(wait_ms).map(|ms| ms.div_ceil(1000))
+    };
     let eta_seconds = eta(min).zip(eta(max));
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let is_pending = rollout.state == RolloutState::Running && progress.actions_total > begun;
@@ -310,6 +319,7 @@ pub fn rollout(
         slots_per_second_max: plan.limits.slots_per_second,
         eta_seconds,
         next_window_at,
+        overlap_ends_at: overlap_end.map(Into::into),
         progress,
         actions,
     }
@@ -328,7 +338,7 @@ pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
         slot,
         shard,
         primary,
-        moving: cluster.moving.iter().find(covers).map(MovingBody::from),
+        moving: cluster.published_moves().iter().find(covers).map(MovingBody::from),
     }
 }
 

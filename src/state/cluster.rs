@@ -10,7 +10,9 @@ use slotkeeper_core::domain::{
     Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
-use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
+use super::{
+    AuditHead, IdempotencyCache, Members, Nodes, Ownership, PendingChange, Shards, Transitions, UndoLog, Versioned,
+};
 
 /// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;
@@ -92,6 +94,9 @@ pub struct Cluster {
     pub table: SlotTable,
     /// The slot ranges that are being migrated, sorted and without overlaps.
     pub moving: Vec<Moving>,
+    /// The ownership numbers of a cache cluster.
+    #[serde(default, skip_serializing_if = "Ownership::is_unused")]
+    pub ownership: Ownership,
     /// Plans by id, including finished ones. At most one plan is proposed, approved or running.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
@@ -308,6 +313,14 @@ impl PlanRecord {
             superseded_by: None,
             rollout: None,
         }
+    }
+
+    /// Returns when the last overlap of the cache moves in flight ends.
+    #[must_use]
+    pub fn find_overlap_end(&self) -> Option<Instant> {
+        let rollout = self.rollout.as_ref().filter(|_| !self.plan.driver.capabilities().moves_data)?;
+        let begun = rollout.in_flight().map(|id| rollout.actions[&id].since).max()?;
+        Some(begun.plus_ms(self.plan.limits.overlap_ms))
     }
 
     /// Whether the cluster's pending changes end with this plan. Otherwise, they are left for the next plan.

@@ -25,9 +25,16 @@ pub(crate) fn command(seconds: u64, op: Op) -> Command {
     Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, precondition: None, op }
 }
 
+/// Returns the default policy without an overlap, so that a cache move finishes when it begins.
+pub(crate) fn policy(driver: DriverKind) -> Policy {
+    let mut policy = Policy::default_for(driver);
+    policy.limits.overlap_ms = 0;
+    policy
+}
+
 /// Creates a cluster whose plans need no approval.
 pub(crate) fn create(name: &str, driver: DriverKind) -> Op {
-    let policy = Policy { approvals: 0, ..Policy::default_for(driver) };
+    let policy = Policy { approvals: 0, ..policy(driver) };
     Op::CreateCluster { name: id(name), id: ClusterId::new(&format!("id-{name}")).unwrap(), driver, policy }
 }
 

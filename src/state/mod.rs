@@ -12,6 +12,7 @@ pub(crate) mod fixture;
 mod indexed;
 mod invariants;
 mod members;
+mod ownership;
 mod pending;
 mod precondition;
 mod restore;
@@ -32,6 +33,7 @@ pub use command::{
 pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
+pub use ownership::{Overlap, Ownership};
 pub use pending::{PendingChange, ShardSettings, UndoLog};
 pub use precondition::{Precondition, Resource};
 pub use restore::Restoration;

@@ -32,7 +32,8 @@ impl Cluster {
             version: self.version(),
             shards: self.shards.values().map(|entry| shard(&entry.value)).collect(),
             table: self.table.clone(),
-            moving: self.moving.clone(),
+            moving: self.published_moves(),
+            keys: self.key_layout(),
         }
     }
 
@@ -53,8 +54,10 @@ impl Cluster {
     /// Whether both clusters have the same client-visible topology, ignoring the epoch.
     fn has_same_topology(&self, other: &Self) -> bool {
         let has_unjoined = !self.unjoined.is_empty() || !other.unjoined.is_empty();
+        // An action can finish after its overlap has ended, and not all of `ownership` is published.
+        let has_hidden_state = has_unjoined || !self.ownership.is_unused() && self.table == other.table;
         self.has_same_records(other)
-            || has_unjoined && Topology { version: other.version(), ..self.topology() } == other.topology()
+            || has_hidden_state && Topology { version: other.version(), ..self.topology() } == other.topology()
     }
 
     /// Whether the fields from which a topology is built are equal. This runs for every command, so it compares them
@@ -68,7 +71,10 @@ impl Cluster {
             Arc::ptr_eq(a, b) || visible_fields(&a.value) == visible_fields(&b.value)
         });
         let joins = self.unjoined.differences(&other.unjoined, |(), ()| true);
-        self.table == other.table && self.moving == other.moving && nodes.count() + shards.count() + joins.count() == 0
+        self.table == other.table
+            && self.moving == other.moving
+            && self.ownership == other.ownership
+            && nodes.count() + shards.count() + joins.count() == 0
     }
 }
 

@@ -146,7 +146,9 @@ class Servers(Processes):
             for n, host in enumerate(hosts[:shards])
         ]
         zones = {host: f"zone-{'abc'[n % 3]}" for n, host in enumerate(hosts[:shards])}
-        policy = {"author_may_approve": True, "limits": {"slots_per_move": 1024}}
+        policy = {"author_may_approve": True, "limits": {"slots_per_move": 1024, "overlap": "0s"}}
+        # With plain keys, a rollback shows its acknowledgement.
+        policy["plain_keys"] = driver == "cache"
         self.api("/clusters", {"name": cluster, "driver": driver, "policy": policy})
         self.api(f"/clusters/{cluster}/import", {"nodes_text": "".join(lines), "zones": zones})
         body = {"add": [{"host": host, "port": 6379} for host in hosts[shards:]], "reason": reason, **fields}

@@ -143,7 +143,7 @@ fn node(shard: &str, port: u16) -> Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollout_continues_after_the_leader_stops() {
     let (_dirs, mut members) = start_three_members().await;
-    let limits = Limits { slots_per_second: Some(1024), ..DriverKind::Cache.default_limits() };
+    let limits = Limits { slots_per_second: Some(1024), overlap_ms: 0, ..DriverKind::Cache.default_limits() };
     let policy = Policy { approvals: 0, limits, ..Policy::default_for(DriverKind::Cache) };
     let first = BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy };
     let tokens = Arc::new(Mutex::new(Vec::new()));

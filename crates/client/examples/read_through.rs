@@ -4,14 +4,21 @@
 //! `docs/how-to/cache-fleet.md` sets up a cluster, and `docs/reference/client-protocol.md` explains the command order.
 
 use std::error::Error;
-use std::time::Duration;
+use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
 
-use redis::{Cmd, FromRedisValue, RedisResult, cmd};
-use slotkeeper_client::domain::{ClusterName, Node};
-use slotkeeper_client::{CacheOptions, Client, Routes, TopologyCache, slot_of_key};
+use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, cmd};
+use slotkeeper_client::domain::{Address, ClusterName};
+use slotkeeper_client::{CacheOptions, Client, Location, Placement, Routes, ServerKind, TopologyCache};
 
-/// Bounds how long a value can be stale.
+/// Bounds how long a value can be stale after a failure.
 const TTL_SECONDS: u64 = 300;
+/// Bounds how long the copies of a hot key can be stale.
+const HOT_TTL_SECONDS: NonZeroU32 = NonZeroU32::new(2).unwrap();
+const LOCK_TTL_SECONDS: u64 = 10;
+/// A move gives up after half of the lock's TTL.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(LOCK_TTL_SECONDS / 2);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -28,6 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         for _ in 0..2 {
             println!("{key}: {}", get(&routes, &key, origin).await?);
         }
+        println!("{key}: {} (read as a hot key)", get_hot(&routes, &key, rand::random(), origin).await?);
         invalidate(&routes, &key).await?;
     }
     Ok(())
@@ -35,54 +43,125 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Reads from the owner, then from the previous owner, then from the origin.
 pub(crate) async fn get(routes: &Routes, key: &str, origin: impl FnOnce() -> String) -> RedisResult<String> {
-    let slot = slot_of_key(key.as_bytes());
-    let Some(owner) = routes.node(slot) else { return Ok(origin()) };
-    if let Some(value) = query::<Option<String>>(owner, cmd("GET").arg(key)).await? {
-        return Ok(value);
+    let Some(placement) = routes.locate(key.as_bytes(), ServerKind::Redis, None) else { return Ok(origin()) };
+    let owner = &placement.copies[0];
+    let mut cached = read(owner).await?;
+    if cached.is_none() && !placement.sources.is_empty() {
+        if move_value(&placement).await.is_err() {
+            // The previous owner may still have the key, so nothing may be stored on the owner.
+            return Ok(origin());
+        }
+        cached = read(owner).await?;
     }
-    if let Some(previous) = routes.previous_node(slot)
-        && let Ok(Some(value)) = move_value(previous, owner, key).await
-    {
+    if let Some((value, _)) = cached {
         return Ok(value);
     }
     let value = origin();
-    query::<()>(owner, cmd("SET").arg(key).arg(&value).arg("EX").arg(TTL_SECONDS)).await?;
+    write(owner, &value, Duration::from_secs(TTL_SECONDS)).await?;
     Ok(value)
 }
 
-/// Deletes the key on both owners. The previous owner comes first, so that a reader cannot restore the value from it.
+/// Reads from the short-lived copies on the path that the random number `draw` selects, and then like [`get`].
+pub(crate) async fn get_hot(
+    routes: &Routes,
+    key: &str,
+    draw: u32,
+    origin: impl FnOnce() -> String,
+) -> RedisResult<String> {
+    let path = routes.locate_hot_copies(key.as_bytes(), ServerKind::Redis, HOT_TTL_SECONDS, draw);
+    let Some((path, placement)) = path.zip(routes.locate(key.as_bytes(), ServerKind::Redis, None)) else {
+        return Ok(origin());
+    };
+    let mut missed = Vec::new();
+    for location in path.copies.iter().chain(&placement.copies) {
+        match read(location).await {
+            Ok(Some((value, remaining))) => {
+                if let Some(ttl) = path.copy_ttl(remaining) {
+                    for copy in missed {
+                        // A missing copy costs only another read.
+                        _ = write(copy, &value, ttl).await;
+                    }
+                }
+                return Ok(value);
+            }
+            Ok(None) => missed.push(location),
+            Err(_) => {}
+        }
+    }
+    get(routes, key, origin).await
+}
+
+/// Deletes the key everywhere. Moving it first keeps a concurrent move from restoring it.
 pub(crate) async fn invalidate(routes: &Routes, key: &str) -> RedisResult<()> {
-    let slot = slot_of_key(key.as_bytes());
-    let mut result = Ok(());
-    for node in routes.previous_node(slot).into_iter().chain(routes.node(slot)) {
-        result = result.and(query::<()>(node, cmd("DEL").arg(key)).await);
+    let Some(placement) = routes.locate(key.as_bytes(), ServerKind::Redis, None) else { return Ok(()) };
+    let mut result = move_value(&placement).await;
+    for location in placement.sources.iter().chain(&placement.copies) {
+        result = result.and(query::<()>(&location.address, cmd("DEL").arg(&location.key)).await);
     }
     result
 }
 
-/// Moves a value to its new owner with its remaining TTL.
-async fn move_value(previous: &Node, owner: &Node, key: &str) -> RedisResult<Option<String>> {
-    // The transaction ensures that the TTL belongs to this value and not to a later write.
-    let (value, ttl_ms): (Option<String>, i64) =
-        redis::pipe().atomic().get(key).pttl(key).query_async(&mut connect(previous).await?).await?;
-    let Some(value) = value else { return Ok(None) };
-    let added =
-        ttl_ms > 0 && query::<bool>(owner, cmd("SET").arg(key).arg(&value).arg("PX").arg(ttl_ms).arg("NX")).await?;
-    if added && !query::<bool>(previous, cmd("DEL").arg(key)).await.unwrap_or(false) {
-        // A writer may have invalidated the value after it was read.
-        query::<()>(owner, cmd("DEL").arg(key)).await?;
+/// Moves a value of any type to its owner with its remaining TTL.
+async fn move_value(placement: &Placement) -> RedisResult<()> {
+    let owner = &placement.copies[0];
+    let started = Instant::now();
+    let check_time = || {
+        let error = (ErrorKind::Client, "the move of a value timed out");
+        if started.elapsed() < MOVE_TIMEOUT { RedisResult::Ok(()) } else { Err(error.into()) }
+    };
+    for source in &placement.sources {
+        while query(&source.address, cmd("EXISTS").arg(&source.key)).await? {
+            let take_lock = cmd("SET").arg(&placement.lock).arg("").arg("NX").arg("EX").arg(LOCK_TTL_SECONDS).clone();
+            if !query::<bool>(&owner.address, &take_lock).await? {
+                check_time()?;
+                tokio::time::sleep(LOCK_RETRY_DELAY).await;
+                continue;
+            }
+            let mut dump = redis::pipe();
+            dump.atomic().cmd("DUMP").arg(&source.key).pttl(&source.key);
+            let (payload, ttl_ms): (Option<Vec<u8>>, i64) =
+                dump.query_async(&mut connect(&source.address).await?).await?;
+            check_time()?;
+            // PTTL is -1 for a key without a TTL, which RESTORE expects as 0.
+            let mut is_stored = false;
+            if let Some(payload) = payload.filter(|_| ttl_ms != 0) {
+                let restore = cmd("RESTORE").arg(&owner.key).arg(ttl_ms.max(0)).arg(payload).clone();
+                match query::<()>(&owner.address, &restore).await {
+                    Err(error) if error.code() != Some("BUSYKEY") => return Err(error),
+                    result => is_stored = result.is_ok(),
+                }
+            }
+            let was_valid: bool = query(&source.address, cmd("DEL").arg(&source.key)).await?;
+            if is_stored && !was_valid {
+                // A writer that gave up waiting for the lock has invalidated the value.
+                query::<()>(&owner.address, cmd("DEL").arg(&owner.key)).await?;
+            }
+            query::<()>(&owner.address, cmd("DEL").arg(&placement.lock)).await?;
+        }
     }
-    Ok(Some(value))
+    Ok(())
 }
 
-pub(crate) async fn query<T: FromRedisValue>(node: &Node, command: &Cmd) -> RedisResult<T> {
-    command.query_async(&mut connect(node).await?).await
+/// Returns a value and its remaining TTL.
+async fn read(location: &Location) -> RedisResult<Option<(String, Option<Duration>)>> {
+    let mut pipe = redis::pipe();
+    pipe.atomic().get(&location.key).pttl(&location.key);
+    let (value, ttl_ms): (Option<String>, i64) = pipe.query_async(&mut connect(&location.address).await?).await?;
+    Ok(value.map(|value| (value, u64::try_from(ttl_ms).ok().map(Duration::from_millis))))
 }
 
-/// The example connects for each command to stay short. A service keeps one connection per node.
-async fn connect(node: &Node) -> RedisResult<redis::aio::MultiplexedConnection> {
+async fn write(location: &Location, value: &str, ttl: Duration) -> RedisResult<()> {
+    query(&location.address, cmd("SET").arg(&location.key).arg(value).arg("PX").arg(ttl.as_millis())).await
+}
+
+pub(crate) async fn query<T: FromRedisValue>(address: &Address, command: &Cmd) -> RedisResult<T> {
+    command.query_async(&mut connect(address).await?).await
+}
+
+/// The example connects for each command to stay short. A service keeps one connection per server.
+async fn connect(address: &Address) -> RedisResult<redis::aio::MultiplexedConnection> {
     let timeout = Some(Duration::from_secs(10));
     let config = redis::AsyncConnectionConfig::new().set_connection_timeout(timeout).set_response_timeout(timeout);
-    let client = redis::Client::open((node.host.as_str(), node.port))?;
+    let client = redis::Client::open((address.host.as_str(), address.port))?;
     client.get_multiplexed_async_connection_with_config(&config).await
 }

@@ -5,7 +5,7 @@
 use std::error::Error;
 
 use slotkeeper_client::domain::ClusterName;
-use slotkeeper_client::{Client, Routes, slot_of_key};
+use slotkeeper_client::{Client, Routes};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // One request suits a short-lived program. A service uses `TopologyCache` instead.
     let routes = Routes::new(client.cluster(&ClusterName::new("default")?).topology().await?);
     for key in std::env::args().skip(1) {
-        let slot = slot_of_key(key.as_bytes());
+        let slot = routes.slot_of(key.as_bytes());
         match routes.node(slot) {
             Some(node) => println!("{key}: slot {slot} on {node}"),
             None => println!("{key}: slot {slot} is unassigned"),

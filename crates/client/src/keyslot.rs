@@ -11,7 +11,8 @@ static TABLES: crc::Crc<u16, crc::Table<16>> = crc::Crc::<u16, crc::Table<16>>::
 /// Keys of at most this many bytes are scanned for `{` inline instead of with `memchr`.
 const SHORT_BYTES: usize = 32;
 
-/// Returns the Redis Cluster hash slot of `key`.
+/// Returns the Redis Cluster hash slot of `key`. For a cluster that may have no hash tags, use
+/// [`Routes::slot_of`](crate::Routes::slot_of).
 ///
 /// ```
 /// # use slotkeeper_client::{domain::Slot, slot_of_key};
@@ -22,8 +23,12 @@ const SHORT_BYTES: usize = 32;
 #[must_use]
 pub fn slot_of_key(key: &[u8]) -> Slot {
     let open = if key.len() <= SHORT_BYTES { short_has_brace(key) } else { memchr::memchr(b'{', key).is_some() };
-    let hashed = if open { tag(key) } else { key };
-    Slot::at(usize::from(crc16(hashed) & 0x3fff))
+    slot_of_whole_key(if open { tag(key) } else { key })
+}
+
+#[inline]
+pub(crate) fn slot_of_whole_key(key: &[u8]) -> Slot {
+    Slot::at(usize::from(crc16(key) & 0x3fff))
 }
 
 /// Returns the hash tag of `key`, or the whole key if it has no valid tag. `key` must contain `{`.

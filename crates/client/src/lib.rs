@@ -31,7 +31,8 @@
 //! | Route keys | [`Routes`] | `route_keys` |
 //! | Follow changes | [`TopologyCache::watch`] | `follow_changes` |
 //! | Start during a controller outage | [`CacheOptions::file`] | `follow_changes` |
-//! | Avoid cache misses while slots move | [`Routes::previous_node`] | `read_through` |
+//! | Store values in a cache cluster, also while slots move | [`Routes::locate`] | `read_through` |
+//! | Spread the reads of a hot key | [`Routes::locate_hot_copies`] | `read_through` |
 //! | Add nodes, approve plans, control rollouts | [`Cluster`], [`PlanHandle`] | |
 
 mod backoff;
@@ -39,6 +40,7 @@ mod cache;
 mod error;
 mod http;
 mod keyslot;
+mod placement;
 mod routes;
 mod topology_file;
 
@@ -48,6 +50,7 @@ pub use http::{
     Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer, Transport,
 };
 pub use keyslot::slot_of_key;
+pub use placement::{HotPath, Location, Placement, ServerKind};
 pub use routes::Routes;
 pub use slotkeeper_core::{domain, wire};
 pub use topology_file::{read_topology_file, write_topology_file};

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::tree::Tree;
 use slotkeeper_core::domain::{ClusterId, Node, Serving, Slot, Topology, TopologyShard, Version};
 
-use super::slot_of_key;
+use crate::keyslot::{slot_of_key, slot_of_whole_key};
 
 /// An immutable topology, laid out for routing.
 #[derive(Debug)]
@@ -45,11 +44,19 @@ impl Routes {
         &self.topology
     }
 
-    /// Returns the primary for `key`, or `None` if its slot is unassigned.
+    /// Returns the slot of `key` under this cluster's setting for hash tags.
+    #[inline]
+    #[must_use]
+    pub fn slot_of(&self, key: &[u8]) -> Slot {
+        if self.topology.keys.hash_tags { slot_of_key(key) } else { slot_of_whole_key(key) }
+    }
+
+    /// Returns the primary for `key`, or `None` if its slot is unassigned. In a cache cluster, use
+    /// [`Self::locate`], which also returns the stored key.
     #[inline]
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<&Arc<Node>> {
-        self.node(slot_of_key(key))
+        self.node(self.slot_of(key))
     }
 
     /// Returns the primary for `slot`, or `None` if it is unassigned.
@@ -59,48 +66,13 @@ impl Routes {
         self.primaries.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Returns the nodes to try, in order, when reading a hot key. To spread reads, each key has a tree of nodes with
-    /// the key's owner at the root. The path leads from a random leaf to the owner, without duplicates. It is empty if
-    /// the slot is unassigned.
-    ///
-    /// Read from the first node that has the value, then cache it on the nodes before that one. All clients with the
-    /// same topology use the same tree.
-    #[must_use]
-    pub fn read_path(&self, key: &[u8]) -> Vec<Arc<Node>> {
-        self.path_from(key, rand::random())
-    }
-
-    /// Returns the read path that starts at the leaf selected by the random number `draw`.
-    fn path_from(&self, key: &[u8], draw: u32) -> Vec<Arc<Node>> {
-        let Some(owner) = self.route(key) else { return Vec::new() };
-        let positions = u32::try_from(self.primaries.len()).expect("the shard count is at most 16384");
-        let tree = Tree::new(positions, Tree::ARITY).expect("there is at least one shard");
-        let mut path: Vec<Arc<Node>> = Vec::new();
-        for position in tree.path(tree.leaf(draw % tree.leaves())) {
-            let Some(node) = self.node(Tree::slot(key, position)) else { continue };
-            if !path.iter().any(|visited| Arc::ptr_eq(visited, node)) {
-                path.push(Arc::clone(node));
-            }
-            // Stop at the key's owner even if it appears below the root of the tree, because its value is
-            // authoritative.
-            if Arc::ptr_eq(node, owner) {
-                break;
-            }
-        }
-        path
-    }
-
     /// The shard that owns a slot, with its replicas.
     #[must_use]
     pub fn shard(&self, slot: Slot) -> Option<&TopologyShard> {
         self.topology.shards.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Returns the previous primary of a slot that has just changed owner and is still listed as moving. After a cache
-    /// miss on the new owner, try this node before the backing store. Before a write or a delete, delete the key on
-    /// this node.
-    ///
-    /// `docs/reference/client-protocol.md` lists the cases in which a read can still return a stale value.
+    /// Returns the previous owner of a slot during the overlap that follows its move.
     #[must_use]
     pub fn previous_node(&self, slot: Slot) -> Option<&Arc<Node>> {
         let moving = &self.topology.moving;
@@ -146,38 +118,6 @@ mod tests {
         assert_eq!(routes.node(Slot::at(16001)), None);
         assert_eq!(routes.route(b"123456789").unwrap().port, 1, "its slot is 12739");
         assert_eq!(routes.shard(Slot::at(5)).unwrap().replicas[0].port, 3);
-    }
-
-    #[test]
-    fn read_path_leads_from_a_random_leaf_to_the_owner() {
-        let ids: Vec<String> = (0..40).map(|n| format!("s{n:02}")).collect();
-        let shard = |(n, id): (u16, &String)| {
-            let node = json!({"id": id, "host": "10.0.0.1", "port": n + 1, "zone": null});
-            let last = if n == 39 { 16383 } else { n * 409 + 408 };
-            json!({"id": id, "weight": 1, "state": "active", "primary": node, "replicas": [], "ranges": [[n * 409, last]]})
-        };
-        let body: TopologyBody = serde_json::from_value(json!({
-            "kind": "full", "cluster_id": "c", "generation": 1, "epoch": 2, "slots": 16384,
-            "key_hash": "crc16-xmodem", "hash_tag": "{}",
-            "shards": (0..).zip(&ids).map(shard).collect::<Vec<_>>(), "unassigned": [], "moving": [],
-        }))
-        .unwrap();
-        let routes = Routes::new(Topology::try_from(body).unwrap());
-        let mut leaves = std::collections::BTreeSet::new();
-        for draw in 0..30 {
-            let path = routes.path_from(b"hot", draw);
-            assert_eq!(path.last(), routes.route(b"hot"), "the path ends at the owner");
-            // The tree has 40 positions with up to four children each, so a leaf is two or three levels below the root.
-            assert!(path.len() <= 4, "{path:?}");
-            let nodes: std::collections::BTreeSet<&str> = path.iter().map(|node| node.id.as_str()).collect();
-            assert_eq!(nodes.len(), path.len(), "each node once: {path:?}");
-            leaves.insert(path[0].id.to_string());
-        }
-        assert!(leaves.len() > 10, "30 leaves on 40 nodes: {leaves:?}");
-        assert_eq!(routes.read_path(b"hot").last(), routes.route(b"hot"));
-        let few = self::routes();
-        let unowned = (0..100_000).map(|n| format!("k{n}")).find(|key| few.route(key.as_bytes()).is_none()).unwrap();
-        assert_eq!(few.read_path(unowned.as_bytes()), Vec::new());
     }
 
     #[test]

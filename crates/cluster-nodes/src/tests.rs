@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use slotkeeper_core::domain::{
-    ClusterId, NodeId, NodeState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard, Version, Weight,
+    ClusterId, KeyLayout, NodeId, NodeState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard, Version,
+    Weight,
 };
 
 use super::*;
@@ -337,7 +338,14 @@ fn topologies() -> impl Strategy<Value = Topology> {
             table.assign(range, shards.get(owner).map(|shard| &shard.id)).unwrap();
         }
         let (cluster_id, moving) = (ClusterId::new("c").unwrap(), Vec::new());
-        Topology { cluster_id, version: "7.41".parse::<Version>().unwrap(), shards, table, moving }
+        Topology {
+            cluster_id,
+            version: "7.41".parse::<Version>().unwrap(),
+            shards,
+            table,
+            moving,
+            keys: KeyLayout::default(),
+        }
     })
 }
 

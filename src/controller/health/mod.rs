@@ -143,10 +143,9 @@ impl HealthChecker {
     /// whose failover was already proposed is excluded.
     fn needs_failover(&self, cluster: &Cluster, node: &NodeId) -> bool {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-        let is_previous_owner = cluster.moving.iter().any(|moving| moving.from == shard.id);
         let is_proposed = self.proposed.contains(node) || cluster.nodes[node].value.state == NodeState::Lost;
         shard.primary == *node
-            && (is_previous_owner || cluster.table.count_of(&shard.id) > 0)
+            && cluster.table.count_of(&shard.id) > 0
             && (!is_proposed || cluster.policy.health.failover == FailoverMode::Automatic)
     }
 

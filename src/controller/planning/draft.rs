@@ -100,6 +100,7 @@ pub fn draft(
         goal: propose.goal,
         limits: &limits,
         reverts: propose.reverts.is_some(),
+        plain_keys: cluster.policy.plain_keys,
         returning: &cluster.returning_nodes(),
         facts,
     });

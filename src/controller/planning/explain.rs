@@ -62,7 +62,7 @@ fn explain(cluster: &Cluster, slot: Slot) -> Explanation {
     if shard.is_some_and(|shard| shard.pinned.contains(slot)) {
         because.push("the slot is pinned to this shard, so plans do not move it".to_owned());
     }
-    if let Some(moving) = cluster.moving.iter().find(|moving| moving.range.contains(slot)) {
+    if let Some(moving) = cluster.published_moves().iter().find(|moving| moving.range.contains(slot)) {
         let serving = match moving.serving {
             Serving::From => "the source serves it until the move finishes",
             Serving::To => "the target already serves it, and the source may still hold cached values",

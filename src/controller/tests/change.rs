@@ -52,6 +52,8 @@ async fn dry_run_returns_the_same_plan_and_stores_nothing() {
     let epoch = present.epoch;
     let mut expected = Cluster { plans: SharedMap::new(), plans_proposed: 0, epoch, ..(*real.cluster).clone() };
     expected.undo.authors.clear();
+    // Only a commit gives the new node an ownership number.
+    expected.ownership.clone_from(&dry.cluster.ownership);
     assert_eq!(*dry.cluster, expected);
 }
 
@@ -254,6 +256,8 @@ async fn concurrent_rejection_is_not_included_in_the_new_plan() {
 #[tokio::test]
 async fn revert_plan_restores_the_slot_table() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let policy = Some(Policy { plain_keys: true, ..fixture.cluster().policy.clone() });
+    fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
     let before = fixture.cluster().table.clone();
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };

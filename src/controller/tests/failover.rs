@@ -62,7 +62,9 @@ async fn failover_promotes_the_healthy_replica() {
     let replicas = vec![replica("r1", 9001), replica("r2", 9002), replica("r3", 9003)];
     fleet.fixture.join(replicas).await;
     let before = fleet.fixture.cluster();
-    assert_eq!(fleet.probe(5, &["r1"]).await.epoch, before.epoch);
+    let degraded = fleet.probe(5, &["r1"]).await.topology();
+    assert_eq!(degraded.shards, before.topology().shards);
+    assert!(!degraded.keys.nodes.contains_key(&id("r1")), "clients must stop writing to an unhealthy replica");
     let after = fleet.probe(3, &["r1", "node-a"]).await;
     assert_eq!(after.shard_of(&id("node-a")).unwrap().value.primary.as_str(), "r2");
     assert_eq!(after.table, before.table);
@@ -110,9 +112,21 @@ async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
 }
 
 #[tokio::test]
-async fn return_waits_for_other_plans_and_is_proposed_once() {
+async fn recovered_node_returns_without_a_flush_or_an_acknowledgement() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
     fleet.probe(3, &["node-a"]).await;
+    let after = fleet.probe(11, &[]).await;
+    assert!(!after.active_plan().unwrap().plan.checks.iter().any(|check| check.name.as_str() == "stale-cache"));
+}
+
+#[tokio::test]
+async fn return_waits_for_other_plans_and_is_proposed_once() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let policy = Some(Policy { plain_keys: true, ..fleet.fixture.cluster().policy.clone() });
+    fleet.fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
+    let failover = fleet.probe(3, &["node-a"]).await.plans.values().next().unwrap().plan.clone();
+    let warning = failover.checks.iter().find(|check| check.name.as_str() == "stale-cache").unwrap();
+    assert_eq!(warning.level, slotkeeper_core::domain::CheckLevel::Warn);
     let plan = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap().plan.id.clone();
     assert_eq!(fleet.probe(15, &[]).await.open_plan().unwrap().plan.id, plan);
     fleet.fixture.submit(Op::Withdraw { cluster: main(), plan }).await.unwrap();

@@ -40,7 +40,7 @@ impl Fixture {
     /// Creates a fixture with a cluster named `main`. Each `(shard id, slot ranges)` pair becomes a single-node shard.
     async fn of(driver: DriverKind, shards: &[(&str, &str)]) -> Self {
         let fixture = Self::empty();
-        let policy = Policy { approvals: 1, author_may_approve: true, ..Policy::default_for(driver) };
+        let policy = Policy { approvals: 1, author_may_approve: true, ..crate::state::fixture::policy(driver) };
         let create = Op::CreateCluster { name: main(), id: fixture.controller.fresh_cluster_id(), driver, policy };
         fixture.submit(create).await.unwrap();
         fixture.submit(crate::state::fixture::import("main", shards)).await.unwrap();

@@ -80,6 +80,7 @@ fn reviewed_plan(cluster: &Cluster, kind: &ActionKind) -> Plan {
         goal: plan.intent.goal,
         limits: &plan.limits,
         reverts: false,
+        plain_keys: cluster.policy.plain_keys,
         returning: &[],
         facts: None,
     });
@@ -126,10 +127,13 @@ fn observe_rollback(mut state: State, plan: Plan) -> Rollback {
 
 #[test]
 fn plan_predicts_its_rollback_for_every_action() {
-    for driver in [DriverKind::Cache, DriverKind::Manual, DriverKind::Redis] {
+    use DriverKind::{Cache, Manual, Redis};
+    for (driver, plain_keys) in [(Cache, false), (Cache, true), (Manual, false), (Redis, false)] {
         let first = ActionKind::MoveSlots { from: id("a"), to: id("b"), ranges: vec![id("0-9")] };
         for kind in std::iter::successors(Some(first), next_example).filter(|kind| driver.can(kind)) {
-            let state = initial_state(driver, &kind);
+            let mut state = initial_state(driver, &kind);
+            let policy = Some(slotkeeper_core::domain::Policy { plain_keys, ..cluster(&state).policy.clone() });
+            submit(&mut state, Op::ConfigureCluster { name: id("main"), if_match: None, driver: None, policy });
             let plan = reviewed_plan(cluster(&state), &kind);
             assert_eq!(plan.rollback(), observe_rollback(state, plan), "{driver:?}: {kind:?}");
         }

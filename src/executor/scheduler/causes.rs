@@ -3,13 +3,9 @@
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
 
-use slotkeeper_core::domain::{Action, ActionId, ActionKind, ActionState, Cause, CauseCode, RolloutState};
+use slotkeeper_core::domain::{Action, ActionKind, ActionState, Cause, CauseCode, RolloutState};
 
-use super::{LocalProgress, NextWakeup, Scheduler, Step};
-
-/// Time after which an external mover (the program that moves data for the `manual` driver) is reported as slow. The
-/// report does not cancel its action.
-const SLOW_MOVER_MS: u64 = 30_000;
+use super::{LocalProgress, Scheduler, Step};
 
 impl Scheduler<'_> {
     /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
@@ -53,33 +49,6 @@ impl Scheduler<'_> {
             },
             _ => None,
         }
-    }
-
-    /// Reports the oldest action in flight once it has run for [`SLOW_MOVER_MS`]. With the `manual` driver, such a
-    /// delay is the only sign that the mover (the external program that moves the data) has crashed.
-    pub(super) fn report_slow_mover(
-        &self,
-        local: &mut LocalProgress,
-        now_ms: u64,
-        wakeup: &mut NextWakeup,
-    ) -> Option<Step> {
-        let oldest =
-            self.rollout.in_flight().filter_map(|id| Some((local.in_flight_for(id, SLOW_MOVER_MS)?, id))).min();
-        local.waiting = None;
-        match oldest {
-            Some((slow_at_ms, id)) if slow_at_ms <= now_ms => local.waiting = Some(self.slow_mover_cause(id)),
-            Some((slow_at_ms, _)) => wakeup.at(slow_at_ms),
-            None => {}
-        }
-        self.report_wait(local)
-    }
-
-    fn slow_mover_cause(&self, id: ActionId) -> Cause {
-        let name = self.rollout.actions.get(&id).and_then(|progress| progress.by.as_ref());
-        let mover = name.map_or_else(|| "the mover".to_owned(), |name| format!("mover {name}"));
-        let message = format!("{mover} has not finished after {} s", SLOW_MOVER_MS / 1000);
-        let hint = format!("restart the mover, or have an admin fail the action: POST …/rollout/actions/{id}/failed");
-        Cause::new(CauseCode::MoverSlow, message).for_action(id).with_hint(hint)
     }
 
     /// Explains why failed actions block the rollout, using the error of `first`, the first failed action in the plan.

@@ -116,8 +116,6 @@ pub fn next_step(
         } else if let Some(step) = scheduler.begin(local, now_ms, &mut wakeup) {
             return step;
         }
-    } else if let Some(step) = scheduler.report_slow_mover(local, now_ms, &mut wakeup) {
-        return step;
     }
     if rollout.in_flight().next().is_none() {
         if running && let Some(step) = scheduler.complete_or_block(local, executor_driven, wakeup.0.is_some()) {
@@ -186,6 +184,7 @@ impl Scheduler<'_> {
                 continue;
             }
             if local.executed.contains_key(&id) {
+                let overlap_ms = if self.rollout.finishes_early(id) { 0 } else { overlap_ms };
                 let overlap_end_ms = local.in_flight_for(id, overlap_ms).unwrap_or(now_ms);
                 if overlap_end_ms <= now_ms { finish.push(id) } else { wakeup.at(overlap_end_ms) }
             } else if let Some(retry) = local.retries.get(&id).filter(|retry| retry.not_before_ms > now_ms) {

@@ -376,10 +376,20 @@ async fn rollback_restores_the_table_in_reverse_order() {
 }
 
 #[tokio::test]
-async fn cache_rolls_back_when_stale_cache_is_acknowledged() {
+async fn abort_does_not_wait_for_the_overlap_of_a_cache_move() {
+    let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.overlap_ms = 3_600_000).await;
+    fixture.until("all moved", |cluster| cluster.table.count_of(&id("c")) == 80).await;
+    let overlaps = fixture.cluster().topology().moving;
+    fixture.steer(SteerVerb::Abort, &[]).await;
+    fixture.until_rollout(RolloutState::Aborted).await;
+    assert_eq!((overlaps.len(), fixture.cluster().topology().moving), (10, overlaps));
+}
+
+#[tokio::test]
+async fn cache_rolls_back() {
     let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.slots_per_second = Some(80)).await;
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
-    fixture.steer(SteerVerb::RollBack, &["stale-cache"]).await;
+    fixture.steer(SteerVerb::RollBack, &[]).await;
     fixture.until_rollout(RolloutState::RolledBack).await;
     assert_eq!(fixture.cluster().table.count_of(&id("c")), 0);
 }

@@ -109,9 +109,9 @@ pub async fn list_actions(
 /// For clusters with the `manual` driver, where an external program migrates the data. After the claim, the caller
 /// executes the action itself or, during a rollback, reverts it.
 ///
-/// The principal that holds the claim may repeat this request; all others are rejected. Each process that claims
-/// actions therefore needs a token with a unique name. An admin can release an abandoned action with the `failed`
-/// endpoint.
+/// The principal that holds the claim renews it by repeating this request; all others are rejected. Each process that
+/// claims actions therefore needs a token with a unique name. A claim that is not renewed within the policy's
+/// `claim_timeout` expires, and any mover can then claim the action.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]

@@ -89,9 +89,10 @@ pub async fn key_slot(
     let (key, consistency) = read_query(query.as_deref().unwrap_or_default())?;
     consistency.ensure(&app, Some(&context)).await?;
     let cluster = app.controller.cluster(&path.cluster)?;
-    let slot = views::slot(&cluster, Slot::of_key(&key));
+    let hashed = if cluster.policy.hash_tags { hash_tag(&key) } else { &key };
+    let slot = views::slot(&cluster, Slot::of_whole_key(hashed));
     let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok(Json(KeySlotView { key: lossy(&key), hash_tag: lossy(hash_tag(&key)), slot }))
+    Ok(Json(KeySlotView { key: lossy(&key), hash_tag: lossy(hashed), slot }))
 }
 
 /// Parses the `key` and `consistency` query parameters. The usual extractor requires UTF-8, but a key may contain any

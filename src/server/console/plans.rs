@@ -142,7 +142,7 @@ fn confirm(
         _ => return Err(not_found()),
     };
     let mut acks = Vec::new();
-    if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data {
+    if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data && reviewer.cluster.policy.plain_keys {
         acks.push((CheckName::StaleCache.into(), "I acknowledge that the previous owners may serve stale values"));
     }
     if let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone()).filter(|_| op != "abort") {

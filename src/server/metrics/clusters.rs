@@ -127,6 +127,9 @@ impl ClusterCollector {
         let closed =
             self.series(|c| c.active_plan().and_then(|r| opens_at(&r.plan.limits.windows, now)).is_some().into());
         gauges(encoder, "rollout_window_closed", "1 if the active rollout is outside its time windows", closed)?;
+        let overlap =
+            self.series(|c| c.active_plan().and_then(|r| r.find_overlap_end()).is_some_and(|end| end > now).into());
+        gauges(encoder, "rollout_in_overlap", "1 if cache moves of the active rollout are in their overlap", overlap)?;
         let help = "Reports of lost keys in the retained rollouts";
         gauges(encoder, "rollout_data_loss_reports", help, self.series(data_loss_reports))
     }

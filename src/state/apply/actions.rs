@@ -1,19 +1,19 @@
-//! Starting, finishing and failing actions. Repeating a start or finish is accepted and has no effect.
+//! Starting, finishing and failing actions. Repeating a start or finish is accepted, and at most renews a mover's claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, NodeId, NodeState, PlanId,
-    Rejection, Role, Rollout, RolloutState, ShardId, opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Address, Arrival, Cause, Instant, NodeId, NodeState,
+    PlanId, Rejection, Role, Rollout, RolloutState, ShardId, opens_at, plural,
 };
 
-use super::active::{active_rollout, active_rollout_mut, end_when_idle};
+use super::active::{active_rollout, active_rollout_mut, end_when_idle, rollout_outcome};
 use super::effect::{Direction, apply_failure, apply_start, apply_success};
 use super::roles::{membership_blocker, role_change_blocker};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES, nodes};
-use crate::state::{ActionBatch, AuditEvent, Cluster};
+use crate::state::{ActionBatch, AuditEvent, Cluster, Overlap};
 
 /// Starts several slot moves between the same two shards as one job, which the driver transfers together. Rejects moves
 /// that have already started, so that a job in flight never gains or loses slots.
@@ -59,15 +59,16 @@ pub(super) fn begin(
     // program that sent the request would move the data again.
     let already_started: &[S] = match (rolling_back, cluster.driver.capabilities().external_movers) {
         (false, false) => &[S::Begun, S::Done],
-        (false, true) => &[S::Begun],
         (true, false) => &[S::Reverting, S::Reverted],
-        (true, true) => &[S::Reverting],
+        (_, true) => &[S::Begun, S::Reverting],
     };
     let pending: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, already_started)).collect();
+    let claimed: Vec<_> = actions.iter().filter(|a| is_in(rollout, a.id, already_started)).collect();
+    let renewal = renew_claims(cluster, context, id, &claimed)?;
     if pending.is_empty() {
-        return Ok(unchanged(id));
+        return Ok(renewal.map_or_else(|| unchanged(id), |event| rollout_outcome(cluster, id, vec![event])));
     }
-    active_rollout(cluster, id, "begin")?;
+    let rollout = active_rollout(cluster, id, "begin")?;
     let direction = match rollout.state {
         RolloutState::Running => Direction::Forward,
         RolloutState::RollingBack => Direction::Reverse,
@@ -97,7 +98,7 @@ pub(super) fn begin(
     let overlap_ms = limits.overlap_ms;
     let mut in_flight = InFlightCounts::of(cluster, id);
     let mut completed = 0;
-    let mut audit = Vec::new();
+    let mut audit = Vec::from_iter(renewal);
     for action in &pending {
         let record = &cluster.plans[id];
         let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
@@ -129,6 +130,78 @@ pub(super) fn begin(
         if completed == pending.len() { AuditEvent::ActionsFinished(batch) } else { AuditEvent::ActionsStarted(batch) };
     audit.insert(0, event);
     Ok(end_when_idle(cluster, context, id, audit))
+}
+
+/// Restarts the timeout of a mover's claims. To limit the audit log, skips claims that have used less than a tenth of
+/// it.
+fn renew_claims(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    actions: &[&Action],
+) -> Result<Option<AuditEvent>, Rejection> {
+    if !cluster.driver.capabilities().external_movers || actions.is_empty() {
+        return Ok(None);
+    }
+    let age_min_ms = cluster.policy.claim_timeout_ms / 10;
+    let progress = &mut active_rollout_mut(cluster, id)?.actions;
+    let mut renewed = Vec::new();
+    for action in actions {
+        let claim = &progress[&action.id];
+        if context.now.since_ms(claim.since) >= age_min_ms {
+            progress.insert(action.id, ActionProgress { since: context.now, ..claim.clone() });
+            renewed.push(action.id);
+        }
+    }
+    Ok((!renewed.is_empty()).then_some(AuditEvent::ClaimsRenewed { actions: renewed }))
+}
+
+impl Cluster {
+    /// Returns the actions in flight whose mover has not renewed its claim in time.
+    #[must_use]
+    pub fn find_expired_claims(&self, now: Instant) -> Vec<ActionId> {
+        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
+        let Some(rollout) = rollout.filter(|rollout| !rollout.restored && self.driver.capabilities().external_movers)
+        else {
+            return Vec::new();
+        };
+        rollout
+            .in_flight()
+            .filter(|id| now.since_ms(rollout.actions[id].since) >= self.policy.claim_timeout_ms)
+            .collect()
+    }
+}
+
+/// Releases the expired claims, so that any mover can begin their actions again.
+pub(super) fn expire_claims(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let expired = cluster.find_expired_claims(context.now);
+    let Some(plan) = cluster.active_plan().map(|record| Arc::clone(&record.plan)) else {
+        return Ok(Outcome::default());
+    };
+    let mut audit = Vec::new();
+    for action in expired.iter().filter_map(|id| plan.body.action(*id)) {
+        let claim = active_rollout(cluster, &plan.id, "expire")?.actions[&action.id].clone();
+        if claim.state == ActionState::Reverting {
+            apply_failure(cluster, action, Direction::Reverse);
+            update(cluster, context, &plan.id, action.id, ActionState::Done, |_| ())?;
+        } else {
+            apply_failure(cluster, action, Direction::Forward);
+            active_rollout_mut(cluster, &plan.id)?.actions.remove(action.id);
+        }
+        audit.push(AuditEvent::ClaimExpired { action: action.id, mover: claim.by });
+    }
+    Ok(if audit.is_empty() { Outcome::default() } else { end_when_idle(cluster, context, &plan.id, audit) })
+}
+
+/// Lets the overlap of a cache move continue if its action finishes early.
+fn keep_overlap(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action) -> Result<(), Rejection> {
+    let rollout = active_rollout(cluster, id, "finish")?;
+    let until = rollout.actions[&action.id].since.plus_ms(cluster.plans[id].plan.limits.overlap_ms);
+    if !cluster.driver.capabilities().moves_data && rollout.finishes_early(action.id) && until > context.now {
+        let moves = cluster.moving.iter().filter(|moving| action.kind.ranges().contains(&moving.range));
+        cluster.ownership.overlaps.extend(moves.map(|moving| Overlap { moving: moving.clone(), until }));
+    }
+    Ok(())
 }
 
 pub(super) fn finish(
@@ -169,6 +242,7 @@ pub(super) fn finish(
     let members: Vec<_> =
         steps.iter().filter_map(|(action, direction)| membership_event(cluster, action, *direction)).collect();
     for (action, direction) in &steps {
+        keep_overlap(cluster, context, id, action)?;
         complete(cluster, context, id, action, *direction)?;
         let recorded = &mut active_rollout_mut(cluster, id)?.evidence.arrivals;
         match arrivals.iter().find(|(id, _)| *id == action.id) {

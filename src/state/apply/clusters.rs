@@ -9,7 +9,9 @@ use slotkeeper_core::domain::{
 
 use super::{Context, Outcome, check_revision};
 use crate::state::cluster::CLUSTERS_MAX;
-use crate::state::{AuditEvent, Cluster, Event, Nodes, Receipt, SettingChange, Shards, State, UndoLog, invariants};
+use crate::state::{
+    AuditEvent, Cluster, Event, Nodes, Ownership, Receipt, SettingChange, Shards, State, UndoLog, invariants,
+};
 
 impl State {
     pub(super) fn create_cluster(
@@ -31,7 +33,7 @@ impl State {
         }
         validate_policy(policy, driver)?;
         let generation = Generation((self.generation_high.0 + 1).max(context.now.unix_seconds()));
-        let cluster = Cluster {
+        let mut cluster = Cluster {
             id: id.clone(),
             name: name.clone(),
             generation,
@@ -45,6 +47,7 @@ impl State {
             shards: Shards::default(),
             table: SlotTable::new(),
             moving: Vec::new(),
+            ownership: Ownership::default(),
             plans: SharedMap::new(),
             plans_proposed: 0,
             active: None,
@@ -54,6 +57,7 @@ impl State {
             health: SharedMap::new(),
             maintenance: Vec::new(),
         };
+        cluster.update_ownership(&cluster.clone());
         invariants::assert_cluster(&cluster);
         self.generation_high = generation;
         let version = cluster.version();
@@ -75,6 +79,8 @@ impl State {
         let audit = vec![AuditEvent::ClusterDeleted { shards: cluster.shards.len(), epoch: cluster.epoch }];
         let receipt = Receipt { version: Some(cluster.version()), ..Receipt::default() };
         self.revision_high = self.revision_high.max(cluster.revision).max(cluster.highest_revision());
+        // Ownership numbers start at the generation, and a later cluster may use the same servers.
+        self.generation_high = self.generation_high.max(Generation(cluster.ownership.latest));
         self.clusters.remove(name);
         let events = vec![Event::ClusterDeleted { cluster: name.clone() }];
         Ok(Outcome { cluster: Some(name.clone()), audit, receipt, events, ..Outcome::default() })
@@ -93,20 +99,19 @@ pub(super) fn configure(
     validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
-        cluster.ensure_no_rollout()?;
-        if let Some(record) = cluster.open_plan() {
-            return Err(Rejection::conflict(format!(
-                "the driver cannot change while plan {} is {}: withdraw it first",
-                record.plan.id,
-                record.state.as_str()
-            )));
-        }
+        ensure_no_plan(cluster, "the driver")?;
         if let Some(node) = cluster.unjoined.keys().next() {
             let node = &cluster.nodes[node].value;
             let reason = format!("the driver cannot change while node {node} has not joined: remove it first");
             return Err(Rejection::conflict(reason));
         }
         changes.push(SettingChange::new("driver", cluster.driver.as_str(), new_driver.as_str()));
+    }
+    if new_policy.hash_tags != cluster.policy.hash_tags {
+        ensure_no_plan(cluster, "hash_tags")?;
+    }
+    if new_policy.plain_keys != cluster.policy.plain_keys {
+        ensure_no_plan(cluster, "plain_keys")?;
     }
     changes.extend(policy_changes(&cluster.policy, &new_policy));
     cluster.revision += u64::from(!changes.is_empty());
@@ -118,6 +123,14 @@ pub(super) fn configure(
         receipt: Receipt { revision: Some(cluster.revision), ..Receipt::default() },
         ..Outcome::default()
     })
+}
+
+/// Rejects a change of `setting` while a plan that was reviewed under its old value is unfinished.
+fn ensure_no_plan(cluster: &Cluster, setting: &str) -> Result<(), Rejection> {
+    cluster.ensure_no_rollout()?;
+    let Some(record) = cluster.open_plan() else { return Ok(()) };
+    let (plan, state) = (&record.plan.id, record.state.as_str());
+    Err(Rejection::conflict(format!("{setting} cannot change while plan {plan} is {state}: withdraw it first")))
 }
 
 fn check_backoff_support(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
@@ -157,6 +170,9 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("health.failover", json!(health.failover)),
             ("health.max_ejected_percent", json!(health.max_ejected_percent)),
             ("health.flush_on_return", json!(health.flush_on_return)),
+            ("hash_tags", json!(policy.hash_tags)),
+            ("plain_keys", json!(policy.plain_keys)),
+            ("claim_timeout_ms", json!(policy.claim_timeout_ms)),
         ]
     };
     let pairs = fields(before).into_iter().zip(fields(after)).filter(|(old, new)| old != new);
@@ -166,6 +182,9 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
 fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
     if policy.health.is_enabled() && driver.capabilities().moves_data {
         return Err(Rejection::invalid("policy.health.probe", &"must be off unless the driver is cache"));
+    }
+    if !policy.hash_tags && driver.capabilities().moves_data {
+        return Err(Rejection::invalid("policy.hash_tags", &"must be true unless the driver is cache"));
     }
     check_backoff_support(policy, driver)?;
     let limits = policy.limits.validate();

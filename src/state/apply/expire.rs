@@ -1,13 +1,21 @@
-//! Expiry of open plans and idempotency keys, and corrections of the time. Expired tokens remain listed until the
-//! leader revokes them.
+//! Expiry of open plans, overlaps, claims and idempotency keys, and corrections of the time. Expired tokens remain
+//! listed until the leader revokes them.
 
 use slotkeeper_core::domain::{Instant, PlanVerb};
 
 use super::discard::resolve_pending;
 use super::review::plan_outcome;
-use super::{Context, Outcome};
+use super::{Context, Outcome, actions};
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
-use crate::state::{AuditEvent, State};
+use crate::state::{AuditEvent, Cluster, State};
+
+impl Cluster {
+    /// Whether `Op::Expire` would end an overlap or release a claim.
+    #[must_use]
+    pub fn has_expired_moves(&self, now: Instant) -> bool {
+        self.ownership.overlaps.iter().any(|overlap| overlap.until <= now) || !self.find_expired_claims(now).is_empty()
+    }
+}
 
 impl State {
     pub(super) fn set_time_back(&mut self, to: Instant) -> Outcome {
@@ -27,6 +35,24 @@ impl State {
             let key = key.clone();
             self.idempotency.remove(&key);
         }
+        let mut outcome = self.expire_plans(context);
+        // An audit record has one cluster, so the other clusters wait for the next command.
+        let due = self.clusters.values().find(|cluster| cluster.has_expired_moves(now));
+        if let Some(name) = due.map(|cluster| cluster.name.clone()).filter(|_| outcome.audit.is_empty()) {
+            let expired = self.update_cluster(context, &name, |cluster| {
+                let mut outcome = actions::expire_claims(cluster, context)?;
+                let ended = cluster.ownership.overlaps.extract_if(.., |overlap| overlap.until <= now);
+                let slots = ended.map(|overlap| overlap.moving.range.count()).sum();
+                outcome.audit.extend((slots > 0).then_some(AuditEvent::OverlapEnded { slots }));
+                Ok(outcome)
+            });
+            outcome = expired.expect("the cluster and its rollout exist");
+        }
+        outcome
+    }
+
+    fn expire_plans(&mut self, context: &Context<'_>) -> Outcome {
+        let now = self.now;
         let mut outcome = Outcome::default();
         let open = self.clusters.iter().filter_map(|(name, cluster)| Some((name, &cluster.open_plan()?.plan)));
         let expired: Vec<_> = open

@@ -157,7 +157,7 @@ pub(super) fn eject(
 }
 
 /// Reactivates recovered nodes that a failover had marked as lost, and proposes `plan` to give them slots again. With
-/// automatic failover, also starts the plan if the nodes' caches were flushed and no other shard receives slots.
+/// automatic failover, also starts the plan if the nodes cannot serve old values and no other shard receives slots.
 pub(super) fn readmit(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -177,7 +177,8 @@ pub(super) fn readmit(
     outcome.append(change::change(cluster, context, &changes, Some(plan))?);
     let mut targets = plan.body.actions.iter().map(|action| action.kind.target());
     let only_returns = targets.all(|to| to.is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)));
-    if flushed && only_returns && cluster.policy.health.failover == FailoverMode::Automatic {
+    let is_safe = flushed || !cluster.can_revive_values();
+    if is_safe && only_returns && cluster.policy.health.failover == FailoverMode::Automatic {
         outcome.append(approve_and_start(cluster, context, &plan.id)?);
     }
     Ok(outcome)

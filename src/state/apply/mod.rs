@@ -262,6 +262,7 @@ impl State {
             return Ok(outcome);
         }
         after.prune_health(before);
+        after.update_ownership(before);
         outcome.audit.extend(after.prune_maintenance());
         after.bump_plan_revisions(before);
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {

@@ -103,10 +103,10 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 }
 
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
-    // Refuse to undrain a replica that a failover marked as lost, because it may hold outdated values. Only plans carry
-    // the `stale-cache` warning, and undraining a replica creates no plan. The replica could therefore be promoted
-    // later without anyone having been warned.
-    if cluster.health.get(id).is_some_and(|health| health.ejected)
+    // With plain keys, a replica that a failover marked as lost may hold outdated values. Only plans carry the
+    // `stale-cache` warning, and undraining a replica creates no plan.
+    if cluster.can_revive_values()
+        && cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
         && cluster.nodes[&shard.primary].value.state != NodeState::Lost
     {

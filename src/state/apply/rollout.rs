@@ -17,7 +17,7 @@ use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, TEXT_MAX_BYTES, actions};
 use crate::state::{AuditEvent, Cluster, SteerVerb};
 
-/// The acknowledgement that an operator must give to roll back a cache cluster. The slots return to
+/// The acknowledgement that an operator must give to roll back a cache cluster with plain keys. The slots return to
 /// their previous owners, which may still cache outdated values.
 const STALE_CACHE: Ack = Ack::Check(CheckName::StaleCache);
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.
@@ -46,8 +46,7 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     Ok(outcome)
 }
 
-/// Aborts the active rollout of a cache cluster, if any. In-flight moves finish at once, which cuts short the period
-/// (`overlap_ms`) in which clients may still read from a slot's previous owner.
+/// Aborts the active rollout of a cache cluster, if any. In-flight moves finish at once, and their overlaps continue.
 pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
     let rollout = active_rollout_mut(cluster, &id)?;
@@ -99,7 +98,7 @@ pub(super) fn steer(
     }
     let has_progress =
         rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
-    let exposes_stale_cache = has_progress && !cluster.driver.capabilities().moves_data;
+    let exposes_stale_cache = has_progress && cluster.can_revive_values();
     if verb == RolloutVerb::RollBack && exposes_stale_cache && !acks.contains(&STALE_CACHE) {
         let missing = vec![STALE_CACHE];
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing });

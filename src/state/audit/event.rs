@@ -76,6 +76,9 @@ pub enum AuditEvent {
     ThrottleCleared { slots_per_second: Option<u32> },
 
     ActionsStarted(ActionBatch),
+    ClaimsRenewed { actions: Vec<ActionId> },
+    ClaimExpired { action: ActionId, mover: Option<PrincipalName> },
+    OverlapEnded { slots: usize },
     ActionsFinished(ActionBatch),
     ActionFailed { action: ActionId, slots: usize, reverting: bool, error: Cause },
 

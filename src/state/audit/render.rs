@@ -113,6 +113,10 @@ impl Display for AuditEvent {
             }
             Self::RolloutAborted => f.write_str("rollout aborted"),
             Self::RolloutRolledBack => f.write_str("rollout rolled back"),
+            Self::ClaimsRenewed { actions } => write!(f, "renewed the claim on {}", plural(actions.len(), "action")),
+            Self::ClaimExpired { action, mover: Some(mover) } => write!(f, "the claim of {mover} on {action} expired"),
+            Self::ClaimExpired { action, mover: None } => write!(f, "the claim on {action} expired"),
+            Self::OverlapEnded { slots } => write!(f, "the overlap of {} ended", plural(*slots, "slot")),
             Self::ThrottleSet { slots_per_second } => write!(f, "throttled to {slots_per_second} slots/s"),
             Self::ThrottleCleared { slots_per_second: Some(rate) } => {
                 write!(f, "throttle cleared: limit is {rate} slots/s")

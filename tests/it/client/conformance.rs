@@ -3,8 +3,9 @@
 use std::future::ready;
 
 use serde_json::{Value, json};
-use slotkeeper_client::{CacheOptions, Client, TopologyCache, read_topology_file};
-use slotkeeper_core::domain::{ClusterName, Slot};
+use slotkeeper_client::{CacheOptions, Client, Location, Routes, ServerKind, TopologyCache, read_topology_file};
+use slotkeeper_core::domain::{ClusterName, Slot, Topology};
+use slotkeeper_core::wire::{TopologyBody, TopologyDelta};
 
 use crate::support::harness::eventually;
 use crate::support::mock_server::MockServer;
@@ -56,5 +57,47 @@ fn only_intact_files_are_read() {
         std::fs::write(file.path(), case["text"].as_str().unwrap()).unwrap();
         let version = read_topology_file(file.path()).ok().map(|topology| topology.version.to_string());
         assert_eq!(case["version"].as_str(), version.as_deref(), "{}", case["name"]);
+    }
+}
+
+/// Returns each case of a list in `placement.json` with its routes and server kind.
+fn placement_cases(list: &str) -> Vec<(Value, Routes, ServerKind)> {
+    let vectors: Value = serde_json::from_str(include_str!("../../../clients/conformance/placement.json")).unwrap();
+    let prepare = |case: &Value| {
+        let body = vectors["topologies"][case["topology"].as_str().unwrap()].clone();
+        let mut topology = Topology::try_from(serde_json::from_value::<TopologyBody>(body).unwrap()).unwrap();
+        if let Some(delta) = case.get("delta") {
+            topology = serde_json::from_value::<TopologyDelta>(delta.clone()).unwrap().apply(&topology).unwrap();
+        }
+        let kind = if case["server"] == "redis" { ServerKind::Redis } else { ServerKind::Memcached };
+        (case.clone(), Routes::new(topology), kind)
+    };
+    vectors[list].as_array().unwrap().iter().map(prepare).collect()
+}
+
+fn to_json(locations: &[Location]) -> Value {
+    locations.iter().map(|location| json!([location.address, String::from_utf8_lossy(&location.key)])).collect()
+}
+
+#[test]
+fn keys_are_placed_as_specified() {
+    for (case, routes, kind) in placement_cases("placements") {
+        let adopted = case.get("adopted").map(|pair| Location {
+            address: pair[0].as_str().unwrap().parse().unwrap(),
+            key: pair[1].as_str().unwrap().into(),
+        });
+        let placement = routes.locate(case["key"].as_str().unwrap().as_bytes(), kind, adopted).unwrap();
+        let lock = placement.lock.map(|lock| String::from_utf8(lock).unwrap());
+        let actual = [&to_json(&placement.copies), &to_json(&placement.sources), &json!(lock)];
+        assert_eq!(actual, [&case["copies"], &case["sources"], &case["lock"]], "{}", case["name"]);
+    }
+}
+
+#[test]
+fn hot_keys_follow_the_specified_tree() {
+    for (case, routes, kind) in placement_cases("hot") {
+        let (ttl, leaf) = serde_json::from_value(json!([case["ttl"], case["leaf"]])).unwrap();
+        let path = routes.locate_hot_copies(case["key"].as_str().unwrap().as_bytes(), kind, ttl, leaf).unwrap();
+        assert_eq!(to_json(&path.copies), case["path"], "{case}");
     }
 }

@@ -45,7 +45,7 @@ fn delta(from: u64, to: u64, port: u16) -> serde_json::Value {
     shard.as_object_mut().unwrap().remove("ranges");
     serde_json::json!({
         "kind": "delta", "cluster_id": "c", "generation": 7, "from": from, "to": to,
-        "shards": [shard], "removed": [], "ranges": [], "moving": [], "hot": [],
+        "shards": [shard], "removed": [], "ranges": [], "moving": [],
     })
 }
 
@@ -61,7 +61,7 @@ async fn loads_the_topology_and_polls_for_updates() {
     assert_eq!(port(&cache), 1);
     for _ in 0..2 {
         let poll = server.next_request().await;
-        assert_eq!(poll.target, "/v1/clusters/default/topology?after=7.5&wait=30000ms&delta=true&max_stale=10s");
+        assert_eq!(poll.target, "/v1/clusters/default/topology?after=7.5&wait=3000ms&delta=true&max_stale=10s");
         poll.reply_unchanged();
     }
     server.next_request().await.reply(200, &topology("c", 7, 6, 2));
@@ -154,7 +154,7 @@ async fn applies_deltas_and_refetches_after_a_gap() {
     // This delta starts at a version that the cache has not reached.
     server.next_request().await.reply(200, &delta(9, 11, 9));
     let full = server.next_request().await;
-    assert_eq!(full.target, "/v1/clusters/default/topology?after=7.8&wait=30000ms&max_stale=10s");
+    assert_eq!(full.target, "/v1/clusters/default/topology?after=7.8&wait=3000ms&max_stale=10s");
     assert_eq!((port(&cache), cache.version()), (4, Some(version("7.8"))));
     full.reply(200, &topology("c", 7, 11, 2));
     wait_for_version(&cache, "7.11").await;
@@ -319,7 +319,7 @@ async fn fails_over_from_a_stale_member() {
     isolated.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
     let poll = isolated.next_request().await;
-    assert!(poll.target.ends_with(&format!("after=7.5&wait=30000ms&delta=true{STALE}")), "{}", poll.target);
+    assert!(poll.target.ends_with(&format!("after=7.5&wait=3000ms&delta=true{STALE}")), "{}", poll.target);
     poll.reply_problem(503, "stale-member");
     other.next_request().await.reply(200, &topology("c", 7, 6, 2));
     wait_for_version(&cache, "7.6").await;
@@ -348,7 +348,7 @@ async fn fails_over_from_a_stale_member() {
     tokio::time::sleep(Duration::from_millis(150)).await;
     poll.reply_unchanged();
     let poll = other.next_request().await;
-    assert!(poll.target.ends_with(&format!("wait=30000ms&delta=true{STALE}")), "{}", poll.target);
+    assert!(poll.target.ends_with(&format!("wait=3000ms&delta=true{STALE}")), "{}", poll.target);
 }
 
 #[tokio::test]

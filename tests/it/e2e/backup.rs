@@ -166,7 +166,7 @@ async fn restored_rollout_is_paused_with_its_actions_in_flight() {
     assert_eq!(new.cli(&import).status.code(), Some(3));
     new.cli_ok(&["rollout", "abort", "--yes"]);
     wait_for_state(&new, &plan, "aborted").await;
-    assert_eq!(topology(&new).await["moving"], json!([]));
+    eventually("the overlaps end", || async { (topology(&new).await["moving"] == json!([])).then_some(()) }).await;
     new.cli_ok(&import);
     assert_eq!(topology(&new).await["shards"].as_array().unwrap().len(), 3);
 }

@@ -168,7 +168,7 @@ async fn cluster_member_token_and_config_commands_work() {
         &["6 nodes in 3 shards"],
     );
     assert_prints(m, &["--cluster", "other", "check"], &["cluster other, epoch ", "16384 of 16384 slots assigned"]);
-    let owners = |cluster| cli_json(m, &["--cluster", cluster, "topology", "show"])["shards"].clone();
+    let owners = |cluster| m.cli_ok(&["--cluster", cluster, "cluster", "export", "--cluster-nodes"]);
     assert_eq!(owners("other"), owners("default"));
     std::fs::write(&exported, "").unwrap();
     let stderr = assert_exit(m, &["cluster", "import", exported.to_str().unwrap()], 2);
@@ -351,10 +351,27 @@ async fn plans_are_proposed_compared_and_reviewed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn default_overlap_is_shown_and_included_in_the_eta() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let m = &start_with_cluster(temp_dir.path()).await;
+    m.cli_ok(&[&["cluster", "set"][..], &FAST].concat());
+    let plan = create_plan(m, &["--add", "127.0.0.1:21003"]);
+    approve(m, &plan);
+    m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);
+    let rollout = crate::support::harness::eventually("every slot has moved", || async {
+        Some(cli_json(m, &["rollout", "show"])).filter(|rollout| rollout["progress"]["slots_in_flight"] == 4096)
+    })
+    .await;
+    assert!((200..=300).contains(&rollout["eta_seconds"][0].as_u64().unwrap()), "{}", rollout["eta_seconds"]);
+    assert_prints(m, &["rollout", "show"], &["4096 moved and in their overlap"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rollouts_are_watched_and_controlled() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = start_with_cluster(temp_dir.path()).await;
     let m = &member;
+    m.cli_ok(&["cluster", "set", "--overlap", "0s"]);
     let plan = create_plan(m, &[&["--add", "127.0.0.1:21003,name=new-1"][..], &SLOW].concat());
     let id = text(&plan, "id");
     approve(m, &plan);
@@ -394,6 +411,7 @@ async fn rollouts_are_watched_and_controlled() {
     // Plan the remaining moves, roll them back, then plan again and run to completion.
     let lift_limit = ["shard", "set", "new-1", "--max-slots", "none", "--no-propose"];
     m.cli_ok(&lift_limit);
+    m.cli_ok(&["cluster", "set", "--plain-keys", "true"]);
     let plan = create_plan(m, &SLOW);
     approve(m, &plan);
     m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);

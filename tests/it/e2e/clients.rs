@@ -9,11 +9,11 @@ use std::process::Stdio;
 use redis::cmd;
 use serde_json::json;
 use slotkeeper_client::{CacheOptions, Client, Routes, TopologyCache, read_topology_file};
-use slotkeeper_core::domain::{ClusterName, Topology};
+use slotkeeper_core::domain::{Address, ClusterName, Topology};
 use slotkeeper_core::wire::TopologyBody;
 use slotkeeper_test_support::free_port;
 
-use self::read_through::{get, invalidate, query};
+use self::read_through::{get, get_hot, invalidate, query};
 use crate::support::harness::{Group, Member, eventually};
 use crate::support::mock_server::topology;
 
@@ -80,20 +80,34 @@ async fn read_through_example_uses_the_previous_owner() {
     let node = json!({"id": "old", "host": "127.0.0.1", "port": ports[1]});
     let shard = json!({"id": "b", "weight": 1, "state": "active", "primary": node, "replicas": [], "ranges": []});
     body["shards"].as_array_mut().unwrap().push(shard);
-    body["moving"] = json!([{"range": [0, 16383], "from": "b", "to": "a", "serving": "to"}]);
+    body["moving"] = json!([{"range": [0, 16383], "from": "b", "to": "a", "serving": "to", "ownership": 5}]);
+    body["ownership"] = json!([[0, 16383, 6]]);
     let routes = Routes::new(Topology::try_from(serde_json::from_value::<TopologyBody>(body).unwrap()).unwrap());
-    let [owner, previous] = [0, 1].map(|index| &routes.topology().shards[index].primary);
+    let [owner, previous] = &[0, 1].map(|index| Address::from(&routes.topology().shards[index].primary));
     for node in [owner, previous] {
         eventually("Redis is up", || async { query::<()>(node, &cmd("PING")).await.ok() }).await;
     }
-    let fill = cmd("SETEX").arg("key").arg(9000).arg("cached").clone();
+    let fill = cmd("SETEX").arg("5:key").arg(9000).arg("cached").clone();
 
     query::<()>(previous, &fill).await.unwrap();
     assert_eq!(get(&routes, "key", || "origin".to_owned()).await.unwrap(), "cached");
-    assert!((8000..=9000).contains(&query::<i64>(owner, cmd("TTL").arg("key")).await.unwrap()));
+    assert!((8000..=9000).contains(&query::<i64>(owner, cmd("TTL").arg("6:key")).await.unwrap()));
 
     query::<()>(previous, &fill).await.unwrap();
     invalidate(&routes, "key").await.unwrap();
     assert_eq!(get(&routes, "key", || "origin".to_owned()).await.unwrap(), "origin");
     assert_eq!(get(&routes, "key", || "second load".to_owned()).await.unwrap(), "origin");
+
+    // Give the second server half of the slots, so that it holds hot copies.
+    let mut body = TopologyBody::from(routes.topology());
+    body.moving.clear();
+    (body.shards[0].ranges, body.shards[1].ranges) = (vec![[8192, 16383]], vec![[0, 8191]]);
+    let routes = Routes::new(Topology::try_from(body).unwrap());
+    for leaf in 0..16 {
+        assert_eq!(get_hot(&routes, "key", leaf, || "third load".to_owned()).await.unwrap(), "origin");
+    }
+    invalidate(&routes, "key").await.unwrap();
+    let copies: Vec<String> = query(previous, cmd("KEYS").arg("*")).await.unwrap();
+    assert_eq!(copies, ["hot:2:6:key"]);
+    assert!(query::<i64>(previous, cmd("PTTL").arg(&copies)).await.is_ok_and(|ms| (0..=2000).contains(&ms)));
 }

@@ -52,7 +52,7 @@ async fn follower_streams_plans_and_rollouts_until_it_is_stale() {
     let other = &group.members[0];
     import(other, "01-3m3r.nodes.txt").await;
     other.cli_ok(&["cluster", "set", "--driver", "cache", "--author-may-approve", "true"]);
-    set_limits(other, json!({"slots_per_second": null})).await;
+    set_limits(other, json!({"slots_per_second": null, "overlap": "0s"})).await;
     let mut stream = EventStream::open(&follower, "/v1/events").await;
     let plan = propose(other, json!({"add": [{"host": "h", "port": 1}]})).await;
     let proposed = stream.expect("plan").await.data;

@@ -43,10 +43,13 @@ use crate::support::harness::{Member, eventually, fixture};
 const CLUSTER: &str = "/v1/clusters/default";
 
 /// Imports a `CLUSTER NODES` fixture into the default cluster. The fixture's servers do not exist, so the `cache`
-/// driver replaces the `redis` driver.
+/// driver replaces the `redis` driver, without an overlap.
 async fn import(member: &Member, name: &str) -> Value {
     if member.get(CLUSTER).await.body["driver"] == "redis" {
         configure(member, json!({"driver": "cache"})).await;
+    }
+    if member.get(CLUSTER).await.body["policy"]["limits"]["overlap"] == "5m" {
+        set_limits(member, json!({"overlap": "0s"})).await;
     }
     member.post(&format!("{CLUSTER}/import"), Value::String(fixture(name))).await.expect(200)
 }

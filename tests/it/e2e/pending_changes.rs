@@ -187,7 +187,7 @@ async fn start_cache(dir: &std::path::Path) -> Member {
     let member = Member::dev(dir);
     member.ready().await;
     member.cli_ok(&["cluster", "set", "--driver", "cache"]);
-    set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null})).await;
+    set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null, "overlap": "0s"})).await;
     let plan = propose(&member, json!({"add": [{"name": "a", "host": "cache", "port": 1}]})).await;
     approve_and_start(&member, &member, &show(&member, &plan).await).await;
     wait_for_state(&member, &plan, "succeeded").await;

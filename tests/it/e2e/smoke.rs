@@ -84,6 +84,7 @@ async fn pause_resume_and_rollback_leave_no_slot_open() {
     import(&member, "01-3m3r.nodes.txt").await;
     let original = slot_counts(&member).await;
     set_limits(&member, json!({"slots_per_second": 1000, "overlap": "50ms"})).await;
+    super::configure(&member, json!({"policy": {"plain_keys": true}})).await;
     let plan = propose(&member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
     approve_and_start(&member, &member, &plan).await;
     wait_for_slots_done(&member, &plan, 200).await;

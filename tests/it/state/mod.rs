@@ -2,6 +2,7 @@
 
 mod limits;
 mod log_fixtures;
+mod ownership;
 mod properties;
 pub mod script_parser;
 mod scripts;

@@ -205,6 +205,8 @@ fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes, plan: None } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
         preview.undo.authors.clone_from(&after.clusters[cluster].undo.authors);
+        // Only a commit renews ownership numbers.
+        preview.ownership.clone_from(&after.clusters[cluster].ownership);
         // A lost node can abort the rollout. The plan then records details of the request that a preview lacks.
         if let Some(id) = before.clusters[cluster].active.as_ref().filter(|_| preview.active.is_none()) {
             let (predicted, actual) = (&preview.plans[id], &after.clusters[cluster].plans[id]);

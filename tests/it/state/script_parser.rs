@@ -111,7 +111,10 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
     match words.word(0) {
         "create" => {
             let driver = words.get("driver").map_or(DriverKind::Cache, |driver: String| driver_kind(&driver));
-            let policy = policy(words, &Policy::default_for(driver));
+            let mut base = Policy::default_for(driver);
+            // A cache move is one command unless the script sets an overlap.
+            base.limits.overlap_ms = 0;
+            let policy = policy(words, &base);
             let id = words.get("id").unwrap_or_else(|| id(&format!("id-{}", words.word(1))));
             Op::CreateCluster { name: name(), id, driver, policy }
         }
@@ -257,6 +260,9 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         limits: limits(words, &base.limits),
         max_transfer_bytes: base.max_transfer_bytes,
         backoff: base.backoff,
+        hash_tags: words.get("hash_tags").unwrap_or(base.hash_tags),
+        plain_keys: words.get("plain_keys").unwrap_or(base.plain_keys),
+        claim_timeout_ms: words.get("claim_timeout").map_or(base.claim_timeout_ms, |seconds: u64| seconds * 1000),
     }
 }
 

@@ -118,7 +118,7 @@ pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value 
         "key_hash": "crc16-xmodem", "hash_tag": "{}",
         "shards": [{"id": "a", "weight": 1, "state": "active", "replicas": [], "ranges": [[0, 16383]],
                     "primary": {"id": "n", "host": "127.0.0.1", "port": port, "zone": null}}],
-        "unassigned": [], "moving": [], "hot": [],
+        "unassigned": [], "moving": [],
     })
 }
 

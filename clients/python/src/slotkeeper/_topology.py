@@ -5,23 +5,34 @@ from __future__ import annotations
 from binascii import crc_hqx
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import Enum
+from hashlib import sha256
 from itertools import groupby
 from typing import Any, NamedTuple
 
 from ._errors import InvalidTopologyError, NoRouteError
 
 SLOTS = 16384
+MEMCACHED_KEY_MAX_BYTES = 250
+TREE_ARITY = 4
+TREE_POSITIONS_MIN = 21
 Key = str | bytes
 
 
-def slot_of_key(key: Key) -> int:
+def slot_of_key(key: Key, hash_tags: bool = True) -> int:
     """Returns the Redis Cluster hash slot of a key. A `str` is encoded as UTF-8."""
     if isinstance(key, str):
         key = key.encode()
-    start = key.find(b"{") + 1
-    if start and (end := key.find(b"}", start)) > start:
+    if hash_tags and (start := key.find(b"{") + 1) and (end := key.find(b"}", start)) > start:
         key = key[start:end]
     return crc_hqx(key, 0) % SLOTS
+
+
+class ServerKind(Enum):
+    """The software of the cache servers."""
+
+    MEMCACHED = "memcached"
+    REDIS = "redis"
 
 
 class Version(NamedTuple):
@@ -44,32 +55,103 @@ class Node(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+class Location(NamedTuple):
+    """A server and the stored key under which it keeps a value."""
+
+    node: Node
+    key: bytes
+
+
+class Placement(NamedTuple):
+    """Where the value of one key is stored.
+
+    Attributes:
+        copies: The preference list, which starts with the owner.
+        sources: Where the value may still be, in the order of reading: the previous owner, then the adopted server.
+        lock: The stored key of the move lock on the owner, or `None` if there are no sources.
+    """
+
+    copies: tuple[Location, ...]
+    sources: tuple[Location, ...]
+    lock: bytes | None
+
+
+class _Copy(NamedTuple):
+    node: Node
+    ownership: int
+
+
 class Topology:
     """One version of a cluster's slot table. Threads share it, so treat its attributes as read-only.
 
-    `document` is the parsed JSON of a full topology, and `primaries` maps shard IDs to nodes. The constructor raises
-    `InvalidTopologyError` if the document is invalid.
+    `document` is the parsed JSON of a full topology, `primaries` maps shard IDs to nodes, and `nodes` also has the
+    replicas. The constructor raises `InvalidTopologyError` if the document is invalid.
     """
 
     def __init__(self, document: dict[str, Any]) -> None:
         with _parsing():
-            for field, expected in ("kind", "full"), ("slots", SLOTS), ("key_hash", "crc16-xmodem"), ("hash_tag", "{}"):
+            for field, expected in ("kind", "full"), ("slots", SLOTS), ("key_hash", "crc16-xmodem"):
                 _require(document[field] == expected, f"{field} is {document[field]!r}: expected {expected!r}")
+            hash_tag = document["hash_tag"]
+            _require(hash_tag in ("{}", ""), f"hash_tag is {hash_tag!r}: expected '{{}}' or ''")
             self.document = document
             self.cluster_id = _string(document["cluster_id"])
             self.version = Version(_integer(document["generation"]), _integer(document["epoch"]))
-            self.primaries = {_string(shard["id"]): _node(shard["primary"]) for shard in document["shards"]}
-            _require(len(self.primaries) == len(document["shards"]), "a shard is listed twice")
+            self._hash_tags = bool(hash_tag)
+            self._copies = {_string(shard["id"]): _preference_list(shard) for shard in document["shards"]}
+            _require(len(self._copies) == len(document["shards"]), "a shard is listed twice")
+            self.primaries = {shard: copies[0].node for shard, copies in self._copies.items()}
+            self.nodes = frozenset(copy.node for copies in self._copies.values() for copy in copies)
             self._owners = _owners(document)
+            self._ownership = _ownership(document.get("ownership", []))
             self._previous = self._previous_owners(document["moving"])
+
+    def slot_of(self, key: Key) -> int:
+        """Returns the slot of a key under this cluster's setting for hash tags."""
+        return slot_of_key(key, self._hash_tags)
+
+    def locate(self, key: Key, kind: ServerKind, adopted: Location | None = None) -> Placement:
+        """Returns where a key is stored. Raises `NoRouteError` if its slot is unassigned.
+
+        `adopted` is where the application's former client stores the key.
+        """
+        key = _encode(key)
+        slot = self.slot_of(key)
+        ownership = self._ownership[slot]
+        members = self._copies[self._shard(slot)]
+        if kind is ServerKind.REDIS:
+            members = members[:1]
+        copies = tuple([_locate_copy(copy, ownership, key, kind) for copy in members])
+        sources: tuple[Location, ...] = ()
+        if previous := self._previous.get(slot):
+            sources += (_locate_copy(*previous, key, kind),)
+        if adopted and adopted not in copies + sources:
+            sources += (adopted,)
+        lock = _prefix_key(b"lock:%d" % ownership, key, kind) if sources else None
+        return Placement(copies, sources, lock)
+
+    def locate_hot_copies(self, key: Key, kind: ServerKind, ttl_seconds: int, draw: int) -> list[Location]:
+        """Returns the copies of a hot key to read before its owner. The random number `draw` selects the first one.
+
+        Source: Karger et al., "Consistent hashing and random trees", 1997. Raises `NoRouteError` like `locate`.
+        """
+        key = _encode(key)
+        slot = self.slot_of(key)
+        owner = self.primaries[self._shard(slot)]
+        positions = max(len(self.primaries), TREE_POSITIONS_MIN)
+        first_leaf = (positions - 2) // TREE_ARITY + 1
+        position = first_leaf + draw % (positions - first_leaf)
+        nodes: list[Node] = []
+        while position and (node := self.node(_tree_slot(slot, position))) != owner:
+            if node and node not in nodes:
+                nodes.append(node)
+            position = (position - 1) // TREE_ARITY
+        stored = _prefix_key(b"hot:%d:%d" % (ttl_seconds, self._ownership[slot]), key, kind)
+        return [Location(node, stored) for node in nodes]
 
     def route(self, key: Key) -> Node:
         """Returns the primary for a key. Raises `NoRouteError` if its slot is unassigned."""
-        slot = slot_of_key(key)
-        node = self.node(slot)
-        if node is None:
-            raise NoRouteError(f"slot {slot} is unassigned in version {self.version}; run a plan that assigns it")
-        return node
+        return self.primaries[self._shard(self.slot_of(key))]
 
     def node(self, slot: int) -> Node | None:
         """Returns the primary for a slot, or `None` if the slot is unassigned."""
@@ -78,7 +160,8 @@ class Topology:
 
     def previous_node(self, slot: int) -> Node | None:
         """Returns the previous owner of a slot during the overlap that follows its move."""
-        return self._previous.get(slot)
+        previous = self._previous.get(slot)
+        return previous[0].node if previous else None
 
     def apply(self, delta: dict[str, Any]) -> Topology:
         """Returns the result of a delta. Raises `InvalidTopologyError` if it is invalid or has another base."""
@@ -95,21 +178,34 @@ class Topology:
                 start, stop = _bounds(change["range"])
                 owners[start:stop] = [change["shard"]] * (stop - start)
             unassigned: list[list[int]] = []
-            stop = 0
-            for owner, run in groupby(owners):
-                start, stop = stop, stop + len(list(run))
-                (unassigned if owner is None else shards[owner]["ranges"]).append([start, stop - 1])
+            for first, last, owner in _runs(owners):
+                (unassigned if owner is None else shards[owner]["ranges"]).append([first, last])
+            numbers = self._ownership.copy()
+            for *pair, number in delta.get("ownership", []):
+                _require(self._is_numbered(), "the delta has ownership numbers, but the topology has none")
+                start, stop = _bounds(pair)
+                numbers[start:stop] = [_integer(number, 1)] * (stop - start)
             changes = {
                 "epoch": version.epoch,
                 "version": str(version),
                 "shards": [shards[shard] for shard in sorted(shards)],
                 "unassigned": unassigned,
                 "moving": delta["moving"],
+                "ownership": list(_runs(numbers)) if self._is_numbered() else [],
             }
             return Topology(self.document | changes)
 
-    def _previous_owners(self, moving: list[dict[str, Any]]) -> dict[int, Node]:
-        previous: dict[int, Node] = {}
+    def _shard(self, slot: int) -> str:
+        shard = self._owners[slot]
+        if shard is None:
+            raise NoRouteError(f"slot {slot} is unassigned in version {self.version}; run a plan that assigns it")
+        return shard
+
+    def _is_numbered(self) -> bool:
+        return self._ownership[0] != 0
+
+    def _previous_owners(self, moving: list[dict[str, Any]]) -> dict[int, tuple[_Copy, int]]:
+        previous: dict[int, tuple[_Copy, int]] = {}
         end = 0
         for move in moving:
             start, stop = _bounds(move["range"])
@@ -117,9 +213,61 @@ class Topology:
             _require(len(self.primaries.keys() & {move["from"], move["to"]}) == 2, "a move needs two known shards")
             _require(set(self._owners[start:stop]) == {move[move["serving"]]}, "the owner must serve a moving range")
             if move["serving"] == "to":
-                previous.update(dict.fromkeys(range(start, stop), self.primaries[move["from"]]))
+                ownership = _integer(move["ownership"], 1) if self._is_numbered() else 0
+                previous.update(dict.fromkeys(range(start, stop), (self._copies[move["from"]][0], ownership)))
             end = stop
         return previous
+
+
+def _encode(key: Key) -> bytes:
+    return key.encode() if isinstance(key, str) else key
+
+
+def _locate_copy(copy: _Copy, ownership: int, key: bytes, kind: ServerKind) -> Location:
+    if ownership == 0:
+        return Location(copy.node, key)
+    if kind is ServerKind.MEMCACHED:
+        ownership = max(ownership, copy.ownership)
+    return Location(copy.node, _prefix_key(b"%d" % ownership, key, kind))
+
+
+def _prefix_key(prefix: bytes, key: bytes, kind: ServerKind) -> bytes:
+    stored = prefix + b":" + key
+    if kind is ServerKind.MEMCACHED and len(stored) > MEMCACHED_KEY_MAX_BYTES:
+        return prefix + b"#" + sha256(key).hexdigest().encode()
+    return stored
+
+
+def _tree_slot(slot: int, position: int) -> int:
+    """Returns the top 14 bits of the SplitMix64 finalizer (Steele, Lea and Flood, 2014)."""
+    value = slot << 32 | position
+    value = (value ^ value >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+    value = (value ^ value >> 27) * 0x94D049BB133111EB % 2**64
+    return value >> 50
+
+
+def _preference_list(shard: dict[str, Any]) -> list[_Copy]:
+    replicas = [replica for replica in shard["replicas"] if "ownership" in replica]
+    return [_Copy(_node(body), _integer(body.get("ownership", 0))) for body in [shard["primary"], *replicas]]
+
+
+def _ownership(runs: list[list[int]]) -> list[int]:
+    """Returns the ownership number of each slot. All are zero if the cluster has plain keys."""
+    numbers: list[int] = []
+    for *pair, number in runs:
+        start, stop = _bounds(pair)
+        _require(start == len(numbers), "ownership ranges must be sorted and contiguous")
+        numbers += [_integer(number, 1)] * (stop - start)
+    _require(len(numbers) in (0, SLOTS), f"slot {len(numbers)} has no ownership number")
+    return numbers or [0] * SLOTS
+
+
+def _runs(values: list[Any]) -> Iterator[list[Any]]:
+    """Yields `[first, last, value]` for each run of equal values."""
+    stop = 0
+    for value, run in groupby(values):
+        start, stop = stop, stop + len(list(run))
+        yield [start, stop - 1, value]
 
 
 def _owners(document: dict[str, Any]) -> list[str | None]:
@@ -166,5 +314,5 @@ def _parsing() -> Iterator[None]:
         yield
     except KeyError as error:
         raise InvalidTopologyError(f"invalid topology: missing field or unknown shard {error}") from error
-    except (TypeError, ValueError) as error:
+    except (AttributeError, TypeError, ValueError) as error:
         raise InvalidTopologyError(f"invalid topology: {error}") from error

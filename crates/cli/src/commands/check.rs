@@ -274,7 +274,14 @@ mod tests {
         };
         let shards = ids.iter().enumerate().map(shard).collect();
         let (cluster_id, version) = (ClusterId::new("c").unwrap(), "7.41".parse().unwrap());
-        Topology { cluster_id, version, shards, table, moving: Vec::new() }
+        Topology {
+            cluster_id,
+            version,
+            shards,
+            table,
+            moving: Vec::new(),
+            keys: slotkeeper_core::domain::KeyLayout::default(),
+        }
     }
 
     fn item(kind: DriftKind, node: &str, ranges: &[&str]) -> DriftItem {

@@ -27,6 +27,16 @@ pub struct PolicyArgs {
     /// promotion counts as 0 with the redis driver, and needs a review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
+    /// Whether clients hash only the part of a key between { and } (cache driver); a change empties the cache
+    #[arg(long, value_name = "BOOL")]
+    pub hash_tags: Option<bool>,
+    /// Whether keys are stored without ownership numbers, for proxies and other clients (cache driver); a change
+    /// empties the cache
+    #[arg(long, value_name = "BOOL")]
+    pub plain_keys: Option<bool>,
+    /// How long a mover's claim on an action lasts unless the mover renews it (manual driver)
+    #[arg(long = "claim-timeout", value_name = "DURATION", value_parser = duration_ms)]
+    pub claim_timeout_ms: Option<u64>,
     #[command(flatten)]
     pub limits: LimitArgs,
     /// Merge moves into atomic transfers of up to this size; 0 disables merging
@@ -135,6 +145,9 @@ impl PolicyArgs {
             max_target_memory_percent: self.max_target_memory_percent.map(|bound| bound.0),
             max_replica_lag_bytes: self.max_replica_lag_bytes.map(|bound| bound.0),
             health: self.health.patch(),
+            hash_tags: self.hash_tags,
+            plain_keys: self.plain_keys,
+            claim_timeout_ms: self.claim_timeout_ms,
         };
         if patch == PolicyPatch::default() { None } else { Some(patch) }
     }
@@ -177,7 +190,7 @@ pub struct LimitArgs {
     /// Rate limit for the rollout, in bytes
     #[arg(long, value_name = "N")]
     pub bytes_per_second: Option<u64>,
-    /// How long the cache driver keeps a range listed as moving, such as 500ms or 30s
+    /// How long cache clients can fetch a moved value from its previous owner, such as 30s or 5m
     #[arg(long = "overlap", value_name = "DURATION", value_parser = duration_ms)]
     pub overlap_ms: Option<u64>,
     /// Start actions only in this UTC window, such as "mon-fri 22:00-06:00" (repeatable); none allows any time

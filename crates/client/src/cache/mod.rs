@@ -33,8 +33,8 @@ pub struct TopologyCache {
 /// Options of a [`TopologyCache`].
 #[derive(Clone, Debug)]
 pub struct CacheOptions {
-    /// How long a controller may hold each long poll open, at most 55 s. The timeout of any proxy between the client
-    /// and the controller must be longer than this.
+    /// How long a controller may hold each long poll open, at most 55 s. The cache leaves a hung controller
+    /// after this time plus 1.5 s. The timeout of any proxy in between must be longer than this.
     pub wait: Duration,
     /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
     /// tried in the configured order.
@@ -60,6 +60,14 @@ pub struct CacheStatus {
     pub failures: u64,
     /// Error of the last poll, or `None` if it succeeded.
     pub error: Option<CacheError>,
+}
+
+impl CacheStatus {
+    /// Returns the time since the last successful poll, or `None` before the first one.
+    #[must_use]
+    pub fn poll_age(&self) -> Option<Duration> {
+        self.confirmed.map(|at| at.elapsed())
+    }
 }
 
 #[derive(Debug)]
@@ -91,7 +99,7 @@ impl Drop for AbortOnDrop {
 
 impl Default for CacheOptions {
     fn default() -> Self {
-        Self { wait: Duration::from_secs(30), spread: true, file: None }
+        Self { wait: Duration::from_secs(3), spread: true, file: None }
     }
 }
 
@@ -126,13 +134,6 @@ impl TopologyCache {
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<Arc<Node>> {
         self.shared.current.with(|routes| routes.route(key).cloned())
-    }
-
-    /// Returns the nodes to try, in order, when reading `key`; see [`Routes::read_path`]. The list is empty if no
-    /// topology is cached.
-    #[must_use]
-    pub fn read_path(&self, key: &[u8]) -> Vec<Arc<Node>> {
-        self.routes().map_or_else(Vec::new, |routes| routes.read_path(key))
     }
 
     /// Returns the cached version.

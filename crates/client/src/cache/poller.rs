@@ -22,9 +22,9 @@ const CONNECTED_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum duration of a long poll once every endpoint has failed and the poller accepts stale topologies. It is short
 /// so that the poller soon looks for an up-to-date controller again.
 const STALE_POLL_WAIT: Duration = Duration::from_secs(2);
-/// The poller shuffles its endpoints after this many "unchanged" responses, on average. With the default 30 s polls, a
+/// The poller shuffles its endpoints after this many "unchanged" responses, on average. With the default 3 s polls, a
 /// restarted controller therefore regains its share of the clients in about ten minutes.
-const RESHUFFLE_POLLS: u32 = 20;
+const RESHUFFLE_POLLS: u32 = 200;
 
 /// Polls until the task is aborted.
 pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
@@ -206,7 +206,7 @@ mod tests {
     fn idle_polls_eventually_use_every_endpoint() {
         let (mut rotation, mut ordered) = (EndpointRotation::new(3, true), EndpointRotation::new(3, false));
         let mut used = BTreeSet::new();
-        for _ in 0..2000 {
+        for _ in 0..20_000 {
             used.insert(rotation.endpoints[0]);
             for rotation in [&mut rotation, &mut ordered] {
                 assert_eq!(rotation.next(&Ok(false), WAIT, Duration::ZERO), Duration::ZERO);

@@ -21,7 +21,7 @@ use crate::ClientError;
 const STALE_MAX: &str = "10s";
 
 /// How long to wait for the response to a long poll after its `wait` duration has passed.
-const POLL_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const POLL_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// Makes a partitioned member reject the request instead of returning stale state.
 fn with_max_stale(request: Request) -> Request {
@@ -364,10 +364,8 @@ impl Cluster {
         require_fresh: bool,
     ) -> Result<RawResponse, Failure> {
         let mut request = Request::get(self.path("/topology"));
-        let mut limit = self.client.inner.timeout;
         if let Some(after) = after {
             request = since(request, after).query("wait", format!("{}ms", wait.as_millis()));
-            limit = limit.max(wait + limit.min(POLL_GRACE_PERIOD));
         }
         if delta {
             request = request.query("delta", "true");
@@ -375,7 +373,7 @@ impl Cluster {
         if require_fresh {
             request = with_max_stale(request);
         }
-        self.client.attempt(endpoint, &request, limit).await
+        self.client.attempt(endpoint, &request, wait + self.client.inner.timeout.min(POLL_GRACE_PERIOD)).await
     }
 
     /// Fetches the shard that owns `slot` and the address of that shard's primary.

@@ -279,7 +279,12 @@ fn golden_plan() -> Plan {
             placement: None,
         },
         checks: vec![ack],
-        limits: DriverKind::Cache.default_limits(),
+        limits: Limits {
+            moves_per_source: 16,
+            moves_per_target: 16,
+            overlap_ms: 0,
+            ..DriverKind::Cache.default_limits()
+        },
         approvals_required: 1,
         author_may_approve: false,
         author: Principal::system("test"),

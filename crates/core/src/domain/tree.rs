@@ -2,9 +2,7 @@
 //!
 //! A hot key is copied to several cache nodes so that they can share its reads. The copies form a tree, in which each
 //! position maps to a slot and thus to a node. The root, position 0, is the key's own slot. A read starts at a random
-//! leaf and moves to the parent on a miss. All clients derive the same tree from the key.
-
-use twox_hash::XxHash3_64;
+//! leaf and moves to the parent on a miss. All clients derive the same tree from that slot.
 
 use super::{Invalid, Slot};
 
@@ -18,6 +16,15 @@ pub struct Tree {
 impl Tree {
     /// The default number of children per position.
     pub const ARITY: u32 = 4;
+
+    /// The size of a tree with two full levels below the root. In a smaller tree, few leaves would get all reads.
+    const POSITIONS_MIN: u32 = 21;
+
+    /// Returns the shape that the client protocol specifies for a cluster with this many shards.
+    #[must_use]
+    pub fn for_shards(shards: u16) -> Self {
+        Self { positions: u32::from(shards).max(Self::POSITIONS_MIN), arity: Self::ARITY }
+    }
 
     /// Creates the shape of a tree with `positions` vertices, usually one per shard, and `arity` children per vertex.
     ///
@@ -54,14 +61,16 @@ impl Tree {
         std::iter::successors(Some(position), move |&position| (position > 0).then(|| (position - 1) / self.arity))
     }
 
-    /// Returns the slot that holds the copy of `key` at this position of its tree. The root uses the key's own slot.
-    /// Other positions use the top 14 bits of the key's XXH3 hash, with the position as the seed.
+    /// Returns the slot at this position of the tree whose root is the key's slot. Other positions use the top 14 bits
+    /// of the `SplitMix64` finalizer (Steele, Lea and Flood, 2014), which needs no library in any client.
     #[must_use]
-    pub fn slot(key: &[u8], position: u32) -> Slot {
+    pub fn slot(root: Slot, position: u32) -> Slot {
         if position == 0 {
-            return Slot::of_key(key);
+            return root;
         }
-        let hash = XxHash3_64::oneshot_with_seed(position.into(), key);
+        let seed = u64::from(root.get()) << 32 | u64::from(position);
+        let mixed = (seed ^ seed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let hash = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         Slot::at(usize::try_from(hash >> 50).expect("a 14-bit value fits in usize"))
     }
 }

@@ -11,7 +11,7 @@ use crate::domain::{Cause, CauseCode, DataLoss, Rollout, SlotRange};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CauseView {
     /// A stable code: `action-waiting`, `action-failed`, `action-incomplete`, `action-rejected`, `action-warning`,
-    /// `unsafe-to-continue`, `mover-slow`, `mover-failed`, `fencing-failed`, `verification-failed`, `slots-open`,
+    /// `unsafe-to-continue`, `mover-failed`, `fencing-failed`, `verification-failed`, `slots-open`,
     /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `restored` or `data-loss`. The evidence of a
     /// data loss report has the code `data-loss` or `possible-data-loss`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]

@@ -44,6 +44,17 @@ pub struct PolicyBody {
     pub max_replica_lag_bytes: Option<u64>,
     /// Health checks and failover.
     pub health: HealthPolicyBody,
+    /// Whether clients hash only the part of a key between `{` and `}`. Only a `cache` cluster can turn this off. A
+    /// change empties the cache.
+    pub hash_tags: bool,
+    /// Whether the clients of a `cache` cluster store keys without ownership numbers, as other clients and proxies do.
+    /// Plans then warn if slots can return to a node that has old values. A change empties the cache.
+    pub plain_keys: bool,
+    /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, from one
+    /// second to one day.
+    #[serde(rename = "claim_timeout", with = "crate::wire::duration")]
+    #[cfg_attr(feature = "openapi", schema(value_type = schema::DurationText))]
+    pub claim_timeout_ms: u64,
 }
 
 /// Changes to rollout limits. Omitted fields are unchanged.
@@ -132,6 +143,20 @@ pub struct PolicyPatch {
     /// Health checks and failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthPolicyPatch>,
+    /// Whether clients hash only the part of a key between `{` and `}`. Only a `cache` cluster can turn this off. A
+    /// change empties the cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hash_tags: Option<bool>,
+    /// Whether the clients of a `cache` cluster store keys without ownership numbers, as other clients and proxies do.
+    /// Plans then warn if slots can return to a node that has old values. A change empties the cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plain_keys: Option<bool>,
+    /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, from one
+    /// second to one day.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "claim_timeout", with = "crate::wire::duration::option")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
+    pub claim_timeout_ms: Option<u64>,
 }
 
 impl LimitsPatch {
@@ -177,6 +202,9 @@ impl PolicyPatch {
                 replica_lag_bytes: self.max_replica_lag_bytes.unwrap_or(base.backoff.replica_lag_bytes),
             },
             health: self.health.clone().unwrap_or_default().apply(base.health.clone()),
+            hash_tags: self.hash_tags.unwrap_or(base.hash_tags),
+            plain_keys: self.plain_keys.unwrap_or(base.plain_keys),
+            claim_timeout_ms: self.claim_timeout_ms.unwrap_or(base.claim_timeout_ms),
         };
         policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(policy)
@@ -196,6 +224,9 @@ impl From<&Policy> for PolicyBody {
             max_target_memory_percent: policy.backoff.target_memory_percent,
             max_replica_lag_bytes: policy.backoff.replica_lag_bytes,
             health: policy.health.clone().into(),
+            hash_tags: policy.hash_tags,
+            plain_keys: policy.plain_keys,
+            claim_timeout_ms: policy.claim_timeout_ms,
         }
     }
 }
@@ -212,7 +243,7 @@ mod tests {
             serde_json::from_str(r#"{"approvals":2,"limits":{"slots_per_second":null,"slots_per_move":8}}"#).unwrap();
         let policy = patch.apply("policy", &base).unwrap();
         assert_eq!((2, base.ttl_ms), (policy.approvals, policy.ttl_ms));
-        assert_eq!((None, 8, 16), {
+        assert_eq!((None, 8, 1024), {
             let limits = &policy.limits;
             (limits.slots_per_second, limits.slots_per_move, limits.moves_per_source)
         });

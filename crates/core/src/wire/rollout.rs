@@ -137,6 +137,10 @@ pub struct RolloutView {
     /// Start of the next maintenance window. Present only while the rollout is waiting for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_window_at: Option<Timestamp>,
+    /// With the `cache` driver, when the last overlap of the moves in flight ends. Their slots already have their new
+    /// owners.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlap_ends_at: Option<Timestamp>,
     /// Progress counters.
     pub progress: ProgressBody,
     /// In-flight and failed actions. The plan's `actions` endpoint lists all actions.

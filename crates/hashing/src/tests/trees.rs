@@ -16,8 +16,8 @@ fn a_tree_is_complete() {
     assert_eq!(vec![3, 0], tree.path(3).collect::<Vec<_>>());
     let alone = Tree::new(1, 2).unwrap();
     assert_eq!((1, vec![0]), (alone.leaves(), alone.path(alone.leaf(0)).collect()));
-    assert_eq!(Slot::of_key(b"{a}b"), Tree::slot(b"{a}b", 0), "the root is the owner");
-    assert_ne!(Tree::slot(b"{a}b", 1), Tree::slot(b"{a}c", 1), "every key has a tree of its own");
+    assert_eq!(Slot::at(7), Tree::slot(Slot::at(7), 0), "the root is the owner");
+    assert_ne!(Tree::slot(Slot::at(7), 1), Tree::slot(Slot::at(8), 1), "every slot has a tree of its own");
     assert!(Tree::new(0, 2).is_err() && Tree::new(2, 1).is_err() && Tree::new(16_385, 2).is_err());
 }
 

@@ -44,6 +44,8 @@ pub struct ReviewInput<'a> {
     pub limits: &'a Limits,
     /// Whether the plan reverts another plan.
     pub reverts: bool,
+    /// Whether the clients of a cache cluster store keys without ownership numbers.
+    pub plain_keys: bool,
     /// Cache nodes that were marked as lost and now return to service without being flushed, so they may hold stale
     /// values.
     pub returning: &'a [NodeId],
@@ -264,9 +266,15 @@ fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Check> {
 }
 
 fn stale_cache(review: &ReviewInput<'_>) -> Option<Check> {
-    if review.driver.capabilities().moves_data {
+    if review.driver.capabilities().moves_data || !review.plain_keys {
         return None;
     }
+    // Any server may have values from an earlier plan or cluster, and the controller cannot tell.
+    let gaining = review.body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Promote { shard, .. } | ActionKind::SetReplicaOf { shard, .. } => Some(shard.as_str()),
+        kind => kind.target().map(ShardId::as_str),
+    });
+    let gaining: BTreeSet<&str> = gaining.collect();
     Some(if review.reverts {
         Check::ack(CheckName::StaleCache, "slots return to shards that may still cache stale values")
     } else if !review.returning.is_empty() {
@@ -275,8 +283,12 @@ fn stale_cache(review: &ReviewInput<'_>) -> Option<Check> {
             CheckName::StaleCache,
             format!("{names} may still cache values from before the outage; flush them first"),
         )
+    } else if gaining.is_empty() {
+        Check::warn(CheckName::StaleCache, "keys are plain, so a server that joins must be empty")
     } else {
-        Check::ok(CheckName::StaleCache, "a rollback could expose stale cached values and requires an acknowledgement")
+        let names = format_list(gaining.iter().copied());
+        let text = format!("keys are plain, so {names} will serve any old values that they have for their new slots");
+        Check::warn(CheckName::StaleCache, text)
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ClusterId, Host, ShardState, Slot, SlotRange, SlotTable, Weight};
+use slotkeeper_core::domain::{ClusterId, Host, KeyLayout, ShardState, Slot, SlotRange, SlotTable, Weight};
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn topology(shards: &[String]) -> Topology {
         built.push(TopologyShard { id, weight: Weight::ONE, state: ShardState::Active, primary, replicas });
     }
     let (cluster_id, version) = (ClusterId::new("c").unwrap(), "1.1".parse().unwrap());
-    Topology { cluster_id, version, shards: built, table, moving: Vec::new() }
+    Topology { cluster_id, version, shards: built, table, moving: Vec::new(), keys: KeyLayout::default() }
 }
 
 fn layout(text: &str) -> Topology {

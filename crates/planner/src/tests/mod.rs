@@ -108,6 +108,7 @@ impl Cluster {
             goal,
             limits: &limits(),
             reverts: false,
+            plain_keys: true,
             returning: &[],
             facts: None,
         };

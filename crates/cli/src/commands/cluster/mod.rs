@@ -5,7 +5,7 @@ mod stats;
 
 use clap::{Args, Subcommand};
 use slotkeeper_cluster_nodes as cluster_nodes;
-use slotkeeper_core::domain::{ClusterName, ProbeKind, Window, format_millis};
+use slotkeeper_core::domain::{ClusterName, DriverKind, ProbeKind, Window, format_millis};
 use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
 use slotkeeper_render::short_ids::has_redis_id;
 
@@ -282,7 +282,7 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
         ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
     ];
     let text: Vec<String> =
-        rows.iter().chain(&server_load(cluster)).map(|(name, value)| format!("{name:<9}{value}\n")).collect();
+        rows.iter().chain([&driver_settings(cluster)]).map(|(name, value)| format!("{name:<9}{value}\n")).collect();
     settings.output.text(&(text.concat() + &health(cluster) + &cause(cluster, settings)))
 }
 
@@ -311,19 +311,24 @@ fn health(cluster: &ClusterView) -> String {
     health_problems(cluster).iter().map(line).collect()
 }
 
-/// Formats the `load` row of `cluster show`: the limits that keep a rollout from overloading Redis and Valkey servers.
-/// Returns `None` for other drivers.
-fn server_load(cluster: &ClusterView) -> Option<(&'static str, String)> {
+/// Formats the row of `cluster show` for the settings that only the cluster's driver has.
+fn driver_settings(cluster: &ClusterView) -> (&'static str, String) {
     let policy = &cluster.policy;
     let limit = |value: Option<u64>, unit: &str| value.map_or_else(|| "none".to_owned(), |n| format!("{n}{unit}"));
-    let text = format!(
-        "max transfer {} bytes, node latency {}, target memory {}, replica lag {}",
-        policy.max_transfer_bytes,
-        limit(policy.max_node_latency_ms, " ms"),
-        limit(policy.max_target_memory_percent.map(u64::from), "%"),
-        limit(policy.max_replica_lag_bytes, " bytes")
-    );
-    cluster.driver.capabilities().observes_nodes.then_some(("load", text))
+    match cluster.driver {
+        DriverKind::Cache => ("keys", format!("hash tags: {}, plain keys: {}", policy.hash_tags, policy.plain_keys)),
+        DriverKind::Manual => ("claims", format!("time out after {}", format_millis(policy.claim_timeout_ms))),
+        DriverKind::Redis => {
+            let text = format!(
+                "max transfer {} bytes, node latency {}, target memory {}, replica lag {}",
+                policy.max_transfer_bytes,
+                limit(policy.max_node_latency_ms, " ms"),
+                limit(policy.max_target_memory_percent.map(u64::from), "%"),
+                limit(policy.max_replica_lag_bytes, " bytes")
+            );
+            ("load", text)
+        }
+    }
 }
 
 fn windows(windows: &[Window]) -> String {

@@ -297,6 +297,7 @@ impl DesiredCluster {
             goal,
             limits,
             reverts: false,
+            plain_keys: false,
             returning: &[],
         });
         let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());

@@ -350,7 +350,8 @@ pub fn line(rollout: &RolloutView) -> String {
     let mut text = format!("{state}, {done}/{total} {unit}");
     if rollout.ended_at.is_none() {
         let step = rollout.actions.iter().filter(|_| in_flight == 0).find_map(describe_step);
-        let _ = write!(text, ", {}", step.unwrap_or_else(|| format!("{in_flight} in flight")));
+        let phase = if rollout.overlap_ends_at.is_some() { "moved and in their overlap" } else { "in flight" };
+        let _ = write!(text, ", {}", step.unwrap_or_else(|| format!("{in_flight} {phase}")));
     }
     if progress.keys_moved > 0 {
         let is_moving = matches!(rollout.state, RolloutState::Running | RolloutState::Paused | RolloutState::Blocked);

@@ -98,12 +98,13 @@ impl DriverKind {
     pub const fn default_limits(self) -> Limits {
         match self {
             Self::Cache => Limits {
-                moves_per_source: 16,
-                moves_per_target: 16,
+                // A move is in flight during its overlap, so lower limits would slow the rollout down.
+                moves_per_source: 1024,
+                moves_per_target: 1024,
                 slots_per_move: 16,
                 slots_per_second: Some(64),
                 bytes_per_second: None,
-                overlap_ms: 0,
+                overlap_ms: 300_000,
                 windows: Vec::new(),
             },
             Self::Manual | Self::Redis => Limits {

@@ -32,6 +32,6 @@ pub use policy::Policy;
 pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use status::{LoadFigures, NodeStatus, ServerFigures};
-pub use topology::{Moving, Serving, Topology, TopologyShard};
+pub use topology::{KeyLayout, Moving, Serving, Topology, TopologyShard};
 pub use zone_pattern::ZonePattern;
 pub use zones::Zones;

@@ -25,6 +25,13 @@ pub struct Policy {
     /// Health checks and failover.
     #[serde(default, skip_serializing_if = "HealthPolicy::is_default")]
     pub health: HealthPolicy,
+    /// Whether clients hash only the hash tag of a key. Only a cache cluster can turn this off.
+    pub hash_tags: bool,
+    /// Whether the clients of a cache cluster store keys without ownership numbers, as other clients and proxies do. A
+    /// slot that returns to a node then exposes the node's old values.
+    pub plain_keys: bool,
+    /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, 1 s ..= 1 day.
+    pub claim_timeout_ms: u64,
 }
 
 impl Policy {
@@ -57,6 +64,9 @@ impl Policy {
             max_transfer_bytes: 1 << 30,
             backoff: BackoffLimits::NONE,
             health: HealthPolicy::default(),
+            hash_tags: true,
+            plain_keys: false,
+            claim_timeout_ms: 300_000,
         }
     }
 
@@ -83,6 +93,10 @@ impl Policy {
                 "ttl",
                 format!("{} is not between 1s and 30d", crate::domain::format_millis(self.ttl_ms)),
             ));
+        }
+        if !(1000..=24 * 3600 * 1000).contains(&self.claim_timeout_ms) {
+            let timeout = crate::domain::format_millis(self.claim_timeout_ms);
+            return Err(Invalid::new("claim_timeout", format!("{timeout} is not between 1s and 1d")));
         }
         self.backoff.validate()?;
         self.health.validate()?;

@@ -1,8 +1,10 @@
 //! The client-visible state of a cluster: shards, nodes and the slot table.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ClusterId, Node, NodeId, ShardId, ShardState, SlotRange, SlotTable, Version, Weight};
+use crate::domain::{ClusterId, Node, NodeId, ShardId, ShardState, SlotNumbers, SlotRange, SlotTable, Version, Weight};
 
 /// The shards, nodes and slot table that clients see. For a given version, it is identical on every Raft member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,12 +19,47 @@ pub struct Topology {
     pub table: SlotTable,
     /// The slot ranges that are being moved, ascending and disjoint.
     pub moving: Vec<Moving>,
+    /// How clients hash and store keys.
+    pub keys: KeyLayout,
+}
+
+/// How clients hash and store keys. `docs/reference/client-protocol.md` defines the ownership numbers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyLayout {
+    /// Whether only the hash tag of a key is hashed.
+    pub hash_tags: bool,
+    /// The ownership number of every slot. Empty if clients store plain keys.
+    pub numbers: SlotNumbers,
+    /// For each range in an overlap, the one number under which its previous owner stored it.
+    pub previous: SlotNumbers,
+    /// The ownership number of each cache node that is on a preference list.
+    pub nodes: BTreeMap<NodeId, u64>,
+}
+
+impl KeyLayout {
+    /// Whether clients store keys without an ownership number.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        self.numbers.is_empty()
+    }
+}
+
+/// The layout of Redis Cluster: plain keys with hash tags.
+impl Default for KeyLayout {
+    fn default() -> Self {
+        Self {
+            hash_tags: true,
+            numbers: SlotNumbers::default(),
+            previous: SlotNumbers::default(),
+            nodes: BTreeMap::new(),
+        }
+    }
 }
 
 impl Topology {
     /// Returns all nodes, each shard's primary first.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas))
+        self.shards.iter().flat_map(TopologyShard::nodes)
     }
 
     /// Removes the nodes for which `is_excluded` returns true. A shard is removed with its primary, unless it owns
@@ -51,6 +88,13 @@ pub struct TopologyShard {
     pub primary: Node,
     /// The replicas.
     pub replicas: Vec<Node>,
+}
+
+impl TopologyShard {
+    /// Returns the primary, followed by the replicas.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        std::iter::once(&self.primary).chain(&self.replicas)
+    }
 }
 
 /// The shard that currently serves a moving range.

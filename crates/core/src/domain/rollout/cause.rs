@@ -27,8 +27,6 @@ pub enum CauseCode {
     ActionWarning,
     /// The driver aborted the rollout because continuing could do harm.
     UnsafeToContinue,
-    /// An external mover (the program that moves data for the `manual` driver) is taking long to finish an action.
-    MoverSlow,
     /// The external program that moves data for the `manual` driver reported that its action failed.
     MoverFailed,
     /// The driver could not block former Raft leaders from sending commands to the data nodes.

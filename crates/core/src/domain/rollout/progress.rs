@@ -259,6 +259,12 @@ impl RolloutActions {
     pub fn forget_failed(&mut self) {
         self.all.retain(|_, progress| progress.state != ActionState::Failed);
     }
+
+    /// Makes an action pending again.
+    pub fn remove(&mut self, id: ActionId) {
+        self.in_flight.remove(&id);
+        self.all.remove(&id);
+    }
 }
 
 impl Deref for RolloutActions {
@@ -323,6 +329,13 @@ impl Rollout {
     #[must_use]
     pub const fn is_ending(&self) -> bool {
         self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
+    }
+
+    /// Whether a cache move in flight finishes before its overlap ends, so that an abort or a rollback need not wait.
+    #[must_use]
+    pub fn finishes_early(&self, action: ActionId) -> bool {
+        self.state == RolloutState::Aborting
+            || self.state == RolloutState::RollingBack && self.state_of(action) == Some(ActionState::Begun)
     }
 
     /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.

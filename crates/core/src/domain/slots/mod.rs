@@ -1,11 +1,13 @@
 //! Slots, sets of slots, the slot table and per-slot statistics.
 
+mod numbers;
 mod range;
 mod set;
 mod slot;
 mod statistics;
 mod table;
 
+pub use numbers::SlotNumbers;
 pub use range::SlotRange;
 pub use set::{SlotSet, ranges_of};
 pub use slot::{SLOT_COUNT, Slot, hash_tag};

@@ -67,7 +67,13 @@ impl Slot {
     /// Source: the Redis Cluster specification, "Key distribution model" and "Hash tags".
     #[must_use]
     pub fn of_key(key: &[u8]) -> Self {
-        Self(crc16::State::<crc16::XMODEM>::calculate(hash_tag(key)) & 0x3fff)
+        Self::of_whole_key(hash_tag(key))
+    }
+
+    /// The slot of a key in a cluster without hash tags.
+    #[must_use]
+    pub fn of_whole_key(key: &[u8]) -> Self {
+        Self(crc16::State::<crc16::XMODEM>::calculate(key) & 0x3fff)
     }
 }
 

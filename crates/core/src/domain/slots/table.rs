@@ -229,6 +229,21 @@ impl SlotTable {
         Arc::ptr_eq(&self.shards, &other.shards) || self.shards == other.shards
     }
 
+    /// Returns the slots whose owner differs from that in `previous`, which may list other shards.
+    #[must_use]
+    pub fn changed_since(&self, previous: &Self) -> SlotSet {
+        let mut changed = SlotSet::new();
+        if self.has_shards_of(previous) {
+            self.differing_slots(previous).for_each(|slot| _ = changed.insert(slot));
+            return changed;
+        }
+        for (range, owner) in self.runs() {
+            let differing = previous.runs_in(range).filter(|(old, _)| *old != owner);
+            differing.for_each(|(_, range)| changed.insert_range(range));
+        }
+        changed
+    }
+
     /// Returns the number of unassigned slots.
     #[must_use]
     pub fn unassigned_count(&self) -> usize {

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MovingBody, ShardStateBody, TopologyBody, TopologyNodeBody, check_nodes, parse_moving_ranges, parse_shard, range,
+    MovingBody, ShardStateBody, TopologyBody, TopologyNodeBody, check_nodes, moving_bodies, parse_moving_ranges,
+    parse_shard, parse_triple, range, triple,
 };
 use crate::domain::{
-    ClusterId, Epoch, Generation, Invalid, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard, Version,
+    ClusterId, Epoch, Generation, Invalid, KeyLayout, Node, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard,
+    Version,
 };
 
 /// A full topology or a delta. A delta is sent only if `delta=true` was requested and the delta is available and
@@ -47,10 +49,10 @@ pub struct TopologyDelta {
     pub ranges: Vec<OwnedRange>,
     /// All slot ranges being migrated. Replaces the previous list.
     pub moving: Vec<MovingBody>,
-    /// Reserved for routing the reads of hot keys to several nodes. Currently always empty.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
-    pub hot: Vec<serde_json::Value>,
+    /// The first slot, last slot and current ownership number of the ranges whose number may have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(example = json!([[0, 16383, 1_772_460_301]])))]
+    pub ownership: Vec<[u64; 3]>,
 }
 
 /// Identifies a delta response.
@@ -90,14 +92,15 @@ pub struct OwnedRange {
     pub shard: Option<ShardId>,
 }
 
-impl From<&TopologyShard> for ShardChangeBody {
-    fn from(shard: &TopologyShard) -> Self {
+impl ShardChangeBody {
+    pub(super) fn new(shard: &TopologyShard, keys: &KeyLayout) -> Self {
+        let node = |node: &Node| TopologyNodeBody { ownership: keys.nodes.get(&node.id).copied(), ..node.into() };
         Self {
             id: shard.id.to_string(),
             weight: shard.weight.get(),
             state: shard.state.into(),
-            primary: TopologyNodeBody::from(&shard.primary),
-            replicas: shard.replicas.iter().map(TopologyNodeBody::from).collect(),
+            primary: node(&shard.primary),
+            replicas: shard.replicas.iter().map(node).collect(),
         }
     }
 }
@@ -118,17 +121,19 @@ impl TopologyDelta {
             }
         }
         let exists = |id: &&ShardId| table.index_of(id).is_some();
+        let keys = &topology.keys;
+        let changed = topology.shards.iter().filter(|shard| shards.contains(&shard.id));
         Self {
             kind: DeltaKind::Delta,
             cluster_id: topology.cluster_id.to_string(),
             generation: topology.version.generation.0,
             from: from.0,
             to: topology.version.epoch.0,
-            shards: topology.shards.iter().filter(|shard| shards.contains(&shard.id)).map(Into::into).collect(),
+            shards: changed.map(|shard| ShardChangeBody::new(shard, keys)).collect(),
             removed: shards.iter().filter(|id| !exists(id)).cloned().collect(),
             ranges,
-            moving: topology.moving.iter().map(MovingBody::from).collect(),
-            hot: Vec::new(),
+            moving: moving_bodies(topology),
+            ownership: slots.ranges().into_iter().flat_map(|range| keys.numbers.runs_in(range)).map(triple).collect(),
         }
     }
 
@@ -152,8 +157,16 @@ impl TopologyDelta {
         }
         let mut shards = base.shards.clone();
         let mut table = base.table.clone();
+        let mut keys = base.keys.clone();
+        if keys.is_plain() && !self.ownership.is_empty() {
+            return Err(Invalid::new("delta", "has ownership numbers, but the cached topology has none"));
+        }
+        for triple in self.ownership {
+            let (range, number) = parse_triple(triple)?;
+            keys.numbers.set(range, number);
+        }
         for change in self.shards {
-            let shard = parse_shard(change.id, change.weight, change.state, change.primary, change.replicas)?;
+            let shard = parse_shard(change, &mut keys.nodes)?;
             match shards.binary_search_by(|known| known.id.cmp(&shard.id)) {
                 Ok(index) => shards[index] = shard,
                 Err(index) => {
@@ -176,7 +189,9 @@ impl TopologyDelta {
             }
         }
         check_nodes(&shards)?;
-        let moving = parse_moving_ranges(self.moving, &table)?;
-        Ok(Topology { cluster_id: base.cluster_id.clone(), version, shards, table, moving })
+        let listed: BTreeSet<_> = shards.iter().flat_map(TopologyShard::nodes).map(|node| &node.id).collect();
+        keys.nodes.retain(|id, _| listed.contains(id));
+        let moving = parse_moving_ranges(self.moving, &table, &mut keys)?;
+        Ok(Topology { cluster_id: base.cluster_id.clone(), version, shards, table, moving, keys })
     }
 }

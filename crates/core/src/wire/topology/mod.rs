@@ -3,14 +3,15 @@
 //! Unknown fields are ignored so that older clients work with newer controllers. Known fields must describe a complete
 //! and consistent slot table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ClusterId, Epoch, Generation, Host, Invalid, Moving, Node, NodeId, NodeState, SLOT_COUNT, Serving, ShardId,
-    ShardState, Slot, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, Version, Weight, Zone,
+    ClusterId, Epoch, Generation, Host, Invalid, KeyLayout, Moving, Node, NodeId, NodeState, SLOT_COUNT, Serving,
+    ShardId, ShardState, Slot, SlotNumbers, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, Version, Weight,
+    Zone,
 };
 
 mod delta;
@@ -19,7 +20,7 @@ pub use delta::{DeltaKind, OwnedRange, ShardChangeBody, TopologyDelta, TopologyR
 
 /// The value of [`TopologyBody::key_hash`].
 pub const KEY_HASH: &str = "crc16-xmodem";
-/// The value of [`TopologyBody::hash_tag`].
+/// The value of [`TopologyBody::hash_tag`] in a cluster with hash tags.
 pub const HASH_TAG: &str = "{}";
 
 /// The full topology at one version.
@@ -46,7 +47,7 @@ pub struct TopologyBody {
     /// Hash function. A key's slot is its hash modulo `slots`.
     #[cfg_attr(feature = "openapi", schema(example = "crc16-xmodem"))]
     pub key_hash: String,
-    /// Delimiters of the hash tag in a key.
+    /// Delimiters of the hash tag in a key. Empty if the entire key is always hashed.
     #[cfg_attr(feature = "openapi", schema(example = "{}"))]
     pub hash_tag: String,
     /// Shards, sorted by ID.
@@ -56,10 +57,11 @@ pub struct TopologyBody {
     pub unassigned: Vec<[u16; 2]>,
     /// Slot ranges being migrated.
     pub moving: Vec<MovingBody>,
-    /// Reserved for routing the reads of hot keys to several nodes. Currently always empty.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
-    pub hot: Vec<serde_json::Value>,
+    /// The first slot, last slot and ownership number of each range, in ascending order. A slot's number increases when
+    /// it gets a new owner, and clients put it into their stored keys. Omitted if clients store plain keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(example = json!([[0, 16383, 1_772_460_301]])))]
+    pub ownership: Vec<[u64; 3]>,
 }
 
 /// Identifies a full topology response.
@@ -102,6 +104,10 @@ pub struct TopologyNodeBody {
     pub port: u16,
     /// Failure domain, if known.
     pub zone: Option<String>,
+    /// The node's ownership number in a `cache` cluster. Omitted for a replica that clients must not use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub ownership: Option<u64>,
 }
 
 /// A slot range being migrated.
@@ -117,6 +123,10 @@ pub struct MovingBody {
     pub to: String,
     /// Whether the source (`from`) or the target (`to`) shard currently serves client requests for these slots.
     pub serving: ServingBody,
+    /// The ownership number under which the source stored these slots. Omitted if clients store plain keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub ownership: Option<u64>,
 }
 
 /// The desired state of a shard.
@@ -151,7 +161,9 @@ impl From<&Topology> for TopologyBody {
                 None => unassigned.push(pair(range)),
             }
         }
-        let shards = topology.shards.iter().zip(ranges).map(|(shard, ranges)| shard_body(shard, ranges)).collect();
+        let keys = &topology.keys;
+        let shards =
+            topology.shards.iter().zip(ranges).map(|(shard, ranges)| shard_body(shard, keys, ranges)).collect();
         Self {
             kind: TopologyKind::Full,
             cluster_id: topology.cluster_id.to_string(),
@@ -160,11 +172,11 @@ impl From<&Topology> for TopologyBody {
             version: topology.version.to_string(),
             slots: 16384,
             key_hash: KEY_HASH.to_owned(),
-            hash_tag: HASH_TAG.to_owned(),
+            hash_tag: if keys.hash_tags { HASH_TAG } else { "" }.to_owned(),
             shards,
             unassigned,
-            moving: topology.moving.iter().map(MovingBody::from).collect(),
-            hot: Vec::new(),
+            moving: moving_bodies(topology),
+            ownership: keys.numbers.runs().map(triple).collect(),
         }
     }
 }
@@ -175,20 +187,25 @@ impl TryFrom<TopologyBody> for Topology {
     fn try_from(body: TopologyBody) -> Result<Self, Invalid> {
         expect_same("slots", body.slots, 16384)?;
         expect_same("key_hash", body.key_hash.as_str(), KEY_HASH)?;
-        expect_same("hash_tag", body.hash_tag.as_str(), HASH_TAG)?;
+        let mut keys = KeyLayout { hash_tags: !body.hash_tag.is_empty(), ..KeyLayout::default() };
+        if keys.hash_tags {
+            expect_same("hash_tag", body.hash_tag.as_str(), HASH_TAG)?;
+        }
+        keys.numbers = parse_numbers(&body.ownership)?;
         let mut shards = Vec::with_capacity(body.shards.len());
         let mut ranges = Vec::with_capacity(body.shards.len());
         for shard in body.shards {
             ranges.push(shard.ranges.iter().map(|&bounds| range(bounds)).collect::<Result<Vec<_>, _>>()?);
-            shards.push(parse_shard(shard.id, shard.weight, shard.state, shard.primary, shard.replicas)?);
+            let TopologyShardBody { id, weight, state, primary, replicas, .. } = shard;
+            shards.push(parse_shard(ShardChangeBody { id, weight, state, primary, replicas }, &mut keys.nodes)?);
         }
         let unassigned = body.unassigned.iter().map(|&bounds| range(bounds)).collect::<Result<Vec<_>, _>>()?;
         check_nodes(&shards)?;
         let table = build_table(&shards, &ranges, unassigned)?;
         shards.sort_by(|a, b| a.id.cmp(&b.id));
-        let moving = parse_moving_ranges(body.moving, &table)?;
+        let moving = parse_moving_ranges(body.moving, &table, &mut keys)?;
         let version = Version { generation: Generation(body.generation), epoch: Epoch(body.epoch) };
-        Ok(Self { cluster_id: ClusterId::new(&body.cluster_id)?, version, shards, table, moving })
+        Ok(Self { cluster_id: ClusterId::new(&body.cluster_id)?, version, shards, table, moving, keys })
     }
 }
 
@@ -200,6 +217,7 @@ impl From<&Node> for TopologyNodeBody {
             host: address.host.to_string(),
             port: address.port,
             zone: node.zone.as_ref().map(Zone::to_string),
+            ownership: None,
         }
     }
 }
@@ -214,6 +232,7 @@ impl From<&Moving> for MovingBody {
                 Serving::From => ServingBody::From,
                 Serving::To => ServingBody::To,
             },
+            ownership: None,
         }
     }
 }
@@ -236,8 +255,40 @@ impl From<ShardStateBody> for ShardState {
     }
 }
 
-fn shard_body(shard: &TopologyShard, ranges: Vec<[u16; 2]>) -> TopologyShardBody {
-    let ShardChangeBody { id, weight, state, primary, replicas } = shard.into();
+fn moving_bodies(topology: &Topology) -> Vec<MovingBody> {
+    let body = |moving: &Moving| {
+        let number = topology.keys.previous.get(moving.range.first());
+        MovingBody { ownership: (number != 0).then_some(number), ..moving.into() }
+    };
+    topology.moving.iter().map(body).collect()
+}
+
+fn triple((range, number): (SlotRange, u64)) -> [u64; 3] {
+    [range.first().get().into(), range.last().get().into(), number]
+}
+
+fn parse_triple([first, last, number]: [u64; 3]) -> Result<(SlotRange, u64), Invalid> {
+    match (u16::try_from(first), u16::try_from(last)) {
+        (Ok(first), Ok(last)) if number > 0 => Ok((range([first, last])?, number)),
+        _ => {
+            Err(Invalid::new("ownership", format!("[{first}, {last}, {number}] is not a range with a positive number")))
+        }
+    }
+}
+
+/// Parses the ownership numbers, which must cover all slots in ascending order, or none.
+fn parse_numbers(triples: &[[u64; 3]]) -> Result<SlotNumbers, Invalid> {
+    let runs = triples.iter().copied().map(parse_triple).collect::<Result<Vec<_>, _>>()?;
+    let covered: usize = runs.iter().map(|(range, _)| range.count()).sum();
+    if runs.is_empty() || covered == SLOT_COUNT && runs.is_sorted_by(|a, b| a.0.last() < b.0.first()) {
+        Ok(runs.into())
+    } else {
+        Err(Invalid::new("ownership", "ranges must list every slot once, in ascending order"))
+    }
+}
+
+fn shard_body(shard: &TopologyShard, keys: &KeyLayout, ranges: Vec<[u16; 2]>) -> TopologyShardBody {
+    let ShardChangeBody { id, weight, state, primary, replicas } = ShardChangeBody::new(shard, keys);
     TopologyShardBody { id, weight, state, primary, replicas, ranges }
 }
 
@@ -257,19 +308,21 @@ fn expect_same<T: PartialEq + Debug + Copy>(field: &'static str, actual: T, expe
     }
 }
 
-fn parse_shard(
-    id: String,
-    weight: u32,
-    state: ShardStateBody,
-    primary: TopologyNodeBody,
-    replicas: Vec<TopologyNodeBody>,
-) -> Result<TopologyShard, Invalid> {
+/// Parses a shard, and sets or removes the ownership numbers of its nodes in `numbers`.
+fn parse_shard(body: ShardChangeBody, numbers: &mut BTreeMap<NodeId, u64>) -> Result<TopologyShard, Invalid> {
+    let mut parse = |body: TopologyNodeBody| {
+        let number = body.ownership;
+        let node = parse_node(body)?;
+        numbers.remove(&node.id);
+        numbers.extend(number.map(|number| (node.id.clone(), number)));
+        Ok::<_, Invalid>(node)
+    };
     Ok(TopologyShard {
-        id: ShardId::try_from(id)?,
-        weight: Weight::new(weight)?,
-        state: state.into(),
-        primary: parse_node(primary)?,
-        replicas: replicas.into_iter().map(parse_node).collect::<Result<_, _>>()?,
+        id: ShardId::try_from(body.id)?,
+        weight: Weight::new(body.weight)?,
+        state: body.state.into(),
+        primary: parse(body.primary)?,
+        replicas: body.replicas.into_iter().map(parse).collect::<Result<_, _>>()?,
     })
 }
 
@@ -287,9 +340,23 @@ fn parse_node(body: TopologyNodeBody) -> Result<Node, Invalid> {
     })
 }
 
-/// Parses the moving ranges, which must be sorted and disjoint.
-fn parse_moving_ranges(bodies: Vec<MovingBody>, table: &SlotTable) -> Result<Vec<Moving>, Invalid> {
-    let moving = bodies.into_iter().map(|body| parse_moving_range(body, table)).collect::<Result<Vec<_>, _>>()?;
+/// Parses the moving ranges, which must be sorted and disjoint, and replaces `keys.previous`.
+fn parse_moving_ranges(
+    bodies: Vec<MovingBody>,
+    table: &SlotTable,
+    keys: &mut KeyLayout,
+) -> Result<Vec<Moving>, Invalid> {
+    keys.previous = SlotNumbers::default();
+    let mut moving = Vec::with_capacity(bodies.len());
+    for body in bodies {
+        let number = body.ownership.filter(|number| *number > 0);
+        let parsed = parse_moving_range(body, table)?;
+        if parsed.serving == Serving::To && !keys.is_plain() {
+            let missing = || Invalid::new("moving", format!("{} has no ownership number", parsed.range));
+            keys.previous.set(parsed.range, number.ok_or_else(missing)?);
+        }
+        moving.push(parsed);
+    }
     if moving.is_sorted_by(|a, b| a.range.last() < b.range.first()) {
         Ok(moving)
     } else {
@@ -321,7 +388,7 @@ fn parse_moving_range(body: MovingBody, table: &SlotTable) -> Result<Moving, Inv
 
 fn check_nodes(shards: &[TopologyShard]) -> Result<(), Invalid> {
     let mut listed = BTreeSet::new();
-    for node in shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas)) {
+    for node in shards.iter().flat_map(TopologyShard::nodes) {
         if !listed.insert(&node.id) {
             return Err(Invalid::new("node", format!("{} is listed twice", node.id)));
         }

@@ -20,7 +20,6 @@ fn body() -> Value {
         "unassigned": [[16001, 16383]],
         "moving": [{"range": [0, 9], "from": "a", "to": "b", "serving": "from"},
                    {"range": [100, 109], "from": "a", "to": "b", "serving": "to"}],
-        "hot": [],
     })
 }
 
@@ -51,7 +50,6 @@ fn unknown_topology_fields_are_ignored() {
     let mut newer = body();
     newer["colour"] = json!("blue");
     newer["shards"][0]["primary"]["rack"] = json!(4);
-    newer.as_object_mut().unwrap().remove("hot");
     assert_eq!(read(newer), read(body()));
 }
 
@@ -108,7 +106,6 @@ fn delta() -> Value {
         "removed": ["a"],
         "ranges": [{"range": [0, 109], "shard": "c"}, {"range": [200, 200], "shard": "b"}, {"range": [300, 399], "shard": null}],
         "moving": [{"range": [100, 109], "from": "b", "to": "c", "serving": "to"}],
-        "hot": [],
     })
 }
 

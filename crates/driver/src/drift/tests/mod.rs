@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use slotkeeper_cluster_nodes::{adopt, view};
 use slotkeeper_core::domain::{
-    Address, ClusterId, Node, NodeFacts, NodeState, SLOT_COUNT, ShardState, SlotRange, SlotTable, TopologyShard,
-    Version, Weight,
+    Address, ClusterId, KeyLayout, Node, NodeFacts, NodeState, SLOT_COUNT, ShardState, SlotRange, SlotTable,
+    TopologyShard, Version, Weight,
 };
 
 use super::*;
@@ -50,6 +50,7 @@ fn topology() -> Topology {
         shards: shards.collect(),
         table: imported.table,
         moving: Vec::new(),
+        keys: KeyLayout::default(),
     }
 }
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures::future::join;
 use slotkeeper_cluster_nodes::{adopt, view};
 use slotkeeper_core::domain::{
-    Address, ClusterId, Host, Node, NodeFacts, NodeId, NodeState, ShardState, Topology, TopologyShard, Version, Weight,
+    Address, ClusterId, Host, KeyLayout, Node, NodeFacts, NodeId, NodeState, ShardState, Topology, TopologyShard,
+    Version, Weight,
 };
 use tokio::time::{Instant, sleep};
 
@@ -46,6 +47,7 @@ fn topology() -> Topology {
         shards: shards.collect(),
         table: imported.table.clone(),
         moving: Vec::new(),
+        keys: KeyLayout::default(),
     }
 }
 

@@ -52,6 +52,7 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
         goal: BALANCE,
         limits: &limits(),
         reverts: false,
+        plain_keys: true,
         returning: &[],
         facts: Some(facts),
     };

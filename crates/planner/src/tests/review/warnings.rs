@@ -98,6 +98,7 @@ fn unenforced_limits_are_listed() {
             goal: BALANCE,
             limits: &limits,
             reverts: false,
+            plain_keys: true,
             returning: &[],
             facts: None,
         };

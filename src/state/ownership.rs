@@ -1,0 +1,222 @@
+//! The ownership numbers and overlaps of a cache cluster. See `docs/decisions/0050-ownership-numbers.md`.
+//!
+//! Both are derived from the difference between the cluster before and after each command, so no command can give a
+//! server a slot without a new number.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{
+    HealthStatus, Instant, KeyLayout, Moving, NodeId, NodeState, ProbeKind, Serving, Shard, ShardId, SharedMap,
+    SlotNumbers, SlotRange, SlotSet, ranges_of,
+};
+
+use super::Cluster;
+
+/// The ownership numbers of a cache cluster. Other clusters keep only `latest`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ownership {
+    /// No slot has ever had a higher number, and every node has a lower one.
+    pub latest: u64,
+    slots: SlotNumbers,
+    /// The former number of each slot whose previous owner clients may read.
+    previous: SlotNumbers,
+    nodes: SharedMap<NodeId, NodeOwnership>,
+    /// The overlaps that outlast their actions.
+    pub overlaps: Vec<Overlap>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct NodeOwnership {
+    /// `None` while clients do not write to the node.
+    number: Option<u64>,
+    has_been_primary: bool,
+}
+
+/// The overlap of a move that an abort, a rollback or a failover finished early.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overlap {
+    /// The slots and their two owners.
+    pub moving: Moving,
+    /// When the overlap ends.
+    pub until: Instant,
+}
+
+/// How a command changed the primaries of the shards.
+#[derive(Default)]
+struct PrimaryChanges {
+    /// The shards that have another server as their primary.
+    replaced: BTreeSet<ShardId>,
+    /// Those whose new primary may have missed writes.
+    outdated: BTreeSet<ShardId>,
+}
+
+impl Ownership {
+    /// Whether the cluster has never been a cache cluster.
+    #[must_use]
+    pub const fn is_unused(&self) -> bool {
+        self.latest == 0
+    }
+
+    /// Gives `slots` a number that none of them has had. Reusing `latest` lets the moves of a rollout share one number,
+    /// which keeps the topology small.
+    fn renew(&mut self, slots: &SlotSet) {
+        let ranges = slots.ranges();
+        let mut runs = ranges.iter().flat_map(|range| self.slots.runs_in(*range));
+        let is_taken = runs.any(|(_, number)| number == self.latest);
+        drop(runs);
+        self.latest += u64::from(is_taken);
+        for range in ranges {
+            self.slots.set(range, self.latest);
+        }
+    }
+}
+
+impl Cluster {
+    /// Whether a slot that returns to a node exposes the values that the node cached earlier.
+    #[must_use]
+    pub const fn can_revive_values(&self) -> bool {
+        !self.driver.capabilities().moves_data && self.policy.plain_keys
+    }
+
+    /// Renews the numbers that the change from `before` requires, and ends the overlaps that it makes unsafe.
+    pub(super) fn update_ownership(&mut self, before: &Self) {
+        if self.driver.capabilities().moves_data {
+            self.ownership = Ownership { latest: self.ownership.latest, ..Ownership::default() };
+            return;
+        }
+        let changes_layout = self.ownership.slots.is_empty()
+            || self.policy.hash_tags != before.policy.hash_tags
+            || self.policy.plain_keys != before.policy.plain_keys;
+        // The generation is a Unix time. It skips the numbers that were used after the backup of a restored cluster.
+        let floor = self.generation.0.max(self.ownership.latest + u64::from(changes_layout));
+        self.ownership.latest = floor;
+        let has_same_nodes = self.nodes.differences(&before.nodes, Arc::ptr_eq).next().is_none()
+            && self.shards.differences(&before.shards, Arc::ptr_eq).next().is_none()
+            && self.unjoined.is_same(&before.unjoined)
+            && self.health.is_same(&before.health);
+        let primaries =
+            if has_same_nodes && !changes_layout { PrimaryChanges::default() } else { self.number_nodes(before) };
+
+        let moved = self.table.changed_since(&before.table);
+        let mut emptied = SlotSet::new();
+        if changes_layout {
+            emptied.insert_range(SlotRange::ALL);
+        }
+        for range in primaries.outdated.iter().flat_map(|shard| self.table.ranges_of(shard)) {
+            emptied.insert_range(range);
+        }
+        let mut previous = std::mem::take(&mut self.ownership.previous);
+        for (range, number) in moved.ranges().into_iter().flat_map(|range| before.ownership.slots.runs_in(range)) {
+            previous.set(range, number);
+        }
+        let mut renewed = moved;
+        for range in emptied.ranges() {
+            previous.set(range, 0);
+            renewed.insert_range(range);
+        }
+        self.ownership.renew(&renewed);
+        self.prune_overlaps(&renewed, &primaries.replaced, &previous);
+    }
+
+    /// Gives a new number to each node that enters a preference list.
+    fn number_nodes(&mut self, before: &Self) -> PrimaryChanges {
+        let fresh = self.ownership.latest + 1;
+        let mut changes = PrimaryChanges::default();
+        let mut nodes = SharedMap::new();
+        for shard in self.shards.values().map(|shard| &shard.value) {
+            for id in shard.nodes().filter(|id| self.has_joined(id)) {
+                let old = before.ownership.nodes.get(id).copied().unwrap_or_default();
+                let kept = old.number.filter(|_| self.is_same_member(before, shard, id));
+                let is_primary = shard.primary == *id;
+                let number = (is_primary || self.is_in_service(id)).then(|| kept.unwrap_or(fresh));
+                nodes
+                    .insert(id.clone(), NodeOwnership { number, has_been_primary: old.has_been_primary || is_primary });
+
+                let stays_primary = kept.is_some() && before.shards[&shard.id].value.primary == *id;
+                if is_primary && !stays_primary {
+                    changes.replaced.insert(shard.id.clone());
+                    // Clients write to every memcached node, but a former Redis primary may not replicate.
+                    if kept.is_none() || old.has_been_primary && self.policy.health.probe != ProbeKind::Memcached {
+                        changes.outdated.insert(shard.id.clone());
+                    }
+                }
+            }
+        }
+        if nodes.values().any(|node| node.number == Some(fresh)) {
+            self.ownership.latest = fresh + 1;
+        }
+        self.ownership.nodes = nodes;
+        changes
+    }
+
+    /// Whether the node had the same address and shard in `before`.
+    fn is_same_member(&self, before: &Self, shard: &Shard, id: &NodeId) -> bool {
+        before.shard_of(id).is_some_and(|old| old.value.id == shard.id)
+            && before.nodes[id].value.client_address() == self.nodes[id].value.client_address()
+    }
+
+    fn is_in_service(&self, id: &NodeId) -> bool {
+        self.nodes[id].value.state != NodeState::Lost && self.health_status(id) != HealthStatus::Unhealthy
+    }
+
+    /// Keeps the overlaps whose previous owner is in service and has received every invalidation. An overlap that has
+    /// ended never resumes, because its entry in `previous` is gone.
+    fn prune_overlaps(&mut self, renewed: &SlotSet, replaced: &BTreeSet<ShardId>, previous: &SlotNumbers) {
+        let is_readable = |moving: &Moving| {
+            !replaced.contains(&moving.from)
+                && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
+        };
+        let mut overlaps = Vec::new();
+        for overlap in self.ownership.overlaps.iter().filter(|overlap| is_readable(&overlap.moving)) {
+            for range in ranges_of(overlap.moving.range.slots().filter(|slot| !renewed.contains(*slot))) {
+                overlaps.push(Overlap { moving: Moving { range, ..overlap.moving.clone() }, until: overlap.until });
+            }
+        }
+        let in_flight = self.moving.iter().filter(|moving| is_readable(moving));
+        let readable = in_flight.chain(overlaps.iter().map(|overlap| &overlap.moving));
+        let runs: Vec<_> = readable.flat_map(|moving| previous.runs_in(moving.range)).collect();
+        self.ownership.previous = runs.into();
+        self.ownership.overlaps = overlaps;
+    }
+
+    /// Returns the moving ranges as clients see them. Each overlap has one previous number, and adjacent ones are
+    /// merged.
+    #[must_use]
+    pub fn published_moves(&self) -> Vec<Moving> {
+        if self.driver.capabilities().moves_data {
+            return self.moving.clone();
+        }
+        let previous = &self.ownership.previous;
+        let mut all: Vec<_> = self.moving.iter().chain(self.ownership.overlaps.iter().map(|o| &o.moving)).collect();
+        all.sort_by_key(|moving| moving.range);
+        let mut moves: Vec<Moving> = Vec::new();
+        for moving in all {
+            for (range, number) in previous.runs_in(moving.range) {
+                let continues = |last: &&mut Moving| {
+                    last.range.last().index() + 1 == range.first().index()
+                        && (&last.from, &last.to, previous.get(last.range.last())) == (&moving.from, &moving.to, number)
+                };
+                match moves.last_mut().filter(continues) {
+                    Some(last) => last.range = SlotRange::new(last.range.first(), range.last()).unwrap_or(range),
+                    None => moves.push(Moving { range, serving: Serving::To, ..moving.clone() }),
+                }
+            }
+        }
+        moves
+    }
+
+    /// Returns how clients hash and store keys.
+    pub(super) fn key_layout(&self) -> KeyLayout {
+        let ownership = &self.ownership;
+        let publish =
+            |numbers: &SlotNumbers| if self.policy.plain_keys { SlotNumbers::default() } else { numbers.clone() };
+        KeyLayout {
+            hash_tags: self.policy.hash_tags,
+            numbers: publish(&ownership.slots),
+            previous: publish(&ownership.previous),
+            nodes: ownership.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.number?))).collect(),
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Tests ownership numbers and overlaps with a model of cache servers that never forget a value.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use slotkeeper::state::{Cluster, State};
+use slotkeeper_client::{Location, Routes, ServerKind};
+use slotkeeper_core::domain::{Address, ClusterName, Instant, NodeId, RolloutState, Slot, SlotSet, Topology};
+use slotkeeper_core::wire::{TopologyBody, TopologyDelta};
+
+use super::script_parser::{command, id};
+
+/// These keys are in slots 0 and 1, according to `CLUSTER KEYSLOT`.
+const KEYS: [&str; 2] = ["06S", "Qi"];
+const NODES: [&str; 5] = ["node-a", "node-b", "node-c", "r1", "r2"];
+
+#[derive(Default)]
+struct Controller {
+    state: State,
+    seconds: u64,
+}
+
+impl Controller {
+    fn new(lines: &[&str]) -> Self {
+        let mut controller = Self::default();
+        controller.run(lines);
+        controller
+    }
+
+    fn try_run(&mut self, line: &str) -> Result<(), String> {
+        self.seconds += 1;
+        let applied = self.state.apply(&command(&self.state, line, Instant(self.seconds * 1000)));
+        applied.outcome.map(drop).map_err(|rejection| format!("{line}: {rejection}"))
+    }
+
+    fn run(&mut self, lines: &[&str]) {
+        for line in lines {
+            self.try_run(line).unwrap();
+        }
+    }
+
+    fn cluster(&self) -> &Cluster {
+        &self.state.clusters[&id::<ClusterName>("main")]
+    }
+
+    fn overlaps(&self) -> Vec<String> {
+        self.cluster().topology().moving.iter().map(|m| format!("{} {}>{}", m.range, m.from, m.to)).collect()
+    }
+
+    fn number(&self) -> u64 {
+        self.cluster().topology().keys.numbers.get(Slot::FIRST)
+    }
+
+    /// Returns a command that is often valid.
+    fn choose_command(&self, rng: &mut StdRng) -> String {
+        let cluster = self.cluster();
+        let node = NODES.choose(rng).unwrap();
+        let shard = ["a", "b", "c"].choose(rng).unwrap();
+        if let Some(open) = cluster.open_plan() {
+            return format!("{} main {}", if rng.random_ratio(1, 4) { "withdraw" } else { "start" }, open.plan.id);
+        }
+        if let Some(record) = cluster.active_plan().filter(|_| rng.random_ratio(5, 6)) {
+            let rollout = record.rollout.as_ref().unwrap();
+            let plan = &record.plan.id;
+            return match (rng.random_range(0..10), rollout.in_flight().next()) {
+                (0, _) => format!("rollback main {plan} ack=stale-cache"),
+                (1, _) => format!("abort main {plan}"),
+                (2, Some(_)) => format!("fail main {plan} 1 broken"),
+                (_, Some(_)) => format!("finish main {plan} 1"),
+                (3..7, None) if rollout.state == RolloutState::Running => format!("complete main {plan}"),
+                _ => format!("begin main {plan} 1"),
+            };
+        }
+        let plan = format!("plan main p-{}", cluster.plans_proposed);
+        let members = cluster.shards.get(&id::<slotkeeper_core::domain::ShardId>(shard)).map(|shard| &shard.value);
+        match (rng.random_range(0..16), members) {
+            (0, _) => format!("change main node {node} port={}", rng.random_range(6379..6381)),
+            (1, _) => format!("change main drain {node} lost"),
+            (2 | 3, _) => format!("change main undrain {node}"),
+            (4, _) => format!("health main {node} {}", ["healthy", "unhealthy"].choose(rng).unwrap()),
+            (5, _) => "expire".to_owned(),
+            (6, _) if rng.random_ratio(1, 4) => format!("configure main hash_tags={}", rng.random::<bool>()),
+            (7..10, Some(members)) if !members.replicas.is_empty() => {
+                format!("{plan} promote:{shard}:{}:{}", members.primary, members.replicas[0])
+            }
+            _ => {
+                let slot = Slot::at(rng.random_range(0..KEYS.len()));
+                format!("{plan} {}>{shard}:{slot}", cluster.table.owner(slot).unwrap())
+            }
+        }
+    }
+}
+
+/// The contents of the servers, and the version that each key should have.
+#[derive(Default)]
+struct Fleet {
+    stored: BTreeMap<(Address, Vec<u8>), u32>,
+    current: [u32; KEYS.len()],
+    /// A Redis server stops replicating when it becomes a primary.
+    primaries: BTreeSet<NodeId>,
+    hits: u32,
+    stale_hits: u32,
+}
+
+impl Fleet {
+    /// Reads each key from every place that a client may use, and sometimes writes it.
+    fn access(&mut self, routes: &Routes, kind: ServerKind, rng: &mut StdRng) {
+        self.primaries.extend(routes.topology().shards.iter().map(|shard| shard.primary.id.clone()));
+        let entry = |location: &Location| (location.address.clone(), location.key.clone());
+        for (index, key) in KEYS.iter().enumerate() {
+            let placement = routes.locate(key.as_bytes(), kind, None).unwrap();
+            for version in
+                placement.copies.iter().chain(&placement.sources).filter_map(|at| self.stored.get(&entry(at)))
+            {
+                self.hits += 1;
+                self.stale_hits += u32::from(*version != self.current[index]);
+            }
+            if rng.random() {
+                continue;
+            }
+            self.current[index] += 1;
+            for source in &placement.sources {
+                self.stored.remove(&entry(source));
+            }
+            let replicas = routes.shard(Slot::at(index)).unwrap().replicas.iter();
+            let replicas = replicas.filter(|node| kind == ServerKind::Redis && !self.primaries.contains(&node.id));
+            let replicated = replicas.map(|node| (node.into(), placement.copies[0].key.clone()));
+            let written = placement.copies.iter().map(entry).chain(replicated);
+            self.stored.extend(written.map(|at| (at, self.current[index])));
+        }
+    }
+}
+
+/// Runs random commands, and returns the number of reads that found a value and that found an outdated one.
+fn count_hits(seed: u64, kind: ServerKind, plain_keys: bool) -> (u32, u32) {
+    let probe = if kind == ServerKind::Redis { "redis" } else { "memcached" };
+    let create = format!("create main approvals=0 overlap=20000 probe={probe} plain_keys={plain_keys}");
+    let mut controller = Controller::new(&[&create, "change main import a=0-99+r1 b=100-199+r2 c=200-16383"]);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut fleet = Fleet::default();
+    for _ in 0..300 {
+        let line = controller.choose_command(&mut rng);
+        if controller.try_run(&line).is_ok() {
+            fleet.access(&Routes::new(controller.cluster().topology()), kind, &mut rng);
+        }
+    }
+    (fleet.hits, fleet.stale_hits)
+}
+
+#[test]
+fn no_location_has_an_outdated_value() {
+    assert_eq!(KEYS.map(|key| Slot::of_key(key.as_bytes()).get()), [0, 1]);
+    for kind in [ServerKind::Memcached, ServerKind::Redis] {
+        for seed in 0..slotkeeper_test_support::cases(8).into() {
+            let (hits, stale_hits) = count_hits(seed, kind, false);
+            assert!(hits > 0 && stale_hits == 0, "{kind:?}, seed {seed}: {stale_hits} of {hits} hits are stale");
+        }
+        assert!((0..8).any(|seed| count_hits(seed, kind, true).1 > 0), "the model must find the fault of plain keys");
+    }
+}
+
+#[test]
+fn moves_of_one_rollout_share_a_number_and_an_overlap() {
+    let mut controller = Controller::new(&["create main approvals=0 overlap=9000", "change main import a=0-16383 b="]);
+    let before = controller.cluster().topology();
+    controller.run(&["plan main p-1 a>b:0-9 a>b:10-19 a>b:20-29", "start main p-1"]);
+    controller.run(&["begin main p-1 1", "begin main p-1 2", "begin main p-1 3"]);
+    let after = controller.cluster().topology();
+    let body = TopologyBody::from(&after);
+    let old = before.keys.numbers.get(Slot::FIRST);
+    assert_eq!(body.ownership, [[0, 29, old + 1], [30, 16383, old]]);
+    assert_eq!(body.moving.iter().map(|m| (m.range, m.ownership)).collect::<Vec<_>>(), [([0, 29], Some(old))]);
+
+    assert_eq!(Topology::try_from(body).unwrap(), after);
+    let slots = SlotSet::from_ranges([id("0-29")]).unwrap();
+    let delta = TopologyDelta::new(before.version.epoch, &after, &slots, &BTreeSet::new());
+    assert_eq!(delta.apply(&before).unwrap(), after);
+}
+
+#[test]
+fn failover_ends_only_the_overlaps_of_the_lost_node() {
+    let mut controller = Controller::new(&[
+        "create main approvals=0 overlap=60000 probe=tcp failover=automatic",
+        "change main import a=0-15 b=16-31 c=32-16383 d=",
+        "plan main p-1 a>d:0-7 b>d:16-23 c>a:32-39",
+        "start main p-1",
+        "begin main p-1 1,2,3",
+    ]);
+    assert_eq!(controller.overlaps(), ["0-7 a>d", "16-23 b>d", "32-39 c>a"]);
+    controller.run(&["health main node-a unhealthy", "eject main node-a => p-2 a>b:8-15,32-39", "expire"]);
+    assert_eq!(controller.overlaps(), ["16-23 b>d"]);
+    controller.seconds += 60;
+    controller.run(&["expire"]);
+    assert_eq!(controller.overlaps(), [""; 0]);
+}
+
+#[test]
+fn promotion_keeps_the_values_of_a_current_replica() {
+    for (probe, keeps_former_primary) in [("memcached", true), ("redis", false), ("off", false)] {
+        let create = format!("create main approvals=0 probe={probe}");
+        let mut controller = Controller::new(&[&create, "change main import a=0-16383+r1"]);
+        let number = controller.number();
+        controller.run(&["plan main p-1 promote:a:node-a:r1", "start main p-1", "begin main p-1 1"]);
+        assert_eq!(controller.number(), number, "{probe}");
+        controller.run(&["rollback main p-1", "begin main p-1 1"]);
+        assert_eq!(controller.number() == number, keeps_former_primary, "{probe}");
+    }
+}
+
+#[test]
+fn numbers_are_not_reused_after_a_change_of_settings_or_a_new_cluster() {
+    let import = "change main import a=0-16383";
+    let mut controller = Controller::new(&["create main", import]);
+    for lines in [
+        ["configure main plain_keys=true", "configure main plain_keys=false"].as_slice(),
+        &["configure main driver=manual", "configure main driver=cache"],
+        &["configure main hash_tags=false"],
+        &["delete main", "create main", import],
+    ] {
+        let number = controller.number();
+        controller.run(lines);
+        assert!(controller.number() > number, "{lines:?}");
+    }
+}
