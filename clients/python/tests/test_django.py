@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from django.core.cache.backends.memcached import PyMemcacheCache
 from pymemcache import HashClient
+from pymemcache.client.rendezvous import RendezvousHash
 from pymemcache.serde import pickle_serde
 
 from fleet import TIMEOUT, Fleet, eventually
@@ -72,6 +73,27 @@ def test_threads_share_one_client_that_stays_open(fleets, kind):
 
     with ThreadPoolExecutor(8) as pool:
         assert len(set(pool.map(handle_request, range(50)))) == 1
+
+
+@pytest.mark.parametrize("kind", BACKENDS)
+def test_options_of_the_stock_backends_work_with_many_threads(fleets, kind):
+    options = {
+        "memcached": {"use_pooling": True, "max_pool_size": 1, "hasher": RendezvousHash, "no_delay": True}
+        | {"retry_attempts": 2, "retry_timeout": 1, "dead_timeout": 5},
+        "redis": {"pool_class": "redis.BlockingConnectionPool", "max_connections": 1, "timeout": 5, "db": "10"}
+        | {"parser_class": "redis.connection.DefaultParser", "serializer": json},
+    }
+
+    def handle_request(number):
+        backend = create_backend(fleets[kind], kind, **options[kind])
+        backend.set(f"options:{number}", (number,))
+        return backend.get(f"options:{number}")
+
+    with ThreadPoolExecutor(8) as pool:
+        # JSON turns a tuple into a list.
+        assert list(pool.map(handle_request, range(100))) == [[n] if kind == "redis" else (n,) for n in range(100)]
+    with pytest.raises(ValueError, match="unsupported option 'connection_class'"):
+        create_backend(fleets[kind], kind, connection_class=object).get("key")
 
 
 def test_stock_backend_keeps_what_it_sets_through_the_adapter(fleets):

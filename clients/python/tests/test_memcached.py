@@ -1,21 +1,24 @@
 """Tests the memcached adapter on real servers. The topologies are built here, so every step is deterministic."""
 
+import getpass
 import itertools
 import multiprocessing
 import os
 import signal
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 from pymemcache import Client, HashClient, MemcacheClientError, MemcacheIllegalInputError, MemcacheServerError
 from pymemcache.client.base import PooledClient
 from pymemcache.serde import pickle_serde
 
-from fleet import TIMEOUT, Fleet, eventually
-from slotkeeper import NoRouteError, Topology, _breaker, _memcached_store
+from fleet import TIMEOUT, Fleet, eventually, free_port
+from slotkeeper import Node, NoRouteError, Topology, _breaker, _memcached_store
 from slotkeeper._memcached_server import Server
 from slotkeeper.memcached import MemcachedClient
 
@@ -187,6 +190,13 @@ def test_read_moves_bytes_flags_and_ttl_whatever_the_serde(cluster, ttl):
     assert read_meta(cluster.new, "2:k", "t") == (pytest.approx(ttl, abs=TIMEOUT) if ttl else -1)
 
 
+def test_value_with_the_latest_expiry_moves(cluster, monkeypatch):
+    cluster.old.set("1:k", "value", 2**31 - 1)
+    # The clock of memcached lags by up to a second.
+    monkeypatch.setattr(time, "time", lambda now=time.time: now() + 2)
+    assert cluster.client().get("k") == cluster.new.get("2:k") == b"value"
+
+
 def test_without_read_previous_only_writes_move(cluster):
     client = cluster.client(read_previous=False)
     cluster.old.set_many({"1:a": 41, "1:b": "old"})
@@ -318,6 +328,16 @@ def test_every_write_reaches_every_copy(cluster):
     assert cluster.new.get("2:k") is cluster.replica.get("2:k") is None
 
 
+@pytest.mark.parametrize("command", ["replace", "append", "prepend", "incr", "decr", "touch", "cas", "add"])
+def test_write_that_changes_nothing_leaves_no_different_value_on_a_replica(cluster, command):
+    cluster.publish([1, 2])
+    cluster.replica.set("1:k", 41)
+    if command == "add":
+        cluster.new.set("1:k", 7)
+    assert not getattr(cluster.client(), command)("k", *[1] * (2 if command == "cas" else 1))
+    assert cluster.replica.get("1:k") == cluster.new.get("1:k")
+
+
 @pytest.mark.parametrize(("first", "second"), list(itertools.product(["set", "incr", "delete"], repeat=2)))
 def test_concurrent_writers_leave_no_different_value_on_a_replica(cluster, before_request, first, second):
     cluster.publish([1, 2])
@@ -441,6 +461,44 @@ def test_adoption_keeps_every_value_and_invalidates_the_old_one(cluster, number,
     assert len(cluster.client(key_prefix="p:").get_many(KEYS)) == 40
     former.set_many(dict.fromkeys(KEYS, 41))
     assert cluster.client(adopt=former).flush_all() and client.get_many(KEYS) == {}
+
+
+def test_adoption_takes_no_value_of_another_key(cluster):
+    cluster.publish([0], number=1798331240)
+    client = cluster.client(adopt=lambda key: cluster.nodes[0])
+    client.set("k", "value")
+    cluster.old.set("179833124:k", "adopted")
+    assert (client.get("1798331240:k"), client.delete("1798331240:k")) == (None, False)
+    assert client.get_many(["k", "179833124:k"]) == {"k": b"value", "179833124:k": b"adopted"}
+
+
+@pytest.mark.parametrize("trials", [False, True])
+def test_dead_adopted_server_fails_one_write_and_is_empty_until_it_returns(own_cluster, monkeypatch, trials):
+    own_cluster.start_move()
+    # The server is also an ejected node.
+    own_cluster.topology = Topology(own_cluster.topology.document | {"moving": []})
+    client, node = own_cluster.client(adopt=lambda key: own_cluster.nodes[0]), own_cluster.nodes[0]
+    own_cluster.kill(0)
+    with pytest.raises(OSError):
+        client.incr("k", 1)
+    if trials:
+        monkeypatch.setattr(_breaker.Breaker, "allow", lambda _: True)
+    results = client.set("k", 1), client.incr("k", 1), client.add("a", 1), client.delete("k"), client.flush_all()
+    assert results == (True, 2, True, True, True)
+    own_cluster.fleet.servers[node].start()
+    eventually(lambda: own_cluster.old.set("k", "adopted"))
+    assert client.get("k") == (b"adopted" if trials else None)
+
+
+def test_read_of_several_keys_reports_a_server_that_rejects_it(fleet):
+    (users := fleet.directory / "users").write_text("user:secret\n")
+    node = Node("127.0.0.1", free_port())
+    fleet.spawn("memcached", "memcached", "-l", node.host, "-p", node.port, "-u", getpass.getuser(), "-Y", users)
+    eventually(lambda: socket.create_connection(node)).close()
+    cluster = SimpleNamespace(nodes=[node])
+    Cluster.publish(cluster, [0])
+    with pytest.raises(MemcacheClientError, match="unauthenticated"):
+        MemcachedClient(cluster, timeout=TIMEOUT).get_many(KEYS)
 
 
 def test_previous_owner_precedes_the_adopted_server(cluster):

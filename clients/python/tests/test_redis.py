@@ -5,6 +5,7 @@ import inspect
 import itertools
 import multiprocessing
 import random
+import re
 import signal
 import threading
 import time
@@ -314,6 +315,61 @@ def test_rejected_restore_loses_nothing(adapter, nodes, redis_8):
     assert (old.keys(), sorted(new.keys())) == ([b"1:hash"], [b"2:replaced", b"2:string"])
 
 
+def create_user(nodes, rules):
+    for node in nodes:
+        connect(node).execute_command("ACL SETUSER", "application", "reset", "on", ">secret", *rules.split())
+    return {"username": "application", "password": "secret"}
+
+
+@pytest.mark.parametrize("transaction", [None, True, False])
+def test_pipeline_never_misses_a_value_that_cannot_move(adapter, nodes, move, transaction):
+    client, value = adapter(move.topology, **create_user(nodes, "~* +@all -restore")), {b"field": b"1"}
+    move.old.hset("1:k", mapping=value)
+    assert client.pipeline(transaction).hgetall("k").exists("k").execute() == [value, 1]
+    take = client.pipeline(transaction).hgetall("k").delete("k").exists("k")
+    if transaction is False:
+        assert take.execute() == [value, 1, 0]
+    else:
+        for pipeline in take, client.pipeline(transaction).hgetall("k").set("{k}other", 1):
+            with pytest.raises(redis.ResponseError, match="cannot move key b'1:k'"):
+                pipeline.execute()
+        assert (move.old.hgetall("1:k"), move.new.dbsize()) == (value, 0)
+    assert client.pipeline(transaction).delete("k").hset("k", "new", 2).hlen("k").execute()[1:] == [1, 1]
+    assert move.old.dbsize() == 0
+
+
+@pytest.mark.parametrize("number", [0, 1798331240], ids=["plain", "numbered"])
+def test_acl_in_the_readme_is_sufficient(adapter, nodes, number):
+    rules = " ".join(re.findall(r"`([+~][^`]+)`", (ROOT / "clients/python/README.md").read_text()))
+    options = create_user(nodes, f"{rules} +hincrby") | {"hot": bool, "hot_ttl": 5000, "adopt": lambda key: nodes[3]}
+    client = adapter(build_topology(nodes[1:3], nodes[0], number), **options)
+    connect(nodes[0]).hset(f"{number - 1}:app:hash" if number else "app:hash", "field", 41)
+    connect(nodes[3]).set("app:string", "adopted")
+    assert client.hincrby("app:hash", "field") == 42
+    assert {client.get("app:string") for _ in range(50)} == {b"adopted"}
+    assert sorted(client.keys("app:*")) == [b"app:hash", b"app:string"]
+    assert any(connect(node).keys("hot:*") for node in nodes)
+    assert connect(nodes[0]).dbsize() == connect(nodes[3]).dbsize() == 0
+
+
+@pytest.mark.parametrize("forbidden", ["dump", "restore", "multi"])
+def test_move_that_an_acl_forbids_names_the_command(adapter, nodes, move, forbidden):
+    client = adapter(move.topology, decode_responses=True, **create_user(nodes, f"~* +@all -{forbidden}"))
+    move.old.set("1:string", 41)
+    move.old.hset("1:hash", "field", 1)
+    with pytest.raises(redis.ResponseError, match=f"cannot move key b'1:hash'.*permissions.*'{forbidden}'"):
+        client.hset("hash", "other", 2)
+    assert (client.hgetall("hash"), client.get("string")) == ({"field": "1"}, "41")
+    assert move.new.get("2:string") == (None if forbidden == "multi" else b"41")
+
+
+def test_wrong_password_is_never_a_miss(adapter, nodes):
+    client = adapter(build_topology(nodes), **create_user(nodes, "~* +@all") | {"password": "wrong"})
+    for _ in range(2):
+        with pytest.raises(redis.AuthenticationError):
+            client.mget(range(20))
+
+
 def test_commands_return_what_redis_py_returns(adapter, nodes):
     def run(client):
         return [
@@ -391,7 +447,9 @@ def test_unroutable_commands_send_nothing(adapter, nodes, round_trips):
     assert round_trips == []
 
 
-@pytest.mark.parametrize("option", [{"connection_pool": "x"}, {"host": "x"}, {"hot_ttl": 0}, {"hot_ttl": 0.5}], ids=str)
+@pytest.mark.parametrize(
+    "option", [{"connection_pool": "x"}, {"host": "x"}, {"hot_ttl": 0}, {"hot_ttl": 0.5}, {"unknown": 1}], ids=str
+)
 def test_invalid_options_are_rejected(adapter, nodes, option):
     with pytest.raises(ValueError, match=next(iter(option))):
         adapter(build_topology(nodes), **option)
@@ -454,6 +512,35 @@ def test_adoption_moves_values_and_invalidates_them(adapter, nodes, number):
     assert client.ttl(29) > 4000
     assert connect(nodes[0]).dbsize() == 0
     assert sum(connect(node).dbsize() for node in nodes) == 20
+
+
+def test_adoption_takes_no_value_of_another_key(adapter, nodes):
+    client, server = adapter(build_topology(nodes[:1], number=1798331240), adopt=lambda _: nodes[0]), connect(nodes[0])
+    stored = ["1798331240:k", "1798331239:k", "lock:1798331240:k", "hot:2:1798331240:k", "lock:0:k", "hot:2:0:k"]
+    adopted = [b"0:k", b"179833124:k", b"17983312400:k", b"lock:k"]
+    server.mset(dict.fromkeys(stored + adopted, 1))
+    assert sorted(client.scan_iter()) == sorted([b"k", *adopted])
+    assert (client.mget(stored), client.delete(*stored)) == ([None] * len(stored), 0)
+    assert (server.exists(*stored), client.mget(adopted)) == (len(stored), [b"1"] * len(adopted))
+
+
+@pytest.mark.parametrize("trials", [False, True])
+def test_dead_adopted_server_fails_one_write_and_is_empty_until_it_returns(adapter, fleet, nodes, monkeypatch, trials):
+    monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 3600)
+    former = fleet.start_server("redis")
+    fleet.servers[former].kill()
+    # The server is also an ejected node.
+    topology = Topology(build_topology(nodes[:1], former).document | {"moving": []})
+    client = adapter(topology, adopt=lambda key: former)
+    with pytest.raises(redis.ConnectionError):
+        client.incr("k")
+    if trials:
+        monkeypatch.setattr("slotkeeper._breaker.Breaker.allow", lambda _: True)
+    results = client.set("k", 1), client.incr("k"), client.keys(), client.delete("k"), client.flushdb()
+    assert results == (True, 2, [b"k"], 1, True)
+    fleet.servers[former].start()
+    eventually(lambda: connect(former).set("k", "adopted"), ignore=(redis.ConnectionError,))
+    assert client.get("k") == (b"adopted" if trials else None)
 
 
 def test_previous_owner_precedes_the_adopted_server(adapter, nodes, move):

@@ -20,6 +20,11 @@ class Breaker:
         self._failed_at = 0.0
         self._retry_at = 0.0
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the last request failed."""
+        return bool(self._delay)
+
     def allow(self) -> bool:
         """Returns whether to send a request. If so, the caller must then record its result."""
         if not self._delay:

@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from pymemcache.client.base import PooledClient
-from pymemcache.exceptions import MemcacheUnexpectedCloseError
+from pymemcache.exceptions import MemcacheError, MemcacheUnexpectedCloseError
 
 from ._breaker import Breaker
 from ._topology import Node
@@ -17,6 +18,7 @@ NO_RESPONSE = (OSError, MemcacheUnexpectedCloseError)
 _CLOSED = (MemcacheUnexpectedCloseError, ConnectionResetError, BrokenPipeError)
 # memcached reads a larger expiry as a Unix time.
 _RELATIVE_EXPIRY_MAX_SECONDS = 30 * 24 * 3600
+_EXPIRY_MAX_UNIX_SECONDS = 2**31 - 1
 
 
 class Item(NamedTuple):
@@ -42,7 +44,9 @@ class Entry(NamedTuple):
         ttl = int(fields[b"t"])
         if ttl == -1:
             return 0
-        return int(time.time()) + ttl if ttl > _RELATIVE_EXPIRY_MAX_SECONDS else max(ttl, 1)
+        if ttl > _RELATIVE_EXPIRY_MAX_SECONDS:
+            return min(int(time.time()) + ttl, _EXPIRY_MAX_UNIX_SECONDS)
+        return max(ttl, 1)
 
 
 class _ItemSerde:
@@ -80,6 +84,13 @@ class Server:
         self._is_new = False
         self._breaker.record_success()
         return result
+
+    def is_down(self) -> bool:
+        """Returns whether the server has failed and has not responded since. Sends a trial if one is due."""
+        if self._breaker.is_open:
+            with suppress(OSError, MemcacheError):
+                self.call(PooledClient.version)
+        return self._breaker.is_open
 
     def read(self, keys: list[bytes]) -> dict[bytes, Entry]:
         """Returns the entries that exist, in one round trip."""

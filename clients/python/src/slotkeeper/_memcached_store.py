@@ -107,13 +107,14 @@ class Store:
         return existed
 
     def update(self, key: Key, placement: Placement, command: Callable[[Server, bytes], T]) -> T | None:
-        """Runs a command that depends on the value. It must return `None` or `False` if it changed nothing."""
+        """Runs a command that depends on the value."""
         self.move({key: placement})
         if self.errors:
             return None
         [copies] = self._list_copies({key: placement})
         result = self._write_first(copies, lambda server, keys: command(server, keys[key]))
-        if len(copies) > 1 and result is not None and result is not False:
+        # A command that changed nothing counts too: the first copy may have lost a value that the others still have.
+        if len(copies) > 1:
             current = self._attempt(copies[0], lambda server, keys: server.read_with_expiry(keys[key]))
             if current:
                 self._replicate(copies, {key: current[0]}, current[1])

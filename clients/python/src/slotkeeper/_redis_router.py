@@ -19,6 +19,11 @@ from ._topology import Location, Node, Placement, ServerKind, Topology
 
 SCAN_COUNT = 1000
 SERVER_FAILURES = (redis.ConnectionError, redis.TimeoutError)
+# These are connection errors in redis-py, although the server is up. Older versions lack some of them.
+_CLIENT_FAULTS = tuple(
+    getattr(redis.exceptions, name, redis.AuthenticationError)
+    for name in ("AuthenticationError", "AuthorizationError", "ExternalAuthProviderError", "MaxConnectionsError")
+)
 _RAW: dict[str, Any] = {NEVER_DECODE: True}
 
 
@@ -69,12 +74,14 @@ class Router:
     hot: Callable[[Any], bool] | None
     hot_ttl_seconds: int
     adopt: Callable[[Any], tuple[str, int]] | None
+    is_down: Callable[[Node], bool]
+    """Returns whether the last request to a server failed."""
     _adopted_nodes: set[Node] = field(default_factory=set)
 
     def execute(self, topology: Topology, command: Command) -> Operation[Any]:
         name = normalize_word(command.args[0])
         if name in BROADCAST:
-            replies = yield [Call(node, *command) for node in self._list_nodes(topology)]
+            replies = yield [Call(node, *command) for node in (yield from self._list_nodes(topology))]
             return _check(replies)[0] if replies else None
         if name == "KEYS":
             return (yield from self._scan(topology, ["MATCH", command.args[1]]))
@@ -95,6 +102,8 @@ class Router:
             atomic = self._share_slot(topology, keys)
             if transaction and not atomic:
                 raise redis.DataError("cannot route the transaction: its keys are in different slots")
+        if self.adopt:
+            yield from self._send_trials(self._adopted_nodes.copy())
         splits = [self._split(topology, *pair, atomic) for pair in zip(names, commands, strict=True)]
         parts = [part for split in splits for part in split]
         if len(parts) > 1:
@@ -111,9 +120,18 @@ class Router:
         replies = [_join(*pair) for pair in zip(names, splits, strict=True)]
         return _check(replies) if raise_on_error else replies
 
-    def _list_nodes(self, topology: Topology) -> set[Node]:
-        """Returns the primaries, and the servers that `adopt` has returned so far."""
-        return self._adopted_nodes.union(topology.primaries.values())
+    def _list_nodes(self, topology: Topology) -> Operation[set[Node]]:
+        """Returns the primaries and the servers that `adopt` has returned so far, except unused ones that are down."""
+        primaries = set(topology.primaries.values())
+        required = primaries - topology.idle_nodes
+        optional = (self._adopted_nodes | primaries) - required
+        yield from self._send_trials(optional)
+        return required | {node for node in optional if not self.is_down(node)}
+
+    def _send_trials(self, nodes: set[Node]) -> Operation[None]:
+        """Lets the circuit breakers notice that servers have returned, since no other call goes to them."""
+        if trials := [Call(node, ["PING"]) for node in nodes if self.is_down(node)]:
+            yield trials
 
     def _encode(self, key: Any) -> bytes:
         return bytes(self.encoder.encode(key))
@@ -126,8 +144,9 @@ class Router:
         adopted = None
         if self.adopt:
             host, port = self.adopt(key)
-            adopted = Location(Node(host, int(port)), encoded)
-            self._adopted_nodes.add(adopted.node)
+            node = Node(host, int(port))
+            self._adopted_nodes.add(node)
+            adopted = None if self.is_down(node) else Location(node, encoded)
         return topology.locate(encoded, ServerKind.REDIS, adopted)
 
     def _split(self, topology: Topology, name: str, command: Command, atomic: bool) -> list[_Part]:
@@ -172,6 +191,7 @@ class Router:
         results = yield from _gather([self._move(placement) for placement in placements])
         failures = {placement: failure for placement, failure in zip(placements, results, strict=True) if failure}
         runnable: list[_Part] = []
+        source_reads: list[_Part] = []
         discards: list[tuple[_Part, Location]] = []
         for part in parts:
             unmoved = [placement for placement in part.moving if placement in failures]
@@ -180,17 +200,26 @@ class Router:
                     discards += [(part, source) for source in placement.sources]
                     failures.pop(placement, None)
             elif unmoved and part.name in READS and len(part.indexes) == 1:
-                if (holder := failures[unmoved[0]].holder) and not part.call.atomic:
+                error, holder = failures[unmoved[0]]
+                if holder:
                     # The key is the first argument after the name, except in commands that count their keys.
                     index = 1 if part.name in SPLITTABLE else part.indexes[0]
                     args = [*part.call.args[:index], holder.key, *part.call.args[index + 1 :]]
-                    part.call = Call(holder.node, args, part.call.options)
+                    part.call = part.call._replace(node=holder.node, args=args)
+                    source_reads.append(part)
+                    source_error = error
+                    continue
             elif unmoved:
                 part.reply = failures[unmoved[0]].error
                 if part.call.atomic:
                     raise part.reply
                 continue
             runnable.append(part)
+        if source_reads and parts[0].call.atomic and (runnable or len({p.call.node for p in source_reads}) > 1):
+            # A transaction cannot span servers.
+            raise source_error
+        # These reads precede every command that replaces their keys.
+        yield from _send(source_reads)
         deletions = (yield [_call("DEL", source) for _, source in discards]) if discards else []
         yield from _send(runnable)
         for (part, _), deleted in zip(discards, deletions, strict=True):
@@ -258,7 +287,7 @@ class Router:
         options = {"COUNT": SCAN_COUNT} | options | {"MATCH": b"*" + pattern}
         words = [word for option in options.items() for word in option]
         found: dict[bytes, None] = {}
-        cursors = dict.fromkeys(self._list_nodes(topology), 0)
+        cursors = dict.fromkeys((yield from self._list_nodes(topology)), 0)
         while cursors:
             replies = yield [Call(node, ["SCAN", cursor, *words], _RAW) for node, cursor in cursors.items()]
             pages = dict(zip(cursors, _check(replies), strict=True))
@@ -281,18 +310,26 @@ class Router:
         return location in placement.copies + placement.sources
 
 
+def is_unreachable(reply: object) -> bool:
+    """Returns whether a reply is the error of a server that did not respond."""
+    return isinstance(reply, SERVER_FAILURES) and not isinstance(reply, _CLIENT_FAULTS)
+
+
 def _transfer(holders: list[Location], owner: Location, locked_at: float) -> Operation[_FailedMove | None]:
     """Stores the value of the first holder on the owner, and then deletes it on all holders. Needs the move lock."""
     source = holders[0]
     rejections: list[Exception] = []
-    # RESTORE rejects the payloads of newer servers. GET and SET can still move a string.
+    # RESTORE rejects the payloads of newer servers, and an ACL can forbid it. GET and SET can still move a string.
     for read in "DUMP", "GET":
         # redis-py's own transactions would decode the value if `decode_responses` is set.
         begin, end = Call(source.node, ["MULTI"]), Call(source.node, ["EXEC"], _RAW)
-        *_, snapshot = yield [begin, _call(read, source), _call("PTTL", source), end]
-        if isinstance(snapshot, Exception):
-            return _FailedMove(snapshot, source)
-        value, ttl_ms = snapshot
+        replies = yield [begin, Call(source.node, [read, source.key], _RAW), _call("PTTL", source), end]
+        if error := _first_error(replies):
+            if isinstance(error, SERVER_FAILURES):
+                return _FailedMove(error, source)
+            rejections.append(error)
+            continue
+        value, ttl_ms = replies[-1]
         if value is None:
             return (yield from _transfer(holders[1:], owner, locked_at)) if holders[1:] else None
         if isinstance(value, Exception):
@@ -348,7 +385,7 @@ def _join(name: str, parts: list[_Part]) -> Any:
     if name == "MGET":
         values: dict[int, Any] = {}
         for part in parts:
-            if isinstance(part.reply, SERVER_FAILURES):
+            if is_unreachable(part.reply):
                 part.reply = [None] * len(part.indexes)
             if isinstance(part.reply, Exception):
                 return part.reply

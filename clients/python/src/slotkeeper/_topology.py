@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from binascii import crc_hqx
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,6 +18,8 @@ MEMCACHED_KEY_MAX_BYTES = 250
 TREE_ARITY = 4
 TREE_POSITIONS_MIN = 21
 Key = str | bytes
+# Ownership numbers start at a Unix time, so they have ten digits. With plain keys, locks and hot copies use 0.
+_STORED_KEY_PREFIX = re.compile(rb"(lock:|hot:\d+:)?\d{10}[:#]|(lock:|hot:\d+:)0[:#]")
 
 
 def slot_of_key(key: Key, hash_tags: bool = True) -> int:
@@ -85,7 +88,8 @@ class Topology:
     """One version of a cluster's slot table. Threads share it, so treat its attributes as read-only.
 
     `document` is the parsed JSON of a full topology, `primaries` maps shard IDs to nodes, and `nodes` also has the
-    replicas. The constructor raises `InvalidTopologyError` if the document is invalid.
+    replicas. `idle_nodes` has those that neither own a slot nor are a previous owner, such as an ejected node.
+    The constructor raises `InvalidTopologyError` if the document is invalid.
     """
 
     def __init__(self, document: dict[str, Any]) -> None:
@@ -105,6 +109,8 @@ class Topology:
             self._owners = _owners(document)
             self._ownership = _ownership(document.get("ownership", []))
             self._previous = self._previous_owners(document["moving"])
+            in_use = set(self._owners).union(move["from"] for move in document["moving"])
+            self.idle_nodes = self.nodes - {copy.node for shard in in_use if shard for copy in self._copies[shard]}
 
     def slot_of(self, key: Key) -> int:
         """Returns the slot of a key under this cluster's setting for hash tags."""
@@ -113,7 +119,8 @@ class Topology:
     def locate(self, key: Key, kind: ServerKind, adopted: Location | None = None) -> Placement:
         """Returns where a key is stored. Raises `NoRouteError` if its slot is unassigned.
 
-        `adopted` is where the application's former client stores the key.
+        `adopted` is where the application's former client stores the key. It is ignored if it looks like a stored key,
+        because moving it could take the value of another key.
         """
         key = _encode(key)
         slot = self.slot_of(key)
@@ -125,7 +132,7 @@ class Topology:
         sources: tuple[Location, ...] = ()
         if previous := self._previous.get(slot):
             sources += (_locate_copy(*previous, key, kind),)
-        if adopted and adopted not in copies + sources:
+        if adopted and adopted not in copies + sources and not _STORED_KEY_PREFIX.match(adopted.key):
             sources += (adopted,)
         lock = _prefix_key(b"lock:%d" % ownership, key, kind) if sources else None
         return Placement(copies, sources, lock)

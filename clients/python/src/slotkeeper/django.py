@@ -12,6 +12,9 @@ from django.core.cache.backends import memcached, redis
 
 from ._settings import get_adapter
 
+# Django has a Redis pool for each thread, so its limits would be too low for the pools that all threads share here.
+_IGNORED_REDIS_OPTIONS = "pool_class", "parser_class", "max_connections", "timeout", "queue_class"
+
 
 class MemcachedCache(memcached.PyMemcacheCache):  # type: ignore[misc]
     """Django's `PyMemcacheCache` on a `MemcachedClient`."""
@@ -43,6 +46,7 @@ class _RedisCacheClient(redis.RedisCacheClient):  # type: ignore[misc]
         from .redis import RedisClient
 
         super().__init__(servers, serializer)
+        options = {name: value for name, value in options.items() if name not in _IGNORED_REDIS_OPTIONS}
         self._adapter = get_adapter(RedisClient, servers, options)
 
     def get_client(self, key: str | None = None, *, write: bool = False) -> Any:

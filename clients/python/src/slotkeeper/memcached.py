@@ -9,15 +9,18 @@ from pymemcache.client.base import Client, PooledClient
 from pymemcache.client.hash import HashClient
 from pymemcache.exceptions import MemcacheIllegalInputError
 
-from ._adapter import DEFAULT_TIMEOUT_SECONDS, check_hot_ttl
+from ._adapter import DEFAULT_TIMEOUT_SECONDS, check_hot_ttl, check_options
 from ._cache import TopologyCache, log
 from ._errors import NoRouteError
 from ._fork import reset_after_fork
-from ._memcached_server import Entry, Item, Server
+from ._memcached_server import NO_RESPONSE, Entry, Item, Server
 from ._memcached_store import SERVER_ERRORS, Store
 from ._topology import MEMCACHED_KEY_MAX_BYTES, Key, Location, Node, Placement, ServerKind
 
 _CAS_RANGE = 2**64
+# The topology and the circuit breakers replace these arguments of HashClient. A pool has at most one connection per
+# thread, and pymemcache raises an error instead of waiting when a pool is full.
+_IGNORED_OPTIONS = "hasher", "retry_attempts", "retry_timeout", "dead_timeout", "use_pooling", "max_pool_size"
 # Forked workers and applications that seed `random` must not all read the same hot copy.
 _random = random.SystemRandom()
 
@@ -39,7 +42,8 @@ class MemcachedClient:
         ignore_exc: Whether a failed read is a miss and a failed write returns `False`, as in `HashClient`.
         timeout: Seconds to wait for a reply or a move lock. `None` means one second.
         connect_timeout: Seconds to wait for a connection. `None` means `timeout`.
-        options: Other arguments of `pymemcache.PooledClient`, such as `serde` and `key_prefix`.
+        options: Other arguments of `pymemcache.PooledClient`, such as `serde` and `key_prefix`. The arguments of
+            `HashClient` for hashing, retries and the pool's size have no effect.
     """
 
     def __init__(
@@ -68,6 +72,8 @@ class MemcachedClient:
         names = "serde", "serializer", "deserializer", "key_prefix", "allow_unicode_keys", "encoding", "default_noreply"
         self._codec = Client("unused", **{name: options.pop(name) for name in names if name in options})
         timeouts = {"timeout": self._timeout, "connect_timeout": connect_timeout or self._timeout}
+        options = {name: value for name, value in options.items() if name not in _IGNORED_OPTIONS}
+        check_options(options, PooledClient)
         self._options = {"no_delay": True} | timeouts | options
         # The pool connects lazily, so this only validates the options.
         Server(Node("unused", 1), self._options)
@@ -187,15 +193,16 @@ class MemcachedClient:
 
         If `adopt` is a function, only the servers that it has returned so far are known. Flush the others yourself.
         """
-        nodes = self._adopted_nodes.copy()
         if isinstance(self._adopt, HashClient):
-            nodes.update(_to_node(client.server) for client in self._adopt.clients.values())
+            self._adopted_nodes.update(_to_node(client.server) for client in self._adopt.clients.values())
         errors: list[Exception] = []
         try:
-            nodes |= self._cache.topology.nodes
+            topology = self._cache.topology
         except NoRouteError as error:
-            errors.append(error)
-        for node in nodes:
+            self._raise_first([error])
+            return False
+        nodes = {node for node in self._adopted_nodes | topology.idle_nodes if not self._is_down(node)}
+        for node in nodes | (topology.nodes - topology.idle_nodes):
             try:
                 self._server(node).call(PooledClient.flush_all, delay)
             except SERVER_ERRORS as error:
@@ -276,7 +283,7 @@ class MemcachedClient:
     def _deserialize(self, found: dict[Key, Entry], store: Store, partial: bool) -> dict[Key, Any]:
         if store.errors:
             errors = [error for key, error in store.errors.items() if key not in found]
-            self._raise_first(error for error in errors if not partial or isinstance(error, NoRouteError))
+            self._raise_first(error for error in errors if not partial or not isinstance(error, NO_RESPONSE))
         values = {}
         for key, entry in found.items():
             try:
@@ -312,7 +319,11 @@ class MemcachedClient:
         if len(location.key) > MEMCACHED_KEY_MAX_BYTES:
             return None
         self._adopted_nodes.add(location.node)
-        return location
+        return None if self._is_down(location.node) else location
+
+    def _is_down(self, node: Node) -> bool:
+        server = self._servers.get(node)
+        return server is not None and server.is_down()
 
     def _server(self, node: Node) -> Server:
         server = self._servers.get(node)

@@ -14,10 +14,10 @@ import redis.retry
 from redis.backoff import NoBackoff
 from redis.commands.core import AsyncCoreCommands, CoreCommands
 
-from ._adapter import DEFAULT_TIMEOUT_SECONDS, LOCK_POLL_SECONDS, check_hot_ttl
+from ._adapter import DEFAULT_TIMEOUT_SECONDS, LOCK_POLL_SECONDS, check_hot_ttl, check_options
 from ._breaker import Breaker
 from ._fork import reset_after_fork
-from ._redis_router import SERVER_FAILURES, Call, Command, Operation, Router
+from ._redis_router import SERVER_FAILURES, Call, Command, Operation, Router, is_unreachable
 from ._topology import Node, Topology
 
 __all__ = ["AsyncPipeline", "AsyncRedisClient", "Pipeline", "RedisClient"]
@@ -42,7 +42,7 @@ class _Server:
     def __init__(self, node: Node, client: Any) -> None:
         self.client = client
         self._node = node
-        self._breaker = Breaker()
+        self.breaker = Breaker()
         self._last_failure = ""
 
     def send(self, calls: list[Call]) -> Any:
@@ -57,21 +57,21 @@ class _Server:
     @contextmanager
     def guard(self) -> Iterator[None]:
         """Records the result of one round trip. Raises `ConnectionError` at once if the server failed recently."""
-        if not self._breaker.allow():
+        if not self.breaker.allow():
             raise redis.ConnectionError(f"server {self._node} is skipped after a recent failure: {self._last_failure}")
         started_at = time.monotonic()
         try:
             yield
         except _POOL_ERRORS:
             raise
-        except SERVER_FAILURES as error:
-            self._last_failure = str(error)
-            self._breaker.record_failure(time.monotonic() - started_at)
+        except (*SERVER_FAILURES, redis.ResponseError) as error:
+            if is_unreachable(error):
+                self._last_failure = str(error)
+                self.breaker.record_failure(time.monotonic() - started_at)
+            else:
+                self.breaker.record_success()
             raise
-        except redis.ResponseError:
-            self._breaker.record_success()
-            raise
-        self._breaker.record_success()
+        self.breaker.record_success()
 
 
 class _Client:
@@ -95,6 +95,7 @@ class _Client:
         for option in _REJECTED_OPTIONS:
             if options.get(option):
                 raise ValueError(f"{option} is not supported because the adapter manages the connections to each node")
+        check_options(options, self._client_class)
         self._cache = cache
         self._options = {option: value for option, value in options.items() if option not in _RETRY_OPTIONS}
         timeout_seconds = options.get("socket_timeout") or DEFAULT_TIMEOUT_SECONDS
@@ -106,7 +107,7 @@ class _Client:
         }
         # redis-py connects lazily, so this only validates the options.
         encoder = self._client_class(**self._options).get_encoder()
-        self._router = Router(encoder, timeout_seconds, read_previous, hot, hot_ttl, adopt)
+        self._router = Router(encoder, timeout_seconds, read_previous, hot, hot_ttl, adopt, self._is_down)
         self._nodes: frozenset[Node] = frozenset()
         self._servers: dict[Node, _Server] = {}
         self._inherited: list[object] = []
@@ -129,6 +130,10 @@ class _Client:
             return server
         client = self._client_class(host=node.host, port=node.port, **self._options)
         return self._servers.setdefault(node, _Server(node, client))
+
+    def _is_down(self, node: Node) -> bool:
+        server = self._servers.get(node)
+        return server is not None and server.breaker.is_open
 
     def _remove_departed_servers(self, topology: Topology) -> list[_Server]:
         known, self._nodes = self._nodes, topology.nodes
