@@ -83,9 +83,10 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         .map(|node| &node.value)
         .filter(|node| node.state == NodeState::Lost && cluster.health_status(&node.id) == HealthStatus::Healthy);
     problems.extend(recovered.take(NODES_SHOWN.saturating_sub(nodes.len())).map(|node| {
+        let flush = if cluster.can_revive_values() { "flush it and " } else { "" };
         format!(
-            "node {node} is healthy but still lost, and counts against the ejection limit; remove it, or flush it and \
-             return it to service"
+            "node {node} is healthy but still lost, and counts against the ejection limit; remove it, or {flush}return \
+             it to service"
         )
     }));
     let status = nodes.first().map_or(HealthStatus::Healthy, |(_, status)| *status);

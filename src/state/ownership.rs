@@ -117,7 +117,35 @@ impl Cluster {
             renewed.insert_range(range);
         }
         self.ownership.renew(&renewed);
+        if !changes_layout && !renewed.is_empty() {
+            self.undo_overlaps(before, &primaries.replaced);
+        }
         self.prune_overlaps(&renewed, &primaries.replaced, &previous);
+    }
+
+    /// Gives slots their former number if they go back to their previous owner during the overlap. Clients have removed
+    /// every changed key from that server, so its remaining values are current. They have not done so on its memcached
+    /// replicas.
+    fn undo_overlaps(&mut self, before: &Self, replaced: &BTreeSet<ShardId>) {
+        let is_current = |moving: &Moving| {
+            self.is_readable(moving, replaced)
+                && (self.shards[&moving.from].value.replicas.is_empty() || self.policy.health.probe == ProbeKind::Redis)
+        };
+        let mut returned = Vec::new();
+        for moving in before.published_moves().iter().filter(|moving| is_current(moving)) {
+            let runs = self.table.runs_in(moving.range).filter(|(owner, _)| *owner == Some(&moving.from));
+            returned.extend(runs.map(|(_, range)| (range, before.ownership.previous.get(range.first()))));
+        }
+        // `renew` has already raised `latest` above the number that these slots give up.
+        for (range, number) in returned {
+            self.ownership.slots.set(range, number);
+        }
+    }
+
+    /// Whether the previous owner is in service, and is the server on which clients have invalidated its values.
+    fn is_readable(&self, moving: &Moving, replaced: &BTreeSet<ShardId>) -> bool {
+        !replaced.contains(&moving.from)
+            && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
     }
 
     /// Gives a new number to each node that enters a preference list.
@@ -137,8 +165,7 @@ impl Cluster {
                 let stays_primary = kept.is_some() && before.shards[&shard.id].value.primary == *id;
                 if is_primary && !stays_primary {
                     changes.replaced.insert(shard.id.clone());
-                    // Clients write to every memcached node, but a former Redis primary may not replicate.
-                    if kept.is_none() || old.has_been_primary && self.policy.health.probe != ProbeKind::Memcached {
+                    if kept.is_none() || old.has_been_primary && !before.is_known_to_follow(id) {
                         changes.outdated.insert(shard.id.clone());
                     }
                 }
@@ -151,6 +178,16 @@ impl Cluster {
         changes
     }
 
+    /// Whether the probes show that a replica receives its shard's writes. Clients write to every memcached node, but a
+    /// former Redis primary may not replicate.
+    fn is_known_to_follow(&self, id: &NodeId) -> bool {
+        let policy = &self.policy.health;
+        policy.probe == ProbeKind::Memcached
+            || policy.manages_replication()
+                && self.nodes[id].value.state == NodeState::Active
+                && self.health_status(id) == HealthStatus::Healthy
+    }
+
     /// Whether the node had the same address and shard in `before`.
     fn is_same_member(&self, before: &Self, shard: &Shard, id: &NodeId) -> bool {
         before.shard_of(id).is_some_and(|old| old.value.id == shard.id)
@@ -161,13 +198,9 @@ impl Cluster {
         self.nodes[id].value.state != NodeState::Lost && self.health_status(id) != HealthStatus::Unhealthy
     }
 
-    /// Keeps the overlaps whose previous owner is in service and has received every invalidation. An overlap that has
-    /// ended never resumes, because its entry in `previous` is gone.
+    /// Keeps the overlaps that are readable. One that has ended never resumes, because its entry in `previous` is gone.
     fn prune_overlaps(&mut self, renewed: &SlotSet, replaced: &BTreeSet<ShardId>, previous: &SlotNumbers) {
-        let is_readable = |moving: &Moving| {
-            !replaced.contains(&moving.from)
-                && self.shards.get(&moving.from).is_some_and(|shard| self.is_in_service(&shard.value.primary))
-        };
+        let is_readable = |moving: &Moving| self.is_readable(moving, replaced);
         let mut overlaps = Vec::new();
         for overlap in self.ownership.overlaps.iter().filter(|overlap| is_readable(&overlap.moving)) {
             for range in ranges_of(overlap.moving.range.slots().filter(|slot| !renewed.contains(*slot))) {
@@ -209,13 +242,16 @@ impl Cluster {
 
     /// Returns how clients hash and store keys.
     pub(super) fn key_layout(&self) -> KeyLayout {
+        let hash_tags = self.policy.hash_tags;
+        // The other clients of a cluster with plain keys write only to primaries, so its replicas are not copies.
+        if self.policy.plain_keys {
+            return KeyLayout { hash_tags, ..KeyLayout::default() };
+        }
         let ownership = &self.ownership;
-        let publish =
-            |numbers: &SlotNumbers| if self.policy.plain_keys { SlotNumbers::default() } else { numbers.clone() };
         KeyLayout {
-            hash_tags: self.policy.hash_tags,
-            numbers: publish(&ownership.slots),
-            previous: publish(&ownership.previous),
+            hash_tags,
+            numbers: ownership.slots.clone(),
+            previous: ownership.previous.clone(),
             nodes: ownership.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.number?))).collect(),
         }
     }

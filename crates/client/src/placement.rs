@@ -10,6 +10,8 @@ use slotkeeper_core::domain::{Address, Node, hex};
 use crate::Routes;
 
 const MEMCACHED_KEY_MAX_BYTES: usize = 250;
+/// Ownership numbers start at a Unix time.
+const NUMBER_DIGITS: usize = 10;
 
 /// The software of the cache servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +83,8 @@ impl Routes {
         let number = layout.numbers.get(slot);
         let copies: Vec<_> = members.map(|node| locate(node, number)).collect();
         let mut sources = Vec::from_iter(self.previous_node(slot).map(|node| locate(node, layout.previous.get(slot))));
-        let adopted = adopted.filter(|adopted| !copies.contains(adopted) && !sources.contains(adopted));
+        let adopted = adopted
+            .filter(|adopted| !is_reserved(&adopted.key) && !copies.contains(adopted) && !sources.contains(adopted));
         sources.extend(adopted);
         let lock = (!sources.is_empty()).then(|| prefix_key(&format!("lock:{number}"), key, kind));
         Some(Placement { copies, sources, lock })
@@ -114,6 +117,19 @@ impl Routes {
         }
         Some(HotPath { copies, kind, ttl: Duration::from_secs(ttl_seconds.get().into()) })
     }
+}
+
+/// Whether `key` has the form of a stored key, a lock or a hot copy. Adopting it would take another key's value.
+fn is_reserved(key: &[u8]) -> bool {
+    let count_digits = |bytes: &[u8]| bytes.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let after_ttl = key.strip_prefix(b"hot:").and_then(|rest| {
+        let digits = count_digits(rest);
+        rest[digits..].strip_prefix(b":").filter(|_| digits > 0)
+    });
+    let marked = key.strip_prefix(b"lock:").or(after_ttl);
+    let rest = marked.unwrap_or(key);
+    let (number, after) = rest.split_at(count_digits(rest));
+    matches!(after.first(), Some(b':' | b'#')) && (number.len() == NUMBER_DIGITS || marked.is_some() && number == b"0")
 }
 
 fn prefix_key(prefix: &str, key: &[u8], kind: ServerKind) -> Vec<u8> {

@@ -103,14 +103,15 @@ impl Prober {
         }
     }
 
-    /// Checks that the Redis server `node` receives its primary's writes. A server that does not replicate passes.
+    /// Checks that the Redis server `node` receives its primary's writes.
     ///
     /// # Errors
-    /// Fails if `ROLE` fails, or if the replication link is down or still synchronizing.
+    /// Fails if `ROLE` fails, if the server does not replicate, or if its link is down or still synchronizing.
     pub async fn check_replication(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
         match self.replication_source(policy, node).await? {
             Some(source) if !source.is_connected => Err(ProbeError::Failed("the replication link is down".to_owned())),
-            _ => Ok(()),
+            Some(_) => Ok(()),
+            None => Err(ProbeError::Failed("the server does not replicate".to_owned())),
         }
     }
 

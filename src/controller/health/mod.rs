@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    ClusterName, FailoverMode, Goal, HealthPolicy, HealthStatus, Node, NodeId, NodeState, Plan, ProbeKind, Role, Shard,
-    ShardState, Tolerance,
+    ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Role, Shard, ShardState, Tolerance,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
@@ -78,7 +77,7 @@ impl HealthChecker {
             node.state == NodeState::Active && *primary_of(node) != node.id && self.tracker.failures(node) == 0
         };
         let replicas: Vec<Node> =
-            nodes.iter().filter(|_| manages_replication(policy)).filter(is_candidate).cloned().collect();
+            nodes.iter().filter(|_| policy.manages_replication()).filter(is_candidate).cloned().collect();
         let check =
             |node: Node| async move { prober.check_replication(policy, &node).await.err().map(|error| (node, error)) };
         let links: Vec<_> = stream::iter(replicas).map(check).buffer_unordered(BATCH_SIZE).collect().await;
@@ -183,7 +182,7 @@ impl HealthChecker {
         let cluster = self.controller.cluster(&self.cluster)?;
         let policy = &cluster.policy.health;
         let mut errors = BTreeMap::new();
-        if !manages_replication(policy) {
+        if !policy.manages_replication() {
             return Ok(errors);
         }
         let pending = cluster.pending_changes();
@@ -335,11 +334,6 @@ impl HealthChecker {
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         self.controller.submit_in(self.term, caller, op).await.map(drop)
     }
-}
-
-/// Whether the leader checks and changes the replication of the cluster's Redis servers.
-fn manages_replication(policy: &HealthPolicy) -> bool {
-    policy.probe == ProbeKind::Redis && policy.failover != FailoverMode::Report
 }
 
 /// Returns a caller with a reason such as `failover of 10.0.0.1:11211 and 2 more`.

@@ -75,7 +75,13 @@ impl Cluster {
             return;
         }
         for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
-            match (old, new, self.health.get_mut(id)) {
+            // Only an active replica's link is checked, so the health of a returning one says nothing about its link.
+            let returns = old
+                .zip(new)
+                .is_some_and(|(old, new)| old.value.state != NodeState::Active && new.value.state == NodeState::Active);
+            let is_replica = self.shard_of(id).is_some_and(|shard| shard.value.primary != *id);
+            let is_outdated = returns && is_replica && self.policy.health.manages_replication();
+            match (old, new, self.health.get_mut(id).filter(|_| !is_outdated)) {
                 (Some(old), Some(new), Some(health)) if Address::from(&old.value) == Address::from(&new.value) => {
                     health.ejected &= new.value.state == NodeState::Lost;
                 }

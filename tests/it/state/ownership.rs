@@ -224,3 +224,20 @@ fn numbers_are_not_reused_after_a_change_of_settings_or_a_new_cluster() {
         assert!(controller.number() > number, "{lines:?}");
     }
 }
+
+#[test]
+fn rollback_during_the_overlap_keeps_the_values_that_have_not_moved() {
+    for (shard, keeps_values) in [("a=0-16383", true), ("a=0-16383+r1", false)] {
+        let import = format!("change main import {shard} b=");
+        let mut controller = Controller::new(&["create main approvals=0 overlap=60000", &import]);
+        let original = controller.number();
+        controller.run(&["plan main p-1 a>b:0-9", "start main p-1", "begin main p-1 1"]);
+        let moved = controller.number();
+        controller.run(&["rollback main p-1", "finish main p-1 1", "begin main p-1 1"]);
+        assert_eq!(controller.overlaps(), ["0-9 b>a"]);
+        assert_eq!(controller.number() == original, keeps_values, "{shard}");
+
+        controller.run(&["finish main p-1 1", "plan main p-2 a>b:0-9", "start main p-2", "begin main p-2 1"]);
+        assert!(controller.number() > moved, "shard b still has values from the first move");
+    }
+}

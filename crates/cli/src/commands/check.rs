@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
-use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Topology, Zone};
+use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Serving, Topology, Zone};
 use slotkeeper_core::wire::{DriftItem, DriftView, NodeRole, NodeStatusView, NodeView};
 use slotkeeper_render::addresses::Addresses;
 
@@ -128,7 +128,11 @@ impl Health {
         for moving in &self.topology.moving {
             let from = settings.addresses.name_shard(moving.from.as_str());
             let to = settings.addresses.name_shard(moving.to.as_str());
-            let _ = writeln!(text, "      slots {} are migrating from {from} to {to}", moving.range);
+            let phase = match moving.serving {
+                Serving::From => "are migrating",
+                Serving::To => "are in their overlap after a move",
+            };
+            let _ = writeln!(text, "      slots {} {phase} from {from} to {to}", moving.range);
         }
         text += &self.problems(settings);
         for warning in warnings {

@@ -27,11 +27,11 @@ pub struct PolicyArgs {
     /// promotion counts as 0 with the redis driver, and needs a review with the others); none disables this
     #[arg(long, value_name = "N|none", value_parser = number_or_none)]
     pub auto_approve_max_slots: Option<Bound>,
-    /// Whether clients hash only the part of a key between { and } (cache driver); a change empties the cache
+    /// Whether clients hash only the part of a key between { and } (cache driver); a change moves keys to other slots
     #[arg(long, value_name = "BOOL")]
     pub hash_tags: Option<bool>,
-    /// Whether keys are stored without ownership numbers, for proxies and other clients (cache driver); a change
-    /// empties the cache
+    /// Whether keys are stored without ownership numbers, for proxies and other clients (cache driver); flush the
+    /// servers before you turn this on again
     #[arg(long, value_name = "BOOL")]
     pub plain_keys: Option<bool>,
     /// How long a mover's claim on an action lasts unless the mover renews it (manual driver)

@@ -45,10 +45,11 @@ pub struct PolicyBody {
     /// Health checks and failover.
     pub health: HealthPolicyBody,
     /// Whether clients hash only the part of a key between `{` and `}`. Only a `cache` cluster can turn this off. A
-    /// change empties the cache.
+    /// change empties the cache. With plain keys, flush the servers instead.
     pub hash_tags: bool,
     /// Whether the clients of a `cache` cluster store keys without ownership numbers, as other clients and proxies do.
-    /// Plans then warn if slots can return to a node that has old values. A change empties the cache.
+    /// Plans then warn if slots can return to a node that has old values. Values that were stored under the other
+    /// setting cannot be read. Flush the servers before you turn this on for a second time.
     pub plain_keys: bool,
     /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, from one
     /// second to one day.
@@ -144,11 +145,12 @@ pub struct PolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthPolicyPatch>,
     /// Whether clients hash only the part of a key between `{` and `}`. Only a `cache` cluster can turn this off. A
-    /// change empties the cache.
+    /// change empties the cache. With plain keys, flush the servers instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_tags: Option<bool>,
     /// Whether the clients of a `cache` cluster store keys without ownership numbers, as other clients and proxies do.
-    /// Plans then warn if slots can return to a node that has old values. A change empties the cache.
+    /// Plans then warn if slots can return to a node that has old values. Values that were stored under the other
+    /// setting cannot be read. Flush the servers before you turn this on for a second time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plain_keys: Option<bool>,
     /// With the `manual` driver, how long a mover's claim on an action lasts unless the mover renews it, from one

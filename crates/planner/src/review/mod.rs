@@ -163,7 +163,8 @@ fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Check> {
             format!("this driver cannot check whether {names} are in sync; verify that first"),
         )
     } else {
-        Check::ok(CheckName::Promotion, format!("{names} are promoted with their current cache contents"))
+        let text = format!("{names} will serve only the values that they already have; a promotion has no overlap");
+        Check::warn(CheckName::Promotion, text)
     })
 }
 

@@ -131,6 +131,12 @@ impl HealthPolicy {
         self.probe != ProbeKind::Off
     }
 
+    /// Whether the leader checks and changes the replication of the cluster's Redis servers.
+    #[must_use]
+    pub fn manages_replication(&self) -> bool {
+        self.probe == ProbeKind::Redis && self.failover != FailoverMode::Report
+    }
+
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }
