@@ -16,9 +16,10 @@ import redis
 from fleet import FAST_MOVES, TIMEOUT, CommandError, eventually, free_port
 from slotkeeper import Node
 from slotkeeper.memcached import MemcachedClient
+from slotkeeper.redis import RedisClient
 
 # A dead server refuses connections at once. The long timeout keeps a slow server healthy.
-PROBES = ["--probe-interval=200ms", "--probe-timeout=60s", "--probe-recovery=200ms"]
+PROBES = ["--probe-interval=100ms", "--probe-timeout=60s", "--probe-recovery=200ms"]
 KEY = "bar"  # Slot 5061, which the first of three nodes owns.
 
 
@@ -305,6 +306,64 @@ def test_disconnected_redis_replica_is_not_promoted(fleet, cause):
     assert server.set(KEY, b"newer", get=True) == b"new"
 
 
+def test_redis_replica_that_stopped_replicating_is_not_promoted(fleet):
+    (primary, *others), cache = start(fleet, "--max-ejected-percent=70", kind="redis")
+    replica, server = add_redis_replica(fleet, primary, primary)
+    client = fleet.enter_context(RedisClient(cache, socket_timeout=TIMEOUT))
+    client.set(KEY, b"old")
+    eventually(server.dbsize)
+    server.replicaof("NO", "ONE")
+    client.set(KEY, b"new")
+    wait_for_status(fleet, "unknown", replica)
+    fleet.servers[primary].kill()
+    eventually(lambda: cache.route(KEY) != primary)
+    assert cache.route(KEY) in others
+    assert client.get(KEY) is None
+
+
+def test_former_redis_primary_that_replicates_keeps_its_values_in_a_second_failover(fleet):
+    (first, *_), cache = start(fleet, "--max-ejected-percent=70", kind="redis")
+    second, server = add_redis_replica(fleet, first, first)
+    client = fleet.enter_context(RedisClient(cache, socket_timeout=TIMEOUT))
+    fleet.servers[first].kill()
+    eventually(lambda: cache.route(KEY) == second and server.info("replication")["role"] == "master")
+    client.set(KEY, b"value")
+    server.config_set("repl-diskless-sync-delay", 0)
+    restart(fleet, first)
+    returned = fleet.enter_context(connect(first, "redis"))
+    eventually(lambda: returned.replicaof(*second), ignore=(redis.BusyLoadingError,))
+    eventually(lambda: returned.info("replication")["master_link_status"] == "up")
+    wait_for_status(fleet, "healthy", first)
+    fleet.cli("node", "undrain", first)
+    # The leader promotes only a replica that it has seen replicating.
+    returned.config_resetstat()
+    eventually(lambda: returned.info("commandstats").get("cmdstat_role", {}).get("calls", 0) >= 2)
+    fleet.servers[second].kill()
+    eventually(lambda: cache.route(KEY) == first)
+    assert client.get(KEY) == b"value"
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+def test_rollback_during_the_overlap_keeps_every_value_and_revives_none(fleet, kind):
+    (primary, *_), cache = start(fleet, "--overlap=1h", *FAST_MOVES, kind=kind)
+    if kind == "redis":
+        add_redis_replica(fleet, primary, primary)
+    adapter = RedisClient(cache, socket_timeout=TIMEOUT) if kind == "redis" else MemcachedClient(cache, timeout=TIMEOUT)
+    client = fleet.enter_context(closing(adapter))
+    expected = {f"key-{number}": b"old" for number in range(200)}
+    for key, value in expected.items():
+        client.set(key, value)
+    added = fleet.start_server(kind)
+    plan = fleet.roll_out("node", "add", added)
+    eventually(lambda: owners(cache).count(added) == 4096)
+    read, written, deleted, *untouched = (key for key in expected if cache.route(key) == added)
+    client.get(read), client.set(written, b"new"), client.delete(deleted)
+    fleet.cli("rollout", "rollback", plan)
+    eventually(lambda: added not in owners(cache))
+    assert untouched
+    assert {key: client.get(key) for key in expected} == expected | {written: b"new", deleted: None}
+
+
 def test_promoted_replica_of_another_server_is_reported_and_not_changed(fleet):
     (primary, *_), _ = start(fleet, kind="redis")
     other = fleet.start_server("redis")
@@ -329,6 +388,10 @@ def test_ejected_replica_is_reported_and_cannot_return_unnoticed_with_plain_keys
         fleet.cli("node", "undrain", primary)
     fleet.cli("node", "remove", primary)
     join(fleet, primary, replica)
+    wait_for_status(fleet, "unknown", primary)
+    with connect(replica, "redis") as upstream, connect(primary, "redis") as server:
+        upstream.config_set("repl-diskless-sync-delay", 0)
+        server.replicaof(*replica)
     eventually(lambda: not fleet.cli("cluster", "show")["health"]["problems"])
 
 
