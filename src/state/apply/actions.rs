@@ -1,4 +1,4 @@
-//! Starting, finishing and failing actions. Repeating a start or finish is accepted, and at most renews a mover's claim.
+//! Starting, finishing and failing actions. Repeating a start or finish is accepted, and at most renews a claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
