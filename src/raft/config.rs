@@ -18,9 +18,17 @@ pub(crate) const ENTRIES_MAX_BYTES: usize = 64 << 20;
 /// The lowest bandwidth between members that timeouts allow for.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
+/// Time for a follower to persist what it has received.
+const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Transfer time at the minimum supported bandwidth.
 pub(crate) const fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / MIN_BYTES_PER_SECOND)
+}
+
+/// Time limit for a request whose `bytes` a follower must persist: log entries or a snapshot chunk.
+pub(crate) const fn replication_timeout(bytes: usize) -> Duration {
+    PERSIST_TIMEOUT.saturating_add(transfer_time(bytes))
 }
 
 /// Initial delay before retrying a request to a peer.

@@ -26,7 +26,7 @@ use super::leader::requests;
 use super::peer::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
 use super::peer::client::PeerClient;
 use super::peer::signature::{Scope, signature_of};
-use super::peer::snapshot::{CHUNK_REQUEST_MAX_BYTES, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES};
+use super::peer::snapshot::{CHUNK_REQUEST_MAX_BYTES, Incoming, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES};
 use super::protocol::{
     self, AppendResponse, ChunkHeader, ChunkResponse, OTHER_VERSION, TransferRequest, TransferResponse, VoteRequest,
     VoteResponse,
@@ -362,42 +362,36 @@ async fn snapshot(
         return Err(bad(format!("snapshot too large: {} bytes", chunk.bytes)));
     }
     let bytes = body.slice(end + 1..);
+    // A repeated request waits for this lock until the first attempt has finished.
+    let mut incoming = incoming.lock_owned().await;
+    // The task outlives the request, so that slow work completes even if the sender's timeout closes the connection.
+    let receiving = tokio::spawn(async move { receive_chunk(&member, &mut incoming, chunk, bytes).await });
+    receiving.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?
+}
+
+/// Stores a chunk, or installs the snapshot that the chunks have completed.
+async fn receive_chunk(member: &RpcState, incoming: &mut Incoming, chunk: ChunkHeader, bytes: Bytes) -> Reply {
+    if let Some(response) = incoming.repeat_reply(&chunk) {
+        return reply(Ok::<_, io::Error>(response));
+    }
     let store = &member.auth.store;
     let path = store.incoming_path();
-    // Hold the lock for the entire request, so that a resent chunk waits until the first attempt has finished.
-    let mut slot = incoming.lock_owned().await;
-    if slot.as_ref().is_none_or(|download| (&download.sha256, download.bytes) != (&chunk.sha256, chunk.bytes)) {
-        *slot = Some(
-            IncomingSnapshot::new(&path, &chunk)
-                .map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?,
-        );
-    }
-    let download = slot.as_mut().expect("the incoming snapshot was initialized above");
-    if !chunk.install {
-        let received = download.write_chunk(store, chunk.offset, bytes).await;
+    let started = incoming.download.take();
+    let started = started.filter(|download| download.sha256 == chunk.sha256 && download.bytes == chunk.bytes);
+    let download = started.map_or_else(|| IncomingSnapshot::new(&path, &chunk), Ok);
+    let download = download.map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?;
+    if !chunk.install || download.received < download.bytes {
+        let received = incoming.download.insert(download).write_chunk(store, chunk.offset, bytes).await;
         return reply(received.map(ChunkResponse::Bytes));
     }
-    if download.received < download.bytes {
-        return reply(Ok::<_, io::Error>(ChunkResponse::Bytes(download.received)));
-    }
-    let (snapshot_file, state) = match download.check(store, &member.auth.identity.group_id).await {
-        Ok(checked) => checked,
-        Err(reason) => {
-            *slot = None;
-            tracing::error!("rejected a snapshot from the leader: {reason}");
-            return Err((StatusCode::UNPROCESSABLE_ENTITY, reason));
-        }
-    };
+    let (snapshot_file, state) = download.check(store, &member.auth.identity.group_id).await.map_err(|reason| {
+        tracing::error!("rejected a snapshot from the leader: {reason}");
+        (StatusCode::UNPROCESSABLE_ENTITY, reason)
+    })?;
     let meta = snapshot_file.header.meta.clone();
     let content = SnapshotContent { state, received: Some(ReceivedSnapshot { snapshot_file, path }) };
-    let core = member.core.clone();
-    // Install in a separate task, so that `incoming` stays locked until the installation ends, even if the sender
-    // disconnects.
-    let installing = tokio::spawn(async move {
-        let installed = core.install_full_snapshot(chunk.vote.into(), Snapshot { meta, snapshot: content }).await;
-        *slot = None;
-        installed
-    });
-    let installed = installing.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    reply(installed.map(|response| ChunkResponse::Installed { vote: response.vote.into() }))
+    let installed = member.core.install_full_snapshot(chunk.vote.into(), Snapshot { meta, snapshot: content }).await;
+    let vote = installed.map(|response| protocol::Vote::from(response.vote));
+    incoming.installed = vote.as_ref().ok().map(|vote| (chunk, *vote));
+    reply(vote.map(|vote| ChunkResponse::Installed { vote }))
 }

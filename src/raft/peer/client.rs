@@ -21,13 +21,10 @@ use super::log_reversion::{AckTracker, AppendAttempt};
 use super::outgoing::OutgoingSnapshots;
 use super::signature::{Scope, signature_of};
 use super::transport::{Lane, Transport, TransportError, chain};
-use crate::raft::config::transfer_time;
+use crate::raft::config::replication_timeout;
 use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
 use crate::raft::protocol::{self, AppendResponse, OTHER_VERSION};
 use crate::raft::types::{Metrics, Types};
-
-/// Time for a follower to persist entries, excluding transfer time.
-const ENTRIES_TIMEOUT: Duration = Duration::from_secs(2);
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit for the body of an unauthenticated response. The body is used only in a log message.
@@ -311,7 +308,7 @@ impl From<PeerError> for RPCError<Types> {
 /// Returns the timeout for an `AppendEntries` request. `budget`, the timeout that openraft suggests, is sized for a
 /// heartbeat. It is extended for requests with entries, or a large batch would time out on every retry.
 pub(crate) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
-    if batch.entries.is_empty() { budget } else { budget.max(ENTRIES_TIMEOUT + transfer_time(bytes)) }
+    if batch.entries.is_empty() { budget } else { budget.max(replication_timeout(bytes)) }
 }
 
 fn timed_out(time_limit: Duration) -> PeerError {

@@ -2,6 +2,10 @@
 //!
 //! Chunks are addressed by offset, so a transfer resumes after a lost connection. The receiver verifies the complete
 //! file before it passes the snapshot to openraft.
+//!
+//! The leader replicates nothing else to the peer during a transfer, so a lost request or reply must not cause a long
+//! wait. Every request therefore has a short timeout and is safe to repeat. The receiver finishes a request even if the
+//! sender has given up, and the repeated request gets the result.
 
 use std::fs::{self, File};
 use std::future::Future;
@@ -18,8 +22,8 @@ use openraft::raft::SnapshotResponse;
 use tokio::time::sleep;
 
 use super::client::Peer;
-use crate::raft::config::transfer_time;
-use crate::raft::protocol::{ChunkHeader, ChunkResponse};
+use crate::raft::config::replication_timeout;
+use crate::raft::protocol::{self, ChunkHeader, ChunkResponse};
 use crate::raft::state_machine::Snapshot;
 use crate::raft::store::snapshot_format::SnapshotFile;
 use crate::raft::store::{Store, blocking, create};
@@ -29,14 +33,13 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Request size limit, with room for one chunk and its header.
 pub(crate) const CHUNK_REQUEST_MAX_BYTES: usize = CHUNK_BYTES + (64 << 10);
 pub(crate) const SNAPSHOT_MAX_BYTES: u64 = 16 << 30;
-/// Time limit for the peer to store one chunk. The request timeout is this plus the estimated network transfer time.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for the peer to verify and install a complete snapshot.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Attempts per chunk before the error is returned to openraft.
-const ATTEMPTS_MAX: u32 = 5;
+const CHUNK_ATTEMPTS_MAX: u32 = 5;
+/// Attempts of the last request, whose timeouts give the peer over two minutes to verify and install the snapshot.
+const INSTALL_ATTEMPTS_MAX: u32 = 60;
 /// The retry delay grows by this amount after each failure.
 const RETRY_STEP: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Sends a snapshot to a peer.
 pub(crate) async fn send(
@@ -80,7 +83,7 @@ async fn send_chunks(
         let from = offset;
         let bytes = blocking(move || source.read_at(from, max_bytes)).await.map_err(network_error)?;
         let install = offset == snapshot_file.bytes;
-        let time_limit = if install { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT + transfer_time(bytes.len()) };
+        let attempts_max = if install { INSTALL_ATTEMPTS_MAX } else { CHUNK_ATTEMPTS_MAX };
         let chunk = ChunkHeader {
             vote: vote.into(),
             sha256: snapshot_file.sha256.clone(),
@@ -91,7 +94,7 @@ async fn send_chunks(
         let mut body = serde_json::to_vec(&chunk).map_err(|error| network_error(error.into()))?;
         body.push(b'\n');
         body.extend_from_slice(&bytes);
-        match peer.send("snapshot", body, time_limit).await {
+        match peer.send("snapshot", body, replication_timeout(bytes.len())).await {
             Ok(ChunkResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote.into())),
             Ok(ChunkResponse::Bytes(received)) => {
                 // Back off if the peer made no progress or lost its partial file.
@@ -100,28 +103,44 @@ async fn send_chunks(
                 max_bytes = CHUNK_BYTES;
             }
             Err(RPCError::Unreachable(error)) => return Err(RPCError::Unreachable(error).into()),
-            Err(error) if failures + 1 >= ATTEMPTS_MAX => return Err(error.into()),
+            Err(error) if failures + 1 >= attempts_max => return Err(error.into()),
             Err(error) => {
                 failures += 1;
                 tracing::info!("retrying snapshot chunk at offset {offset}: {error}");
             }
         }
         if failures > 0 {
-            sleep(RETRY_STEP * failures).await;
+            sleep(RETRY_DELAY_MAX.min(RETRY_STEP * failures)).await;
         }
     }
 }
 
-/// The snapshot being received. It is discarded if a chunk of a different snapshot arrives.
-pub(crate) type IncomingSlot = Arc<tokio::sync::Mutex<Option<IncomingSnapshot>>>;
+pub(crate) type IncomingSlot = Arc<tokio::sync::Mutex<Incoming>>;
+
+/// The receiver's side of transfers.
+#[derive(Default)]
+pub(crate) struct Incoming {
+    /// The snapshot being received. It is discarded if a chunk of a different snapshot arrives.
+    pub(crate) download: Option<IncomingSnapshot>,
+    /// The request that completed the last transfer, and this member's vote in the reply.
+    pub(crate) installed: Option<(ChunkHeader, protocol::Vote)>,
+}
+
+impl Incoming {
+    /// Returns the reply that completed the transfer of `chunk`, if there was one. To Raft, the repeated reply is a
+    /// delayed message.
+    pub(crate) fn repeat_reply(&self, chunk: &ChunkHeader) -> Option<ChunkResponse> {
+        let (request, vote) = self.installed.as_ref()?;
+        let is_same_transfer = request.vote == chunk.vote && request.sha256 == chunk.sha256;
+        is_same_transfer.then_some(ChunkResponse::Installed { vote: *vote })
+    }
+}
 
 pub(crate) struct IncomingSnapshot {
     pub(crate) sha256: String,
     pub(crate) bytes: u64,
     file: Arc<File>,
     pub(crate) received: u64,
-    /// The verified file and the state decoded from it. `None` until `check` succeeds.
-    checked: Option<(Arc<SnapshotFile>, crate::state::State)>,
 }
 
 impl IncomingSnapshot {
@@ -135,7 +154,7 @@ impl IncomingSnapshot {
         let file = create(path)?;
         let sha256 = chunk.sha256.clone();
         let bytes = chunk.bytes;
-        Ok(Self { sha256, bytes, file: Arc::new(file), received: 0, checked: None })
+        Ok(Self { sha256, bytes, file: Arc::new(file), received: 0 })
     }
 
     /// Appends a chunk if it has the expected offset. Returns the total bytes received.
@@ -157,16 +176,13 @@ impl IncomingSnapshot {
         Ok(end)
     }
 
+    /// Verifies the complete file, and returns it with the state decoded from it.
     pub(crate) async fn check(
-        &mut self,
+        self,
         store: &Store,
         group_id: &str,
     ) -> Result<(Arc<SnapshotFile>, crate::state::State), String> {
-        if let Some((snapshot_file, state)) = &self.checked {
-            return Ok((Arc::clone(snapshot_file), state.clone()));
-        }
-        let file = Arc::clone(&self.file);
-        let announced = self.sha256.clone();
+        let Self { file, sha256: announced, .. } = self;
         let group_id = group_id.to_owned();
         let store = store.clone();
         let checked = blocking(move || {
@@ -179,9 +195,7 @@ impl IncomingSnapshot {
             snapshot_file.check_records().map_err(io::Error::other)?;
             Ok((Arc::new(snapshot_file), state))
         });
-        let (snapshot_file, state) = checked.await.map_err(|error| error.to_string())?;
-        self.checked = Some((Arc::clone(&snapshot_file), state.clone()));
-        Ok((snapshot_file, state))
+        checked.await.map_err(|error| error.to_string())
     }
 }
 
@@ -198,8 +212,7 @@ mod tests {
         let (store, _) = Store::open(dir.path(), on_fatal).unwrap();
         // /dev/null accepts writes but fails to sync.
         let file = File::options().write(true).open("/dev/null").unwrap();
-        let mut download =
-            IncomingSnapshot { sha256: String::new(), bytes: 4, file: Arc::new(file), received: 0, checked: None };
+        let mut download = IncomingSnapshot { sha256: String::new(), bytes: 4, file: Arc::new(file), received: 0 };
         assert!(download.write_chunk(&store, 0, Bytes::from_static(b"half")).await.is_err());
         let reason = fatal.try_recv().unwrap();
         assert!(reason.contains("failed to write a received snapshot"), "{reason}");

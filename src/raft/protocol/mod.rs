@@ -47,7 +47,7 @@ pub(crate) struct LogId {
 }
 
 /// The candidate or leader that a member supports in a term.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Vote {
     term: u64,
     member: MemberId,

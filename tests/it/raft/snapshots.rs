@@ -82,6 +82,11 @@ impl Fixture {
         } else {
             self.network.stall(second, 2);
         }
+        self.add_learner().await
+    }
+
+    /// Adds the third member, and waits for the fault that the network has been told to inject.
+    async fn add_learner(&self) -> Member {
         let learner = Member::start(self.joining.clone()).await;
         let address = format!("127.0.0.1:{}", self.network.config().advertised[2]);
         self.raft().change_group(GroupChange::AddLearner { id: 3, address }).await.unwrap();
@@ -135,6 +140,28 @@ async fn slow_snapshot_transfer_needs_no_second_snapshot() {
         fixture.write().await;
         assert!(fixture.writes < WRITES + 2_000, "the leader's log stays long");
     }
+    fixture.finish(learner).await;
+}
+
+/// The stalled connections never deliver their data, while new connections work.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_snapshot_messages_are_repeated_without_a_second_transfer() {
+    let mut fixture = Fixture::start(Tuning { snapshot_every: 100, entries_kept: 50, ..fast_tuning() }).await;
+    fixture.network.record();
+    fixture.network.stall(r#""install":true"#, 2);
+    let learner = fixture.add_learner().await;
+    fixture.network.stall(r#"{"installed":"#, fixture.leader);
+    eventually("the reply stalls", || async { fixture.network.triggered_by().is_some() }).await;
+    fixture.network.stall("text that no message contains", 2);
+    fixture.write().await;
+    let goal = fixture.raft().status().applied;
+    eventually("the learner has caught up", || async { learner.raft.status().applied >= goal }).await;
+    let recorded = fixture.network.recorded();
+    let first_chunks = recorded.iter().filter(|request| {
+        let header = String::from_utf8_lossy(request.body().split(|&byte| byte == b'\n').next().unwrap());
+        request.route == "snapshot" && header.contains(r#""offset":0,"#) && request.body().len() > 1 << 20
+    });
+    assert_eq!(first_chunks.count(), 1);
     fixture.finish(learner).await;
 }
 

@@ -144,8 +144,11 @@ async fn snapshot_transfer_resumes_and_verifies_the_checksum() {
     let bytes = chunks.concat();
     let sha256 = std::str::from_utf8(&bytes[bytes.len() - 67..bytes.len() - 3]).unwrap();
     // With an outdated vote, the snapshot is received but not applied.
-    let vote = json!({"term": 0, "member": 2, "committed": true});
-    let header = |sha256: &str, offset: usize, install: bool| json!({"vote": vote, "sha256": sha256, "bytes": bytes.len(), "offset": offset, "install": install});
+    let header_of = |leader: u64, sha256: &str, offset: usize, install: bool| {
+        let vote = json!({"term": 0, "member": leader, "committed": true});
+        json!({"vote": vote, "sha256": sha256, "bytes": bytes.len(), "offset": offset, "install": install})
+    };
+    let header = |sha256: &str, offset: usize, install: bool| header_of(2, sha256, offset, install);
     let received = |count: usize| (200, json!({"bytes": count}));
     let half = bytes.len() / 2;
     assert_eq!(peer.chunk(&header(sha256, 0, false), b"").await, received(0));
@@ -159,6 +162,11 @@ async fn snapshot_transfer_resumes_and_verifies_the_checksum() {
     let (status, response) = peer.chunk(&header(sha256, bytes.len(), true), b"").await;
     assert_eq!(status, 200, "{response}");
     assert!(response["installed"]["vote"]["term"].as_u64().unwrap() >= 1, "{response}");
+    assert_eq!(peer.chunk(&header(sha256, bytes.len(), true), b"").await, (200, response), "the reply is repeated");
+
+    // Another leader needs its own reply.
+    let header = |sha256: &str, offset: usize, install: bool| header_of(3, sha256, offset, install);
+    assert_eq!(peer.chunk(&header(sha256, bytes.len(), true), b"").await, received(0));
 
     // The content does not match the announced checksum.
     let wrong = "0".repeat(64);
