@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Instant;
 
 use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet};
 
@@ -16,8 +17,13 @@ use crate::redis::migration_state::locked;
 use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::{Job, Loss};
 
-/// A key name and its slot.
-type SentKey = (Slot, Vec<u8>);
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct SentKey {
+    slot: Slot,
+    name: Vec<u8>,
+    /// From this time on, the key may be absent without a loss. `None` if it has no TTL or the TTL is unknown.
+    expires: Option<Instant>,
+}
 
 /// What one action has sent to each shard. A rollback sends keys to the source too.
 #[derive(Debug, Default)]
@@ -113,8 +119,22 @@ impl Transit {
             if confirmed.continues(&sent.checkpoint) && confirmed.offset > sent.checkpoint.offset {
                 sent.advance(confirmed);
             }
-            let keys = batches.iter().flat_map(|batch| batch.names().map(|name| (batch.slot, name.to_vec())));
-            sent.unconfirmed.extend(keys);
+            for batch in batches {
+                let keys = batch.names().map(|name| SentKey { slot: batch.slot, name: name.to_vec(), expires: None });
+                sent.unconfirmed.extend(keys);
+            }
+        });
+    }
+
+    /// Records when keys of the batches that were just sent to `primary` expire. An earlier attempt to send the same
+    /// key keeps its own record, because that attempt may have moved the key.
+    pub(crate) fn record_expiry(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
+        self.update(job, primary, &primary.checkpoint, |sent| {
+            for (name, expires) in keys {
+                if let Some(key) = sent.unconfirmed.iter_mut().rfind(|key| key.name == *name) {
+                    key.expires = Some(*expires);
+                }
+            }
         });
     }
 
@@ -132,7 +152,8 @@ impl Transit {
         });
     }
 
-    /// Looks for the keys that were unconfirmed at a failover on `nodes`, and reports those that none of them has.
+    /// Looks for the keys that were unconfirmed at a failover on `nodes`, and reports those that none of them has,
+    /// unless they have expired.
     ///
     /// # Errors
     /// Fails if a node cannot be queried. The keys then stay doubtful.
@@ -149,25 +170,25 @@ impl Transit {
                 break;
             }
             let conn = pool.shared(&job.cluster, &node.node).await?;
-            let queries = keys.iter().flat_map(|(_, name)| {
+            let queries = keys.iter().flat_map(|key| {
                 let mut usage = command(&["MEMORY", "USAGE"]);
-                usage.arg(name.as_slice()).arg("SAMPLES").arg(1);
+                usage.arg(key.name.as_slice()).arg("SAMPLES").arg(1);
                 [command(&["ASKING"]), usage]
             });
             let replies = conn.pipeline(queries.collect(), conn.timeout()).await?;
             let mut replies = replies.into_iter().skip(1).step_by(2);
-            keys.retain(|(slot, _)| {
+            keys.retain(|key| {
                 let reply: Option<Reply> = replies.next();
                 // A node answers only for a slot that it owns or imports, and only while the cluster is up.
                 if reply.as_ref().is_some_and(|reply| reply.as_ref().is_err_and(|error| error.code() != "ASK")) {
-                    unknown.insert(*slot);
+                    unknown.insert(key.slot);
                 }
                 reply.and_then(Result::ok).as_ref().and_then(number).is_none()
             });
         }
         for sent in locked(&self.0).values_mut() {
             sent.doubtful.retain(|key| keys.contains(key));
-            let missing: Vec<_> = sent.doubtful.extract_if(.., |(slot, _)| !unknown.contains(*slot)).collect();
+            let missing: Vec<_> = sent.doubtful.extract_if(.., |key| !unknown.contains(key.slot)).collect();
             report_missing(job, &sent.failover, &missing, Loss::Shown, "are missing");
         }
         Ok(())
@@ -195,8 +216,10 @@ pub(super) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
 }
 
 fn report_missing(job: &Job, failover: &str, keys: &[SentKey], loss: Loss, state: &str) {
+    let now = Instant::now();
+    let keys: Vec<&SentKey> = keys.iter().filter(|key| key.expires.is_none_or(|expires| expires > now)).collect();
     if !keys.is_empty() {
         let message = format!("{failover}, and {} keys that its replicas had not confirmed {state}", keys.len());
-        job.report_data_loss(loss, &keys.iter().map(|(slot, _)| *slot).collect(), &message);
+        job.report_data_loss(loss, &keys.iter().map(|key| key.slot).collect(), &message);
     }
 }

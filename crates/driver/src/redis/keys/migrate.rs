@@ -21,7 +21,7 @@ use crate::redis::confirm::{Replicas, Reservation, WINDOW_KEYS, Window, window_s
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, format_key, text};
+use crate::redis::conn::reply::{command, format_key, number, text};
 use crate::redis::hints;
 use crate::redis::migration_state::InDoubtSlots;
 use crate::redis::probe::{NodeError, NodeProbe};
@@ -35,6 +35,8 @@ const NODE_TIMEOUT_MS: u64 = 15_000;
 /// How many times a batch with an unknown outcome is resent before both nodes are probed again.
 const MAX_RETRIES: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The reply of `PTTL` for a key that does not exist.
+const PTTL_MISSING: i64 = -2;
 
 /// The result of migrating one slot's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -226,7 +228,7 @@ impl KeyMigrator<'_> {
         let commands = group.iter().map(|batch| self.migrate(target, batch, node_timeout_ms, false)).collect();
         let started = Instant::now();
         let rtt = conn.rtt();
-        let replies = conn.pipeline(commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
+        let replies = self.transfer(conn, group, commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
         drop(reservation);
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
@@ -240,6 +242,42 @@ impl KeyMigrator<'_> {
         let weight = group.iter().zip(&replies).filter(has_moved).map(|(batch, _)| batch.weight()).sum();
         let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
         sizer.record(BatchSample { commands, weight, elapsed, rtt }, stats);
+        Ok(replies)
+    }
+
+    /// Sends `commands`, which migrate `batches`, and returns their replies.
+    ///
+    /// If the target can fail over, the same pipeline first reads each key's TTL. A key that has expired by the time of
+    /// a failover would otherwise count as lost.
+    async fn transfer(
+        &self,
+        conn: &Connection,
+        batches: &[KeyBatch],
+        commands: Vec<Cmd>,
+        time_limit: Duration,
+    ) -> Result<Vec<Reply>, ConnectionError> {
+        if self.replicas().is_empty() {
+            return conn.pipeline(commands, time_limit).await;
+        }
+        let names: Vec<&[u8]> = batches.iter().flat_map(KeyBatch::names).collect();
+        let mut pipeline = Vec::new();
+        for name in &names {
+            if self.returns_keys {
+                pipeline.push(command(&["ASKING"]));
+            }
+            let mut ttl = command(&["PTTL"]);
+            ttl.arg(name);
+            pipeline.push(ttl);
+        }
+        let query_count = pipeline.len();
+        pipeline.extend(commands);
+        let sent_at = Instant::now();
+        let mut ttls = conn.pipeline(pipeline, time_limit).await?;
+        let replies = ttls.split_off(query_count);
+        let step = if self.returns_keys { 2 } else { 1 };
+        let ttls = ttls.iter().skip(step - 1).step_by(step).map(parse_ttl);
+        let expiring = names.into_iter().zip(ttls).filter_map(|(name, ttl)| Some((name, sent_at.checked_add(ttl?)?)));
+        self.transit.record_expiry(self.job, self.target, &expiring.collect::<Vec<_>>());
         Ok(replies)
     }
 
@@ -289,6 +327,17 @@ impl KeyMigrator<'_> {
         let timeout_ms = migrate_timeout_ms(batch.bytes(), node_timeout_ms);
         let migrate = target.migrate(timeout_ms, replace.then_some("REPLACE"), batch.names());
         self.guard().wrap(migrate, batch.slot, batch.keys.len())
+    }
+}
+
+/// Parses the reply to `PTTL`. A key that is already gone has no time left. Returns `None` if the key has no TTL or the
+/// server did not tell.
+fn parse_ttl(reply: &Reply) -> Option<Duration> {
+    match reply {
+        Ok(Value::Int(PTTL_MISSING)) => Some(Duration::ZERO),
+        Ok(value) => number(value).map(Duration::from_millis),
+        // The owner of a `MIGRATING` slot redirects a query for a missing key.
+        Err(error_reply) => (error_reply.code() == "ASK").then_some(Duration::ZERO),
     }
 }
 
@@ -409,7 +458,7 @@ impl KeyMigrator<'_> {
         self.job.lease.held().await;
         let replace = self.migrate(target, batch, node_timeout_ms, true);
         let wait = conn.timeout() + Duration::from_millis(4 * migrate_timeout_ms(batch.bytes(), node_timeout_ms));
-        let reply = conn.request(&replace, wait).await?;
+        let reply = self.transfer(conn, std::slice::from_ref(batch), vec![replace], wait).await?.remove(0);
         drop(reservation);
         Ok(match reply {
             Ok(reply) => {

@@ -38,6 +38,15 @@ fn fill(server: &Server, slot: u16, keys: i64) {
     writes.exec(&mut server.connect().unwrap()).unwrap();
 }
 
+/// Gives every `step`th key of `SLOT` a TTL.
+fn expire(server: &Server, step: usize, ttl: Duration) {
+    let mut writes = pipe();
+    for number in (0..usize::try_from(KEYS).unwrap()).step_by(step) {
+        writes.cmd("PEXPIRE").arg(key_in(SLOT, number)).arg(u64::try_from(ttl.as_millis()).unwrap());
+    }
+    writes.exec(&mut server.connect().unwrap()).unwrap();
+}
+
 /// Cuts the replication link of the target. The replica stays in the cluster and can be promoted.
 fn stop_replication(cluster: &Cluster) {
     cluster.servers[REPLICA].call(&["CONFIG", "SET", "masteruser", "none", "masterauth", "wrong"]);
@@ -104,6 +113,8 @@ test_on!(concurrent_moves_share_the_window_and_continue: redis7, redis8, valkey)
 
 async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
     let (cluster, job) = start(flavor);
+    // A key with a TTL counts as lost until that has run out.
+    expire(&cluster.servers[SOURCE], 2, Duration::from_secs(3600));
     let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
     let fail_over = async {
         wait_reason(&job).await;
@@ -127,6 +138,31 @@ async fn lossless_failover_causes_no_report(flavor: Flavor) {
     assert_eq!((job.progress.pending_data_loss(), job.progress.warning()), (None, None));
 }
 test_on!(lossless_failover_causes_no_report: redis7, redis8, valkey);
+
+async fn keys_that_expired_before_their_move_are_not_reported(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    // The source lists an expired key until it reclaims it.
+    cluster.servers[SOURCE].call(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
+    expire(&cluster.servers[SOURCE], 2, Duration::from_millis(1));
+    let settings = once_at(&cluster, MethodSetting::Classic, "in-drain", |cluster| promote_replica(cluster, &[]));
+    driver(settings).execute(&job).await.unwrap();
+    assert_eq!((cluster.servers[REPLICA].keys_in(SLOT), job.progress.pending_data_loss()), (KEYS / 2, None));
+}
+test_on!(keys_that_expired_before_their_move_are_not_reported: redis7, redis8, valkey);
+
+async fn keys_that_expire_during_a_failover_are_not_reported(flavor: Flavor) {
+    let (cluster, job) = start(flavor);
+    expire(&cluster.servers[SOURCE], 2, Duration::from_secs(3));
+    let settings = once_at(&cluster, MethodSetting::Classic, "in-drain", |cluster| {
+        let target = &cluster.servers[TARGET];
+        cluster.wait("the moved keys have expired", || target.text(&["INFO", "keyspace"]).contains("expires=0"));
+        promote_replica(cluster, &[]);
+    });
+    driver(settings).execute(&job).await.unwrap();
+    assert!(cluster.servers[REPLICA].is_primary());
+    assert_eq!(job.progress.pending_data_loss(), None);
+}
+test_on!(keys_that_expire_during_a_failover_are_not_reported: redis7, redis8, valkey);
 
 async fn move_starts_only_with_synchronized_replicas(flavor: Flavor) {
     let (cluster, job) = start(flavor);
