@@ -31,9 +31,10 @@ class Compose(unittest.TestCase):
         self.addCleanup(self.save_logs)
 
         stopped = threading.Event()
-        checker = threading.Thread(target=self.run_health_checks, args=[stopped])
-        checker.start()
-        self.addCleanup(checker.join)
+        for task in (self.run_health_checks, self.pin_bridge_addresses):
+            thread = threading.Thread(target=task, args=[stopped])
+            thread.start()
+            self.addCleanup(thread.join)
         self.addCleanup(stopped.set)
 
     def run_health_checks(self, stopped):
@@ -41,6 +42,19 @@ class Compose(unittest.TestCase):
         while not stopped.wait(2):
             for name in run(*PODMAN, "ps", "--filter=health=starting", "--format={{.Names}}").split():
                 subprocess.run([*PODMAN, "healthcheck", "run", name], env=ENV, capture_output=True)
+
+    def pin_bridge_addresses(self, stopped):
+        """Linux gives a bridge the lowest MAC address of its ports, unless one was set, and Netavark 1.4 sets none.
+
+        A new container could thus change the address of the DNS server, and break name resolution in the other
+        containers until their ARP entries expire.
+        """
+        pinned = set()
+        while not stopped.wait(0.2):
+            for bridge in json.loads(run("ip", "--json", "link", "show", "up", "type", "bridge")):
+                if bridge and bridge["ifindex"] not in pinned:
+                    pinned.add(bridge["ifindex"])
+                    subprocess.run(["ip", "link", "set", bridge["ifname"], "address", bridge["address"]], env=ENV)
 
     def save_logs(self):
         (ROOT / "target/deploy-logs/compose.log").write_text(self.sh("docker compose --profile '*' logs"))
@@ -66,8 +80,10 @@ class Compose(unittest.TestCase):
     def test_guide_adds_a_shard_and_the_group_survives_restarts(self):
         start = guide_commands("compose.md", "Start")
         write = f"seq {KEYS} | sed 's/.*/set key:& &/' | docker compose exec -T valkey-1 valkey-cli -c >/dev/null\n"
-        output = self.sh(start + write + guide_commands("compose.md", "Add"))
+        output = self.sh("exec 2>&1\n" + start + write + guide_commands("compose.md", "Add"))
         (ROOT / "target/deploy-logs/compose-guide.log").write_text(output)
+        # With Podman 4.3, `docker compose run --rm` exits with 0 even if the command fails.
+        self.assertIn("succeeded, 4096/4096 slots", output)
         self.assert_four_shards_hold_the_keys()
 
         token = self.sh(guide_commands("compose.md", "Open")).strip()
