@@ -1,15 +1,13 @@
 """Counts the reads that clients serve while one of three memcached servers hangs: `make bench-hung-node`."""
 
 import itertools
-import os
-import signal
 import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from pymemcache import Client, HashClient
+from pymemcache import HashClient
 
 from slotkeeper.memcached import MemcachedClient
 
@@ -49,7 +47,7 @@ with tempfile.TemporaryDirectory() as directory, Fleet(Path(directory)) as fleet
     clients = {"slotkeeper": MemcachedClient(cache, **OPTIONS), "pymemcache": HashClient(map(tuple, nodes), **OPTIONS)}
     for client in clients.values():
         client.set_many(dict.fromkeys(KEYS, b"value"))
-    os.kill(Client(tuple(nodes[0])).stats()[b"pid"], signal.SIGSTOP)
+    fleet.servers[nodes[0]].stop()
     print(f"Reading for {DURATION_SECONDS} s\nclient       reads   hits  timeouts")
     with ThreadPoolExecutor() as pool:
         for name, (reads, hits, timeouts) in zip(clients, pool.map(count_reads, clients.values()), strict=True):

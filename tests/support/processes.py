@@ -3,10 +3,11 @@
 import os
 import random
 import secrets
+import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -56,6 +57,25 @@ class Process:
     def kill(self):
         self.child.kill()
         self.child.wait()
+
+    def stop(self):
+        """Sends SIGSTOP and waits until it has stopped every thread."""
+        self.child.send_signal(signal.SIGSTOP)
+        # Only one thread receives the signal. Until that thread runs, the others still answer requests.
+        self.wait_until_stopped()
+
+    def wait_until_stopped(self):
+        flags = os.WSTOPPED | os.WNOHANG | os.WNOWAIT
+        eventually(lambda: os.waitid(os.P_PID, self.child.pid, flags), f"{self.log.stem} to stop", interval=0.001)
+
+    @contextmanager
+    def stopped(self):
+        """Keeps the process stopped until the context ends."""
+        self.stop()
+        try:
+            yield
+        finally:
+            self.child.send_signal(signal.SIGCONT)
 
 
 class Processes(ExitStack):

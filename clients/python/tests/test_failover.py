@@ -1,12 +1,11 @@
 """Tests health checks and failover on real controllers and cache servers."""
 
 import json
-import signal
 import socket
 import subprocess
 import sys
 from collections import Counter
-from contextlib import closing, contextmanager
+from contextlib import closing
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pymemcache
@@ -61,13 +60,6 @@ def wait_for_probes(node):
 def restart(fleet, node):
     fleet.servers[node].start()
     eventually(lambda: socket.create_connection(node)).close()
-
-
-@contextmanager
-def stopped(process):
-    process.child.send_signal(signal.SIGSTOP)
-    yield
-    process.child.send_signal(signal.SIGCONT)
 
 
 def start(fleet, *options, kind="memcached", members=1):
@@ -155,7 +147,7 @@ def test_flapping_node_stays_ejected_until_it_is_stable(fleet):
 def test_no_node_is_ejected_when_all_probes_fail(fleet):
     nodes, _ = start(fleet)
     # Stopping the controller makes the failures simultaneous from its point of view.
-    with stopped(fleet.members[0]):
+    with fleet.members[0].stopped():
         for node in nodes:
             fleet.servers[node].kill()
     wait_for_status(fleet, "unhealthy", *nodes)
@@ -223,7 +215,7 @@ def test_node_with_old_values_returns_after_a_flush_or_an_acknowledgement(fleet,
     )
     before, server = owners(cache), fleet.enter_context(connect(node, kind))
     server.set(KEY, b"old")
-    with stopped(fleet.servers[node]):
+    with fleet.servers[node].stopped():
         fleet.configure("--probe-timeout=1s")
         eventually(lambda: node not in owners(cache))
         fleet.configure("--probe-timeout=60s")

@@ -3,14 +3,13 @@
 import getpass
 import itertools
 import multiprocessing
-import os
-import signal
 import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from pymemcache import Client, HashClient, MemcacheClientError, MemcacheIllegalInputError, MemcacheServerError
@@ -18,7 +17,7 @@ from pymemcache.client.base import PooledClient
 from pymemcache.serde import pickle_serde
 
 from fleet import TIMEOUT, Fleet, eventually, free_port
-from slotkeeper import Node, NoRouteError, Topology, _breaker, _memcached_store
+from slotkeeper import Node, NoRouteError, Topology, _breaker, _memcached_server, _memcached_store
 from slotkeeper._memcached_server import Server
 from slotkeeper.memcached import MemcachedClient
 
@@ -67,7 +66,7 @@ class Cluster:
         self.fleet.servers[self.nodes[index]].kill()
 
     def hang(self, index):
-        os.kill(self.direct[index].stats()[b"pid"], signal.SIGSTOP)
+        self.fleet.servers[self.nodes[index]].stop()
 
 
 @pytest.fixture(scope="module")
@@ -103,6 +102,11 @@ def before_request(monkeypatch):
 
     monkeypatch.setattr(Server, "call", intercept)
     return hooks
+
+
+def patch_time(monkeypatch, module, **functions):
+    """Replaces functions of `time` for one module only, because background threads use them too."""
+    monkeypatch.setattr(module, "time", SimpleNamespace(**vars(time) | functions))
 
 
 def interleave(before_request, position, other):
@@ -193,7 +197,7 @@ def test_read_moves_bytes_flags_and_ttl_whatever_the_serde(cluster, ttl):
 def test_value_with_the_latest_expiry_moves(cluster, monkeypatch):
     cluster.old.set("1:k", "value", 2**31 - 1)
     # The clock of memcached lags by up to a second.
-    monkeypatch.setattr(time, "time", lambda now=time.time: now() + 2)
+    patch_time(monkeypatch, _memcached_server, time=lambda: time.time() + 2)
     assert cluster.client().get("k") == cluster.new.get("2:k") == b"value"
 
 
@@ -232,7 +236,7 @@ def test_concurrent_increments_are_exact(cluster):
 @pytest.mark.parametrize("paused", ["reader", "writer"])
 def test_move_never_undoes_a_write_at_any_step(cluster, before_request, monkeypatch, paused, written, replicas):
     # The other client runs while the first is paused, so it cannot wait for the lock.
-    monkeypatch.setattr(time, "sleep", lambda _: (_ for _ in ()).throw(TimeoutError()))
+    patch_time(monkeypatch, _memcached_store, sleep=Mock(side_effect=TimeoutError))
     cluster.start_move(*replicas)
     client = cluster.client()
     for position in itertools.count():
@@ -432,7 +436,7 @@ def test_restarted_server_fails_one_request_whatever_the_pool_size(own_cluster):
 
 def test_breaker_delay_grows_only_after_a_failed_trial(monkeypatch):
     def allows_at(seconds):
-        monkeypatch.setattr(time, "monotonic", lambda: seconds)
+        patch_time(monkeypatch, _breaker, monotonic=lambda: seconds)
         return breaker.allow()
 
     breaker = _breaker.Breaker()

@@ -59,7 +59,7 @@ class Drain:
         command = [sys.executable, "-c", LAUNCHER, ending, statement, MOVER, self.root]
         mover = self.fleet.spawn(name, "env", f"SLOTKEEPER_TOKEN={token}", *command, "--endpoint", self.fleet.urls[0])
         if statement == STOP:
-            eventually(lambda: os.waitid(os.P_PID, mover.child.pid, os.WSTOPPED | os.WNOHANG))
+            mover.wait_until_stopped()
         return mover
 
     def show(self):

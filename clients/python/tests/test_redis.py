@@ -6,11 +6,10 @@ import itertools
 import multiprocessing
 import random
 import re
-import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -140,15 +139,6 @@ def round_trips(monkeypatch):
 
 def connect(node, **options):
     return redis.Redis(*node, socket_timeout=TIMEOUT, retry=redis.retry.Retry(NoBackoff(), 0), **options)
-
-
-@contextmanager
-def stopped(process):
-    process.child.send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        process.child.send_signal(signal.SIGCONT)
 
 
 def start(client, *args):
@@ -604,7 +594,7 @@ def test_hung_server_costs_one_timeout(adapter, shared_fleet, nodes, round_trips
     client.mset(dict.fromkeys(range(40), "v"))
     expected = [None if topology.route(str(key)) == nodes[0] else b"v" for key in range(40)]
     round_trips.clear()
-    with stopped(shared_fleet.servers[nodes[0]]):
+    with shared_fleet.servers[nodes[0]].stopped():
         assert client.mget(range(40)) == client.mget(range(40)) == expected
         assert all(client.get(key) == b"v" for key in range(40) if expected[key])
         pipeline = client.pipeline()
@@ -621,7 +611,7 @@ def test_server_is_used_again_after_it_recovers(adapter, shared_fleet, nodes, mo
     monkeypatch.setattr("slotkeeper._breaker.DELAY_MIN_SECONDS", 0)
     client = adapter(build_topology(nodes[:1]), socket_timeout=0.2)
     connect(nodes[0]).mset({"2:a": "a", "2:b": "b"})
-    with stopped(shared_fleet.servers[nodes[0]]), pytest.raises(redis.TimeoutError):
+    with shared_fleet.servers[nodes[0]].stopped(), pytest.raises(redis.TimeoutError):
         client.get("a")
     assert eventually(lambda: client.get("b"), ignore=(redis.RedisError,)) == b"b"
 
