@@ -189,7 +189,8 @@ impl TopologyCache {
             return Ok(newer);
         }
         if let Some(done) = last.as_ref() {
-            if done.started >= called {
+            // On a coarse clock, a request with the same timestamp may have started before this call.
+            if done.started > called {
                 return done.outcome.clone();
             }
             tokio::time::sleep_until(done.started + REFRESH_INTERVAL).await;
