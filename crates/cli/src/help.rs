@@ -163,7 +163,8 @@ fn hide_rare_options(command: Command, path: &str) -> Command {
 
 /// Ends the page with the command's examples, its own closing text and `note`.
 fn with_footer(command: Command, path: &str, note: Option<&str>) -> Command {
-    let is_own = |example: &&&str| path.is_empty() || format!("{example} ").starts_with(&format!("{path} "));
+    let ends_word = |rest: &str| rest.is_empty() || rest.starts_with(' ');
+    let is_own = |example: &&&str| path.is_empty() || example.strip_prefix(path).is_some_and(ends_word);
     let shown = if command.has_subcommands() { 1 } else { usize::MAX };
     let examples: Vec<_> = EXAMPLES.iter().filter(is_own).take(shown).collect();
     let header = command.get_styles().get_header();
@@ -174,11 +175,7 @@ fn with_footer(command: Command, path: &str, note: Option<&str>) -> Command {
     let footer = |own: Option<&StyledStr>| {
         let own = own.map(ToString::to_string);
         let parts = [Some(text.as_str()), own.as_deref().map(str::trim_end), note];
-        parts.into_iter().flatten().collect::<Vec<_>>().join(
-            "
-
-",
-        )
+        parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
     };
     let brief = footer(command.get_after_help());
     let full = footer(command.get_after_long_help().or(command.get_after_help()));

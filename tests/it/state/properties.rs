@@ -179,8 +179,7 @@ impl Run {
             Err(_) => {
                 let before = State { now: self.state.now, ..before.clone() };
                 assert_eq!(before, self.state, "{command:?}");
-                let [before, after] = [&before, &self.state].map(|state| serde_json::to_string(state).unwrap());
-                assert_eq!(before, after, "{command:?}");
+                assert_eq!(unshared_json(&before, &self.state), unshared_json(&self.state, &before), "{command:?}");
             }
             Ok(receipt) => {
                 if !receipt.repeated && applied.audit.is_some() {
@@ -198,6 +197,13 @@ impl Run {
         }
         self.log.push(command);
     }
+}
+
+/// Serializes `state` without the clusters whose memory it shares with `other`, which cannot differ.
+fn unshared_json(state: &State, other: &State) -> String {
+    let mut state = state.clone();
+    state.clusters.retain(|name, own| other.clusters.get(name).is_none_or(|theirs| !Arc::ptr_eq(own, theirs)));
+    serde_json::to_string(&state).unwrap()
 }
 
 /// Checks that `with_changes` predicts the result of `apply`.

@@ -184,6 +184,10 @@ proptest! {
         prop_assert_eq!((emptied == SlotSet::new(), emptied == set), (true, numbers.is_empty()));
         prop_assert!(emptied.is_empty() && emptied.iter().next().is_none());
     }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(slotkeeper_test_support::cases(256)))]
 
     #[test]
     fn slot_table_matches_model_and_round_trips(

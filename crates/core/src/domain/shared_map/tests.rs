@@ -6,6 +6,9 @@ use proptest::prelude::*;
 
 use super::{LEAF_MAX, SharedMap};
 
+/// Every key of a step is below this number.
+const KEYS_END: u16 = 720;
+
 #[derive(Clone, Debug)]
 enum Step {
     Insert(u16, u8),
@@ -56,7 +59,7 @@ fn check((map, model): &Pair) {
     assert!(map.iter().eq(model.iter()));
     assert!(map.keys().eq(model.keys()) && map.values().eq(model.values()));
     assert_eq!((map.len(), map.iter().len(), map.is_empty()), (model.len(), model.len(), model.is_empty()));
-    for key in 0..720 {
+    for key in 0..KEYS_END {
         assert_eq!((map.get(&key), map.contains_key(&key)), (model.get(&key), model.contains_key(&key)));
     }
     let full = map.leaves.iter().all(|leaf| (1..=LEAF_MAX).contains(&leaf.len()));
@@ -85,7 +88,7 @@ proptest! {
         }
         for (a, b) in [(&old, &new), (&new, &old), (&new, &other)] {
             let actual: Vec<_> = a.0.differences(&b.0, u8::eq).map(|(key, x, y)| (*key, x.copied(), y.copied())).collect();
-            let all = (0..=u16::MAX).map(|key| (key, a.1.get(&key).copied(), b.1.get(&key).copied()));
+            let all = (0..KEYS_END).map(|key| (key, a.1.get(&key).copied(), b.1.get(&key).copied()));
             prop_assert_eq!(actual, all.filter(|(_, x, y)| x != y).collect::<Vec<_>>());
             prop_assert_eq!(a.0 == b.0, a.1 == b.1);
         }

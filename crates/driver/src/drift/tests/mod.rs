@@ -401,6 +401,8 @@ fn lost_node_is_reported_only_while_it_owns_slots() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(slotkeeper_test_support::cases(256)))]
+
     #[test]
     fn each_differing_slot_is_reported_exactly_once(runs in proptest::collection::vec((0..SLOT_COUNT, 0..5_usize), 1..12)) {
         let mut topology = topology();

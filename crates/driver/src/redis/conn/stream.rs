@@ -69,7 +69,7 @@ impl Budget {
     fn consume(&self, bytes: &[u8]) -> io::Result<()> {
         let follows_cr = self.ends_with_cr.swap(bytes.ends_with(b"\r"), Ordering::Relaxed);
         let split_line = u64::from(follows_cr && bytes.starts_with(b"\n"));
-        let lines = split_line + bytes.windows(2).filter(|pair| pair == b"\r\n").count() as u64;
+        let lines = split_line + memchr::memmem::find_iter(bytes, b"\r\n").count() as u64;
         let bytes = bytes.len() as u64 + lines * LINE_BYTES;
         if self.consumed.fetch_add(bytes, Ordering::Relaxed) + bytes <= self.limit.load(Ordering::Relaxed) {
             return Ok(());
