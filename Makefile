@@ -21,7 +21,7 @@ build: ## Build the binary (debug, with test hooks) and the SDK's examples
 	cargo build $(CARGO_FLAGS) --bins --examples
 
 .PHONY: demo
-demo: build ## Add a server to a real cluster under writes, with a kill -9 halfway; then review as a team
+demo: build ## Add a server to a real cluster under writes, with a kill -9 halfway; then a review and a long-polling client
 	@demo/run
 
 .PHONY: recording
@@ -53,8 +53,12 @@ test: servers ## Also end-to-end tests, and a move, an abort and a crash per mig
 	scripts/run-tests standard
 
 .PHONY: test-redis
-test-redis: servers ## The Redis and Valkey tests that `make test` leaves out
+test-redis: servers ## The other Redis and Valkey scenarios, each on the servers that differ in it
 	scripts/run-tests remaining
+
+.PHONY: test-matrix
+test-matrix: servers ## The same scenarios on the remaining servers
+	scripts/run-tests matrix
 
 .PHONY: test-fuzz
 test-fuzz: build ## Fuzz the HTTP API from its OpenAPI document
@@ -66,10 +70,10 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
-# .ci/run runs the same targets one by one.
+# .ci/run runs the same targets, except for test-matrix.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
-test-full: test test-redis test-python test-generated-clients test-console test-monitoring test-fuzz
+test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist
@@ -129,8 +133,8 @@ test-console: browser build ## Test the web console in headless Chromium
 	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
 
 .PHONY: screenshots
-screenshots: browser build ## Regenerate the README's image, and save every console page in target/screenshots
-	$(BROWSER_PYTHON) tests/console/screenshots.py docs/images/review.png
+screenshots: browser servers build ## Regenerate the README's image, and save every console page in target/screenshots
+	PATH="$(abspath $(TOOLS))/redis/bin:$$PATH" $(BROWSER_PYTHON) tests/console/screenshots.py docs/images/review.png
 	$(BROWSER_PYTHON) tests/console/screenshots.py target/screenshots
 
 .PHONY: bench-console
@@ -195,7 +199,7 @@ bench-maintenance: ## Compare the write pauses of `maintenance roll` with those 
 	cargo bench $(CARGO_FLAGS) --bench maintenance
 
 .PHONY: verify
-verify: test-full lint ## Run everything that CI runs, with more simulation seeds
+verify: test-full lint ## Run everything that CI runs, with more simulation seeds and all servers
 
 .PHONY: lint
 lint: fmt-check clippy sdk doc openapi deny workflows next-patch ## Run the static checks

@@ -1,5 +1,7 @@
 //! Helpers shared by the tests and benchmarks of all crates.
 
+#[cfg(feature = "poll")]
+mod clock;
 mod fixtures;
 #[cfg(feature = "http")]
 mod http;
@@ -12,6 +14,8 @@ mod scale;
 
 use std::path::PathBuf;
 
+#[cfg(feature = "poll")]
+pub use self::clock::use_idle_clock;
 pub use self::fixtures::assert_fixture;
 #[cfg(feature = "http")]
 pub use self::http::http_client;
@@ -49,11 +53,25 @@ impl Flavor {
 ///
 /// `test_on!(example: redis7, valkey)` defines `example::redis7` and `example::valkey`. The `redis8` and `valkey` tests
 /// are ignored by default; `scripts/run-tests` runs them if the server is installed.
+///
+/// In `test_on!(example: redis7; matrix: redis8)`, Redis 8 has no behaviour of its own in the scenario. Its test is
+/// `example::matrix::redis8`, which `make test-full` runs and CI leaves out.
 #[macro_export]
 macro_rules! test_on {
     ($test:ident: $($server:ident),+) => {
         mod $test {
             $($crate::test_on!(@server $test $server);)+
+        }
+    };
+    ($test:ident: $($server:ident),+; matrix: $($other:ident),+) => {
+        mod $test {
+            use super::$test;
+
+            $($crate::test_on!(@server $test $server);)+
+
+            mod matrix {
+                $($crate::test_on!(@server $test $other);)+
+            }
         }
     };
     (@server $test:ident redis7) => {

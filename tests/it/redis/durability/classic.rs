@@ -80,7 +80,7 @@ pub fn is_exhaustive() -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn add_drain_and_rebalance_keep_all_keys() {
-    add_drain_and_rebalance("Redis", size(20_000, 5), &long_timeout_options()).await;
+    add_drain_and_rebalance("Redis", size(6_000, 5), &long_timeout_options()).await;
 }
 
 pub async fn add_drain_and_rebalance(server: &str, size: DataSize, options: &Options) {

@@ -130,7 +130,7 @@ async fn repair(fixture: &Fixture, stale_nodes: usize) {
     fixture.execute(&fixture.propose(json!({"repair": true})).await).await;
 }
 
-test_on!(rollout_survives_restart_of_every_server_at_a_new_address: redis7, redis8, valkey);
+test_on!(rollout_survives_restart_of_every_server_at_a_new_address: redis7, redis8; matrix: valkey);
 /// The throttle only keeps the rollout running until the last restart.
 async fn rollout_survives_restart_of_every_server_at_a_new_address(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
@@ -187,7 +187,7 @@ async fn node_takes_the_address_of_a_stopped_node() {
     assert_eq!(published(&fixture, &stopped).await, vacated.to_string());
 }
 
-test_on!(repair_reconnects_nodes_after_all_addresses_change: redis7, redis8, valkey);
+test_on!(repair_reconnects_nodes_after_all_addresses_change: redis7; matrix: redis8, valkey);
 async fn repair_reconnects_nodes_after_all_addresses_change(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = setup(dir.path(), flavor, 0).await;
@@ -254,7 +254,7 @@ async fn address_outside_the_allowed_networks_is_not_followed() {
     assert_healthy(&fixture).await;
 }
 
-test_on!(clients_get_announced_host_names_and_ports: redis7, redis8, valkey);
+test_on!(clients_get_announced_host_names_and_ports: redis7, valkey; matrix: redis8);
 /// The announced name does not resolve, so the controller must keep using the recorded address.
 async fn clients_get_announced_host_names_and_ports(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();

@@ -266,7 +266,7 @@ async fn replica_replaces_an_owner_without_address() {
     assert_eq!(servers[3].query(&["GET", "hello"]).text(), "world");
 }
 
-test_on!(repair_forgets_only_dead_nodes: redis7, redis8, valkey);
+test_on!(repair_forgets_only_dead_nodes: redis7, redis8; matrix: valkey);
 async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), flavor, 3, 0).await;
@@ -287,7 +287,7 @@ async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     fixture.wait_for_drift(&[]).await;
 }
 
-test_on!(repair_reattaches_an_empty_former_primary: redis7, redis8, valkey);
+test_on!(repair_reattaches_an_empty_former_primary: redis7, valkey; matrix: redis8);
 async fn repair_reattaches_an_empty_former_primary(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), flavor, 2, 1).await;
@@ -348,7 +348,7 @@ async fn repair_keeps_the_keys_of_a_detached_replica() {
     assert_eq!(replica.query(&["DBSIZE"]).number(), 1);
 }
 
-test_on!(one_plan_creates_a_cluster_with_replicas: redis7, redis8, valkey);
+test_on!(one_plan_creates_a_cluster_with_replicas: redis7; matrix: redis8, valkey);
 async fn one_plan_creates_a_cluster_with_replicas(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let member = controller(dir.path(), "").await;

@@ -142,7 +142,7 @@ async fn removed_server_can_rejoin_immediately(flavor: Flavor) {
     assert!(fixture.cluster.servers.iter().all(|server| knows(server, &id)));
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
 }
-test_on!(removed_server_can_rejoin_immediately: redis8, valkey);
+test_on!(removed_server_can_rejoin_immediately: valkey; matrix: redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsuitable_server_is_rejected_before_meet() {

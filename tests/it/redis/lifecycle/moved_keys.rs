@@ -89,7 +89,7 @@ impl PausedRollout {
     }
 }
 
-test_on!(restart_without_persistence_is_data_loss: redis7, redis8, valkey);
+test_on!(restart_without_persistence_is_data_loss: redis7, redis8; matrix: valkey);
 async fn restart_without_persistence_is_data_loss(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { binary: flavor.binary(), durable: false, ..Options::default() };
@@ -102,7 +102,7 @@ async fn restart_without_persistence_is_data_loss(flavor: Flavor) {
     rollout.assert_loss_is_reported().await;
 }
 
-test_on!(failover_to_a_disconnected_replica_is_data_loss: redis7, redis8, valkey);
+test_on!(failover_to_a_disconnected_replica_is_data_loss: redis7, valkey; matrix: redis8);
 async fn failover_to_a_disconnected_replica_is_data_loss(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let rollout = PausedRollout::start(dir.path(), &Options { binary: flavor.binary(), ..Options::default() }, 1).await;

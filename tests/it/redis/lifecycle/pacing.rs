@@ -93,7 +93,7 @@ async fn moves_are_not_merged_beyond_the_size_limit(flavor: Flavor) {
     fixture.wait_for_success(&start_move(&fixture).await).await;
     assert_eq!(forks(&fixture.cluster.servers[0]), 8);
 }
-test_on!(moves_are_not_merged_beyond_the_size_limit: redis8, valkey);
+test_on!(moves_are_not_merged_beyond_the_size_limit: valkey; matrix: redis8);
 
 async fn restart_controller(fixture: &mut Fixture, failpoint: &str, hold_file: &Path) {
     fixture.member.kill_9();
@@ -222,7 +222,7 @@ async fn rollout_waits_for_target_memory(flavor: Flavor) {
     fixture.cluster.servers[1].query(&["DEL", "foo"]);
     fixture.wait_for_success(&path).await;
 }
-test_on!(rollout_waits_for_target_memory: redis7, redis8, valkey);
+test_on!(rollout_waits_for_target_memory: redis7, redis8; matrix: valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_waits_for_an_unresponsive_node() {
@@ -280,7 +280,7 @@ async fn rollout_waits_for_a_lagging_replica(flavor: Flavor) {
     replica.query(&["CLIENT", "UNPAUSE"]);
     fixture.wait_for_success(&path).await;
 }
-test_on!(rollout_waits_for_a_lagging_replica: redis7, redis8, valkey);
+test_on!(rollout_waits_for_a_lagging_replica: redis7, valkey; matrix: redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_or_unenforceable_limits_are_rejected() {

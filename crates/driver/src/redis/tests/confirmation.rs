@@ -109,7 +109,7 @@ async fn concurrent_moves_share_the_window_and_continue(flavor: Flavor) {
     let owner = cluster.servers[REPLICA].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
     assert_eq!(owner, cluster.servers[TARGET].id(), "the replica knows the owner when the action ends");
 }
-test_on!(concurrent_moves_share_the_window_and_continue: redis7, redis8, valkey);
+test_on!(concurrent_moves_share_the_window_and_continue: redis7, valkey; matrix: redis8);
 
 async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
     let (cluster, job) = start(flavor);
@@ -148,7 +148,7 @@ async fn keys_that_expired_before_their_move_are_not_reported(flavor: Flavor) {
     driver(settings).execute(&job).await.unwrap();
     assert_eq!((cluster.servers[REPLICA].keys_in(SLOT), job.progress.pending_data_loss()), (KEYS / 2, None));
 }
-test_on!(keys_that_expired_before_their_move_are_not_reported: redis7, redis8, valkey);
+test_on!(keys_that_expired_before_their_move_are_not_reported: redis7; matrix: redis8, valkey);
 
 async fn keys_that_expire_during_a_failover_are_not_reported(flavor: Flavor) {
     let (cluster, job) = start(flavor);
@@ -162,7 +162,7 @@ async fn keys_that_expire_during_a_failover_are_not_reported(flavor: Flavor) {
     assert!(cluster.servers[REPLICA].is_primary());
     assert_eq!(job.progress.pending_data_loss(), None);
 }
-test_on!(keys_that_expire_during_a_failover_are_not_reported: redis7, redis8, valkey);
+test_on!(keys_that_expire_during_a_failover_are_not_reported: redis7; matrix: redis8, valkey);
 
 async fn move_starts_only_with_synchronized_replicas(flavor: Flavor) {
     let (cluster, job) = start(flavor);
@@ -177,7 +177,7 @@ async fn move_starts_only_with_synchronized_replicas(flavor: Flavor) {
     cluster.execute(&Job { acks: Arc::new([ack].into()), ..job }).await.unwrap();
     cluster.assert_owned(SLOT, TARGET);
 }
-test_on!(move_starts_only_with_synchronized_replicas: redis7, redis8, valkey);
+test_on!(move_starts_only_with_synchronized_replicas: redis7, redis8; matrix: valkey);
 
 async fn transfer_is_cancelled_when_a_replica_falls_behind(flavor: Flavor) {
     let (cluster, job) = start(flavor);

@@ -98,7 +98,7 @@ async fn source_failover_after_each_step_keeps_keys(flavor: Flavor) {
     assert_eq!(warning.contains("slots 603-604:") && warning.contains("read as missing"), !redirects, "{warning}");
     assert_moved(&cluster, 2);
 }
-test_on!(source_failover_after_each_step_keeps_keys: redis7, redis8, valkey);
+test_on!(source_failover_after_each_step_keeps_keys: redis7, valkey; matrix: redis8);
 
 async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);

@@ -105,7 +105,7 @@ async fn move_recovers_slots_whose_keys_were_replicated(flavor: Flavor) {
     assert_eq!(job.progress.pending_data_loss(), None);
     assert_eq!(cluster.servers[FORMER].view().myself().unwrap().open, []);
 }
-test_on!(move_recovers_slots_whose_keys_were_replicated: redis7, redis8, valkey);
+test_on!(move_recovers_slots_whose_keys_were_replicated: redis7, redis8; matrix: valkey);
 
 /// A new shard has few slots, so the actions in flight can have given the former primary more than its successor has.
 async fn move_recovers_slots_from_node_with_most_slots(flavor: Flavor) {
@@ -120,7 +120,7 @@ async fn move_recovers_slots_from_node_with_most_slots(flavor: Flavor) {
     cluster.assert_owned(0, PROMOTED);
     assert_keys_readable(&cluster);
 }
-test_on!(move_recovers_slots_from_node_with_most_slots: redis7, redis8, valkey);
+test_on!(move_recovers_slots_from_node_with_most_slots: redis7, valkey; matrix: redis8);
 
 /// A second action was moving a slot to the former primary when it failed.
 async fn move_recovers_slots_from_node_with_open_import(flavor: Flavor) {
@@ -133,7 +133,7 @@ async fn move_recovers_slots_from_node_with_open_import(flavor: Flavor) {
     assert!(!former.is_primary());
     assert_eq!(former.view().myself().unwrap().open, []);
 }
-test_on!(move_recovers_slots_from_node_with_open_import: redis7, redis8, valkey);
+test_on!(move_recovers_slots_from_node_with_open_import: redis7, valkey; matrix: redis8);
 
 /// The former primary has a key of the second action that its replica had not confirmed. Only an operator can tell
 /// whether it is needed, so the node is not reattached.
@@ -157,7 +157,7 @@ async fn rollback_recovers_slots(flavor: Flavor) {
     cluster.assert_owned(0, SOURCE);
     assert_keys_readable(&cluster);
 }
-test_on!(rollback_recovers_slots: redis7, redis8, valkey);
+test_on!(rollback_recovers_slots: redis7, valkey; matrix: redis8);
 
 async fn repair_resolves_two_primaries(flavor: Flavor) {
     let (cluster, job) = split_target_shard(flavor);
@@ -181,7 +181,7 @@ async fn repair_resolves_two_primaries(flavor: Flavor) {
     assert_keys_readable(&cluster);
     assert!(!cluster.servers[FORMER].is_primary());
 }
-test_on!(repair_resolves_two_primaries: redis7, redis8, valkey);
+test_on!(repair_resolves_two_primaries: redis7, valkey; matrix: redis8);
 
 async fn assert_blocked(cluster: &Cluster, job: &Job) {
     let result = cluster.execute(job).await;
@@ -197,7 +197,7 @@ async fn move_waits_for_unreachable_owner(flavor: Flavor) {
     cluster.assert_owned(0, PROMOTED);
     assert_keys_readable(&cluster);
 }
-test_on!(move_waits_for_unreachable_owner: redis7, redis8, valkey);
+test_on!(move_waits_for_unreachable_owner: redis7; matrix: redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_owner_loses_slots_only_when_acknowledged() {

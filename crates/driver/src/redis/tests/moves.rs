@@ -136,4 +136,4 @@ async fn migrate_uses_resolved_target_address(flavor: Flavor) {
     let log = format!("{:?}", source.call(&["SLOWLOG", "GET", "-1"]));
     assert!(log.contains("\"MIGRATE\"") && !log.contains("localhost"), "{log}");
 }
-test_on!(migrate_uses_resolved_target_address: redis7, redis8, valkey);
+test_on!(migrate_uses_resolved_target_address: redis7; matrix: redis8, valkey);

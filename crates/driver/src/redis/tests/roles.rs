@@ -101,7 +101,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_primary());
 }
-test_on!(forced_promotion_of_stale_replica_requires_acknowledgement: redis7, redis8, valkey);
+test_on!(forced_promotion_of_stale_replica_requires_acknowledgement: redis7, valkey; matrix: redis8);
 
 async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (4, 0, 0), &["--cluster-require-full-coverage", "no"]);
@@ -154,7 +154,7 @@ async fn lost_slots_are_not_reassigned_after_replica_returns(flavor: Flavor) {
     assert_eq!(cluster.servers[3].keys_in(700), 1);
     cluster.skip_final_check("a primary is down and failover is disabled");
 }
-test_on!(lost_slots_are_not_reassigned_after_replica_returns: redis7, redis8, valkey);
+test_on!(lost_slots_are_not_reassigned_after_replica_returns: redis7; matrix: redis8, valkey);
 
 /// After a failed reassignment, the topology still lists the replica in its original shard, so the driver must attach
 /// it to that shard again.
@@ -174,7 +174,7 @@ async fn abort_reverts_replica_that_cannot_sync(flavor: Flavor) {
     assert!(cluster.servers[4].text(&["INFO", "replication"]).contains(&original_primary));
     cluster.settle();
 }
-test_on!(abort_reverts_replica_that_cannot_sync: redis7, redis8, valkey);
+test_on!(abort_reverts_replica_that_cannot_sync: redis7; matrix: redis8, valkey);
 
 /// Redis would accept `CLUSTER REPLICATE` and discard the last copy of the shard's data.
 async fn replica_of_dead_primary_is_not_reassigned(flavor: Flavor) {
@@ -201,7 +201,7 @@ async fn replica_of_dead_primary_is_not_reassigned(flavor: Flavor) {
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("owns slots")), "{result:?}");
     assert_eq!(cluster.servers[4].keys_in(6000), 20);
 }
-test_on!(replica_of_dead_primary_is_not_reassigned: redis7, redis8, valkey);
+test_on!(replica_of_dead_primary_is_not_reassigned: redis7; matrix: redis8, valkey);
 
 /// The replica has none of the dead primary's data, so reassigning it loses nothing.
 async fn unsynced_replica_of_dead_primary_returns_to_its_shard(flavor: Flavor) {
@@ -217,7 +217,7 @@ async fn unsynced_replica_of_dead_primary_returns_to_its_shard(flavor: Flavor) {
     cluster.servers[0].restart();
     cluster.settle();
 }
-test_on!(unsynced_replica_of_dead_primary_returns_to_its_shard: redis7, redis8, valkey);
+test_on!(unsynced_replica_of_dead_primary_returns_to_its_shard: redis7, valkey; matrix: redis8);
 
 /// The failover would replace the other shard's healthy primary.
 async fn replica_of_another_shard_is_not_force_promoted(flavor: Flavor) {
@@ -241,7 +241,7 @@ async fn replica_of_another_shard_is_not_force_promoted(flavor: Flavor) {
     cluster.servers[1].restart();
     cluster.settle();
 }
-test_on!(replica_of_another_shard_is_not_force_promoted: redis7, redis8, valkey);
+test_on!(replica_of_another_shard_is_not_force_promoted: redis7; matrix: redis8, valkey);
 
 /// The topology lists the node as a replica, but it has none of the shard's keys.
 async fn promotion_rejects_primary_without_slots(flavor: Flavor) {
@@ -258,7 +258,7 @@ async fn promotion_rejects_primary_without_slots(flavor: Flavor) {
         "{result:?}"
     );
 }
-test_on!(promotion_rejects_primary_without_slots: redis7, redis8, valkey);
+test_on!(promotion_rejects_primary_without_slots: redis7; matrix: redis8, valkey);
 
 /// By default, a primary that loses its last slot becomes a replica, which leaves its shard without a primary.
 async fn repair_succeeds_after_empty_shard_becomes_replica(flavor: Flavor) {
@@ -339,7 +339,7 @@ async fn fence_rejects_deposed_leader(flavor: Flavor) {
     assert!(cluster.servers[1].text(&["CLIENT", "LIST"]).contains("name=slotkeeper:live-1:5"));
     new.step_down();
 }
-test_on!(fence_rejects_deposed_leader: redis7, redis8, valkey);
+test_on!(fence_rejects_deposed_leader: redis7, valkey; matrix: redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_fenced_after_restart_during_migration() {

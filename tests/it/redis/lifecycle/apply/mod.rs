@@ -274,7 +274,7 @@ fn create_grow_shrink_and_repair(options: &Options, flavor: Flavor) -> User {
 async fn one_command_each_changes_a_plain_cluster(flavor: Flavor) {
     create_grow_shrink_and_repair(&options(flavor), flavor);
 }
-test_on!(one_command_each_changes_a_plain_cluster: redis7, redis8, valkey);
+test_on!(one_command_each_changes_a_plain_cluster: valkey; matrix: redis7, redis8);
 
 async fn one_command_each_changes_a_cluster_with_a_password_and_tls(flavor: Flavor) {
     let access = Access { user: None, password: Some(PASSWORD.to_owned()), tls: true };
@@ -307,4 +307,4 @@ async fn removed_server_keeps_no_keys_on_disk(flavor: Flavor) {
         user.assert_intact();
     }
 }
-test_on!(removed_server_keeps_no_keys_on_disk: redis7, redis8, valkey);
+test_on!(removed_server_keeps_no_keys_on_disk: redis7, valkey; matrix: redis8);

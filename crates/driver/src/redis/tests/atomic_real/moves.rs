@@ -204,7 +204,7 @@ async fn byte_rate_limit_delays_task_starts(flavor: Flavor) {
         assert_eq!(completed_ranges(&cluster, dialect, (0, 3)).len(), 3, "expected one task per job");
     }
 }
-test_on!(byte_rate_limit_delays_task_starts: redis8, valkey);
+test_on!(byte_rate_limit_delays_task_starts: redis8; matrix: valkey);
 
 async fn open_slots_force_classic_migration(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
