@@ -1,13 +1,48 @@
-"""Usage: screenshots.py FILE.png   the review page of `dev --sample`, for the README
+"""Usage: screenshots.py FILE.png   the review page of a plan for real servers, for the README
 screenshots.py DIR        every page with 3, 30 and 1,000 shards, in both themes
 """
 
-import re
+import subprocess
 import sys
 from pathlib import Path
 
 from browser import Browser
-from servers import Servers
+from servers import Servers, eventually
+
+PORT = 7379
+KEYS = 1_000_000
+VALUE_BYTES = 500
+
+
+def propose_redis_plan(servers):
+    """Fills three shards with one replica each, and proposes a fourth. Returns the plan's path below /ui."""
+    hosts = [f"127.0.1.{number}" for number in range(1, 9)]
+    addresses = [f"{host}:{PORT}" for host in hosts]
+    for host in hosts:
+        (servers.directory / host).mkdir()
+        network = ["--port", PORT, "--bind", host, "--bind-source-addr", host, "--protected-mode", "no"]
+        servers.spawn(host, "redis-server", *network, "--cluster-enabled", "yes", "--dir", host, "--maxmemory", "256mb")
+        servers.wait_for_output(host, "Ready to accept")
+    create = ["redis-cli", "--cluster", "create", *addresses[:6], "--cluster-replicas", "1", "--cluster-yes"]
+    subprocess.run(create, check=True, capture_output=True)
+
+    def run_cli(host, *arguments, stdin=""):
+        command = ["redis-cli", "-h", host, "-p", str(PORT), *arguments]
+        return subprocess.run(command, input=stdin, capture_output=True, text=True).stdout
+
+    writes = "".join(f"SETRANGE session:{number} {VALUE_BYTES - 1} x\r\n" for number in range(KEYS))
+    for host in hosts[:3]:
+        eventually(lambda: "state=online" in run_cli(host, "info", "replication"), "the replica")
+        eventually(lambda: "cluster_state:ok" in run_cli(host, "cluster", "info"), "the cluster")
+        # Each primary accepts the keys of its own slots and rejects the others.
+        run_cli(host, "--pipe", stdin=writes)
+
+    servers.api("/clusters", {"name": "sessions", "driver": "redis"})
+    servers.api("/clusters/sessions/import", {"seed": addresses[0]})
+    nodes = [{"host": hosts[6], "port": PORT}, {"host": hosts[7], "port": PORT, "replica_of": addresses[6]}]
+    request = {"add": nodes, "reason": "Add a fourth shard before the spring sale."}
+    change = servers.api("/clusters/sessions/plans", request, token=servers.token("olga", "operator"))
+    return change["plan"]["href"].removeprefix("/v1")
 
 
 def tour(servers, browser, sizes):
@@ -52,14 +87,15 @@ def tour(servers, browser, sizes):
 
 def main(output):
     with Servers() as servers, Browser() as browser:
+        servers.start_group(1)
         if output.suffix == ".png":
-            browser.resize(1280, 800, scale=1.5)
-            browser.get(re.search(r"http\S+/plans/\S+", servers.start_sample())[0])
+            browser.resize(1280, 940, scale=1.5)
+            plan = propose_redis_plan(servers)
+            browser.sign_in(f"{servers.url}/ui{plan}", servers.token("amir", "approver"))
             browser.expect("#connection", "Live")
             output.write_bytes(browser.get_screenshot_as_png())
             return
         output.mkdir(parents=True, exist_ok=True)
-        servers.start_group(1)
         for name in tour(servers, browser, [3, 30, 1000]):
             for theme in "dark", "light":
                 browser.theme(theme)

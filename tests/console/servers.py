@@ -117,12 +117,12 @@ class Servers(Processes):
         self.api(f"/clusters/{name}/import", {"seed": f"127.0.0.1:{first}"})
         return first, second
 
-    def api(self, path, body=None, method=None):
-        """Calls the API as the admin. Retries while there is no leader."""
+    def api(self, path, body=None, method=None, token=None):
+        """Calls the API, by default as the admin. Retries while there is no leader."""
         method = method or ("GET" if body is None else "POST")
         headers = {"Content-Type": "application/json", "Idempotency-Key": os.urandom(8).hex()}
-        if self.admin:
-            headers["Authorization"] = f"Bearer {self.admin}"
+        if token := token or self.admin:
+            headers["Authorization"] = f"Bearer {token}"
 
         def attempt():
             response = send(

@@ -4,12 +4,14 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::json;
+use slotkeeper_test_support::redis::cluster::Cluster;
+use slotkeeper_test_support::redis::server::Options;
 
-use super::{import, set_limits, slot_counts};
 use crate::support::harness::Member;
 
 /// Runs all `sh` blocks in one shell. A `text` block must equal the output of the `sh` block before it.
-fn run_blocks(markdown: &str, member: &Member, dir: &Path) {
+/// Returns the output.
+fn run_blocks(markdown: &str, member: &Member, dir: &Path) -> String {
     let (mut script, mut expected) = (String::new(), Vec::new());
     for block in markdown.split("```").skip(1).step_by(2) {
         match block.split_once('\n').unwrap() {
@@ -30,6 +32,7 @@ fn run_blocks(markdown: &str, member: &Member, dir: &Path) {
     for (actual, expected) in stdout.split('\0').zip(expected) {
         assert_eq!(actual, expected.unwrap_or(actual));
     }
+    stdout.into_owned()
 }
 
 fn read(path: &str) -> String {
@@ -46,14 +49,25 @@ async fn guide_commands_add_drain_and_remove_nodes() {
     assert_eq!((&cluster["nodes"], &cluster["unassigned"]), (&json!(3), &json!(0)));
 }
 
+/// The README's first block starts servers on fixed ports, so the test starts its own.
 #[tokio::test]
-async fn readme_commands_add_a_node() {
+async fn readme_commands_add_and_drain_while_a_client_polls() {
     let dir = tempfile::tempdir().unwrap();
-    let member = Member::dev(dir.path());
+    let mut cluster = Cluster::start(dir.path(), 3, 0, &Options { durable: false, ..Options::default() });
+    let added = cluster.add_server();
+    let drained = cluster.servers[0].address().to_string();
+    let member = Member::dev_with(dir.path(), &[]);
     member.ready().await;
-    import(&member, "01-3m3r.nodes.txt").await;
-    set_limits(&member, json!({"slots_per_second": null})).await;
+    member.cli_ok(&["cluster", "import", "--seed", &drained, "--yes"]);
+
     let readme = read("README.md");
-    run_blocks(readme.split("\n## ").find(|section| section.starts_with("Over REST")).unwrap(), &member, dir.path());
-    assert_eq!(slot_counts(&member).await.into_values().collect::<Vec<_>>(), [4096; 4]);
+    let section = &readme[readme.find("continue in bash").unwrap()..readme.find("Stop the trial").unwrap()];
+    let section = section.replace("7004", &cluster.servers[added].port.to_string());
+    let output = run_blocks(&section.replace("127.0.0.1:7001", &drained), &member, dir.path());
+
+    assert!(output.contains("\"succeeded\""), "{output}");
+    let epochs = output.split('"').find_map(|text| text.strip_prefix("epoch ")?.split_once(" -> ")).expect(&output);
+    assert!(epochs.0.parse::<u64>().unwrap() < epochs.1.parse().unwrap(), "{output}");
+    let counts: Vec<_> = cluster.primaries().iter().map(|(_, line)| line.slots.len()).collect();
+    assert!(matches!(counts[..], [0, 5461..=5462, 5461..=5462, 5461..=5462]), "{counts:?}");
 }
