@@ -3,7 +3,7 @@
 use super::failures::FencingDriver;
 use super::*;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn aborted_rollout_keeps_its_reason_and_clears_its_cause() {
     let gate = Arc::new(Semaphore::new(0));
     let driver = scripted({

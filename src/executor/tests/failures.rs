@@ -64,7 +64,7 @@ impl Driver for FencingDriver {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_action_does_not_stop_the_others() {
     let halted = || Err(DriverError::Failed("slot 200: key \"x\" differs".into()));
     let driver = scripted(move |job, earlier| {
@@ -82,7 +82,7 @@ async fn failed_action_does_not_stop_the_others() {
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn incomplete_action_blocks_the_rollout_until_a_retry_succeeds() {
     let driver = Arc::new(scripted(|job, earlier| {
         let open = || Err(DriverError::Incomplete("slot 0 is open: node-c is unreachable".into()));
@@ -103,7 +103,7 @@ async fn incomplete_action_blocks_the_rollout_until_a_retry_succeeds() {
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn abort_reverts_an_incomplete_action() {
     let (calls, back) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
     let driver = scripted({
@@ -134,7 +134,7 @@ async fn abort_reverts_an_incomplete_action() {
     assert!(calls.contains(&(ActionId(1), false)) && calls.contains(&(ActionId(1), true)), "{calls:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_action_runs_before_fencing_succeeds() {
     let driver = FencingDriver::new(2, scripted(|_, _| ready(Ok(()))));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |_| {}).await;
@@ -177,7 +177,7 @@ async fn aborting_rollout_reports_a_fencing_failure_once() {
     assert_eq!(blocks.count(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn driver_fences_and_steps_down_in_each_term() {
     let (inner, gate) = gated();
     let driver = FencingDriver::new(0, inner);
@@ -190,7 +190,7 @@ async fn driver_fences_and_steps_down_in_each_term() {
     assert!(*driver.stepped_down.lock().unwrap() >= 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn abort_and_rollback_do_not_end_while_a_slot_is_open() {
     let failure = || Err(DriverError::Failed("slot 0: node-c is unreachable".into()));
     let driver = scripted_redis(move |job, _| ready(if job.action.id == ActionId(1) { failure() } else { Ok(()) }));
@@ -220,7 +220,7 @@ async fn abort_and_rollback_do_not_end_while_a_slot_is_open() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wait_is_reported_while_running_and_then_cleared() {
     let gate = Arc::new(Semaphore::new(0));
     let driver = scripted_redis({
@@ -251,7 +251,7 @@ async fn wait_is_reported_while_running_and_then_cleared() {
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn warnings_are_committed_before_the_outcome_and_audited() {
     for verb in [None, Some(SteerVerb::Abort)] {
         let gate = Arc::new(Semaphore::new(0));
@@ -294,7 +294,7 @@ async fn warnings_are_committed_before_the_outcome_and_audited() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn driver_receives_acknowledgements() {
     let received = Arc::new(Mutex::new(Vec::new()));
     let driver = scripted({
@@ -328,10 +328,10 @@ async fn driver_receives_acknowledgements() {
 }
 
 /// The planned promotion is rejected, because a failover after planning has already promoted a different replica.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejected_promotion_does_not_delay_other_shards() {
     let group = InMemoryGroup::new();
-    let controller = Controller::new(group.clone());
+    let controller = controller_on_tokio_clock(group.clone());
     let Op::Change { cluster, mut changes, .. } = import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")])
     else {
         unreachable!()
@@ -364,7 +364,7 @@ async fn rejected_promotion_does_not_delay_other_shards() {
     fixture.until_rollout(RolloutState::Aborted).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn paused_rollout_keeps_its_reason_next_to_the_cause() {
     let (gate, closed) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicBool::new(false)));
     let driver = scripted({

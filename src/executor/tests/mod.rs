@@ -36,6 +36,14 @@ struct Fixture {
     _executor: JoinHandle<()>,
 }
 
+/// Returns a controller whose time starts at a fixed date and follows tokio's clock, which the tests pause.
+fn controller_on_tokio_clock(group: InMemoryGroup) -> Controller {
+    const START: slotkeeper_core::domain::Instant = slotkeeper_core::domain::Instant(1_700_000_000_000);
+    let started = Instant::now();
+    let now = move || START.plus_ms(u64::try_from(started.elapsed().as_millis()).unwrap());
+    Controller::with_sources(group, now, rand::random)
+}
+
 fn main_cluster() -> ClusterName {
     id("main")
 }
@@ -54,7 +62,7 @@ impl Fixture {
     /// Creates a cluster with the shards `a`, `b` and the empty `c`, and starts a plan with the given limits.
     async fn start(driver: Arc<dyn Driver>, slots: usize, limits: impl FnOnce(&mut Limits)) -> Self {
         let group = InMemoryGroup::new();
-        let controller = Controller::new(group.clone());
+        let controller = controller_on_tokio_clock(group.clone());
         let Op::CreateCluster { name, id: identity, driver: kind, mut policy } = create("main", driver.kind()) else {
             unreachable!()
         };
@@ -178,7 +186,7 @@ fn gated() -> (Scripted, Arc<Semaphore>) {
     (driver, gate)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cache_completes_in_batches() {
     let fixture = Fixture::start(Arc::new(Cache), 16, |_| {}).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
@@ -192,7 +200,7 @@ async fn cache_completes_in_batches() {
     assert_eq!(fixture.committed(false), []);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rate_limit_is_never_exceeded() {
     let (slots, rate) = (4, 80);
     let fixture = Fixture::start(Arc::new(Cache), slots, |limits| limits.slots_per_second = Some(rate)).await;
@@ -209,7 +217,7 @@ async fn rate_limit_is_never_exceeded() {
     assert!(eta >= 40 * 1000 / u64::from(rate) - 5, "{eta} ms");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cache_lists_slots_as_moving_during_the_overlap() {
     let overlap_ms = 120;
     let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.overlap_ms = overlap_ms).await;
@@ -229,7 +237,7 @@ async fn cache_lists_slots_as_moving_during_the_overlap() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn limits_hold_per_source_and_target() {
     let (driver, gate) = gated();
     let driver = Arc::new(driver);
@@ -263,7 +271,7 @@ fn done_count(cluster: &Cluster) -> usize {
     rollout.in_state(&[ActionState::Done]).count()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn new_leader_continues_from_the_replicated_record() {
     let (driver, gate) = gated();
     let driver = Arc::new(driver);
@@ -289,7 +297,7 @@ async fn new_leader_continues_from_the_replicated_record() {
     assert_eq!(fixture.cluster().table.count_of(&id("c")), 40);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn driver_can_block_the_rollout_until_it_is_resumed() {
     let driver = Arc::new(scripted(|job, earlier| {
         ready(match (job.action.id, earlier) {
@@ -311,7 +319,7 @@ async fn driver_can_block_the_rollout_until_it_is_resumed() {
     assert_eq!(fifth, 2, "a transient error is retried");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pause_finishes_in_flight_actions_and_begins_no_more() {
     let (driver, gate) = gated();
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
@@ -326,7 +334,7 @@ async fn pause_finishes_in_flight_actions_and_begins_no_more() {
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn abort_keeps_moved_slots_and_leaves_none_open() {
     let (driver, gate) = gated();
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
@@ -339,7 +347,7 @@ async fn abort_keeps_moved_slots_and_leaves_none_open() {
     assert_eq!((cluster.table.count_of(&id("c")), cluster.moving.len(), cluster.active.clone()), (8, 0, None));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn driver_can_abort_the_rollout() {
     let abort = || Err(DriverError::Abort("node-c belongs to another cluster".into()));
     let driver = scripted(move |job, _| ready(if job.action.id == ActionId(1) { abort() } else { Ok(()) }));
@@ -349,7 +357,7 @@ async fn driver_can_abort_the_rollout() {
     assert_eq!(fixture.cluster().moving, []);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rollback_restores_the_table_in_reverse_order() {
     let (driver, gate) = gated();
     let driver = Arc::new(driver);
@@ -375,7 +383,7 @@ async fn rollback_restores_the_table_in_reverse_order() {
     assert_eq!(*back.iter().min().unwrap(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn abort_does_not_wait_for_the_overlap_of_a_cache_move() {
     let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.overlap_ms = 3_600_000).await;
     fixture.until("all moved", |cluster| cluster.table.count_of(&id("c")) == 80).await;
@@ -385,7 +393,7 @@ async fn abort_does_not_wait_for_the_overlap_of_a_cache_move() {
     assert_eq!((overlaps.len(), fixture.cluster().topology().moving), (10, overlaps));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cache_rolls_back() {
     let fixture = Fixture::start(Arc::new(Cache), 8, |limits| limits.slots_per_second = Some(80)).await;
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
@@ -394,7 +402,7 @@ async fn cache_rolls_back() {
     assert_eq!(fixture.cluster().table.count_of(&id("c")), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_revert_is_retried_after_a_delay() {
     let driver = Arc::new(scripted(|job, earlier| {
         let hard = job.direction == Direction::Back && job.action.id == ActionId(1) && earlier == 0;
@@ -409,7 +417,7 @@ async fn failed_revert_is_retried_after_a_delay() {
     assert_eq!(fixture.rollout().cause, None, "the cause is cleared");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn executor_only_completes_an_external_movers_rollout() {
     let fixture = Fixture::start(Arc::new(Manual), 4, |limits| limits.moves_per_source = 5).await;
     let mover = Caller { principal: principal("mover", Role::Mover), ..admin() };
@@ -429,7 +437,7 @@ async fn executor_only_completes_an_external_movers_rollout() {
     assert_eq!((by("executor"), by("mover")), (2, 10), "the executor commits only Lead and Complete");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_final_verification_blocks_the_rollout() {
     let driver = Arc::new(scripted(|_, _| ready(Ok(()))));
     driver.set_verify_result(Err(DriverError::Pause("node-b still claims slot 9092".into())));
@@ -443,12 +451,12 @@ async fn failed_final_verification_blocks_the_rollout() {
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_driver_blocks_the_rollout() {
     let fixture = Fixture::start(Arc::new(Scripted::new(DriverKind::Manual, |_, _| ready(Ok(())))), 4, |_| {}).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
     let group = InMemoryGroup::new();
-    let controller = Controller::new(group.clone());
+    let controller = controller_on_tokio_clock(group.clone());
     for command in fixture.group.log().into_iter().filter(|command| command.by != Principal::system("executor")) {
         group.submit(command).await.unwrap();
     }
@@ -458,7 +466,7 @@ async fn missing_driver_blocks_the_rollout() {
     assert_eq!(other.rollout().cause, Some(cause));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn commands_from_a_deposed_leader_are_rejected() {
     let (driver, gate) = gated();
     let driver = Arc::new(driver);

@@ -1,6 +1,7 @@
 //! Authentication, and authorization of every route for every role.
 
 use slotkeeper_core::domain::{ClusterScope, DriverKind, PrincipalName, Role};
+use slotkeeper_test_support::use_idle_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -92,6 +93,7 @@ async fn unknown_token_returns_503_while_catching_up() {
 
 #[tokio::test]
 async fn new_token_works_on_a_lagging_member() {
+    use_idle_clock();
     let server = Server::start().await;
     let other_group = InMemoryGroup::new();
     let (caller, name) = (Caller::system("test"), PrincipalName::new("new").unwrap());
@@ -103,7 +105,7 @@ async fn new_token_works_on_a_lagging_member() {
         format!("GET /v1/whoami HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {secret}\r\n\r\n");
     server.group.commit_without_applying(other_group.log().remove(0));
     server.group.set_leading(None);
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     // Without a leader, the member cannot tell whether the unknown token was just created. It responds with 503,
     // because a 401 would stop the client from trying other members.
     assert_eq!("unavailable", server.raw(whoami.as_bytes()).await.problem(503));
@@ -219,6 +221,7 @@ async fn insecure_dev_requires_loopback_host_and_origin() {
 
 #[tokio::test]
 async fn long_poll_ends_when_its_token_is_revoked() {
+    use_idle_clock();
     let server = Server::start().await;
     let (generation, epoch) = server.import_published().await;
     let path = format!("/v1/clusters/default/topology?after={generation}.{epoch}&wait=50s");
@@ -231,7 +234,7 @@ async fn long_poll_ends_when_its_token_is_revoked() {
         assert_eq!(200, revoked.status);
         other
     };
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let (received, tokens) = tokio::join!(server.exchange(&poll), revoking);
     assert_eq!("unauthenticated", TestResponse::parse(&received).problem(401));
     assert!(started.elapsed() < std::time::Duration::from_secs(20), "an uninterrupted poll takes at least 46 s");

@@ -367,9 +367,9 @@ async fn driver_change_updates_only_a_default_rate_limit() {
 async fn rollout_waits_for_the_next_time_window() {
     let server = Server::start().await;
     server.import_two().await;
-    // The test needs a time window that is closed now. These two do not overlap, so at least one is closed.
-    let windows = ["mon 00:00-00:01", "thu 00:00-00:01"];
-    let closed = windows.into_iter().find(|text| !is_open(&[text.parse().unwrap()], server.controller.now())).unwrap();
+    // Choose a window that stays closed for at least a day.
+    let is_early_in_week = is_open(&["mon-wed 00:00-24:00".parse().unwrap()], server.controller.now());
+    let closed = if is_early_in_week { "sat 00:00-00:01" } else { "tue 00:00-00:01" };
     let patch = |windows: Value| json!({"policy": {"limits": {"windows": windows}}}).to_string();
     let configure = async |revision: &str, windows: Value| {
         let head = ["content-type: application/json", revision];

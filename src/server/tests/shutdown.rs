@@ -1,13 +1,16 @@
 //! Graceful shutdown.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use slotkeeper_core::domain::Role;
+use slotkeeper_test_support::use_idle_clock;
+use tokio::time::Instant;
 
 use super::fixture::{Server, TestResponse};
 
 #[tokio::test]
 async fn shutdown_completes_long_polls_within_two_seconds() {
+    use_idle_clock();
     let server = Server::start().await;
     let (generation, epoch) = server.import_published().await;
     let path = format!("/v1/clusters/default/topology?after={generation}.{epoch}&wait=50s");
@@ -25,6 +28,7 @@ async fn shutdown_completes_long_polls_within_two_seconds() {
 
 #[tokio::test]
 async fn idle_connections_do_not_block_shutdown() {
+    use_idle_clock();
     let server = Server::start().await;
     let idle = tokio::net::TcpStream::connect(server.address).await.unwrap();
     let partial = tokio::net::TcpStream::connect(server.address).await.unwrap();

@@ -1,8 +1,10 @@
 //! Topology reads and long polling.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use slotkeeper_core::domain::Role;
+use slotkeeper_test_support::use_idle_clock;
+use tokio::time::Instant;
 
 use super::fixture::{Server, TestResponse};
 
@@ -88,6 +90,7 @@ async fn long_poll_returns_the_next_epoch() {
 
 #[tokio::test]
 async fn long_poll_fails_when_the_member_becomes_stale() {
+    use_idle_clock();
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
     let poll = format!("{PATH}?after={g}.{e}&wait=50s&max_stale=300ms");

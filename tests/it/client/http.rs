@@ -8,6 +8,7 @@ use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, ShardId};
 use slotkeeper_core::wire::{
     DrainRequest, ImportRequest, PlanRequest, ReasonRequest, Revision, ShardDrainRequest, ShardPatch, Text,
 };
+use slotkeeper_test_support::use_idle_clock;
 use tokio::time::Instant;
 
 use crate::support::mock_server::{MockServer, topology, unused_address, within};
@@ -86,6 +87,7 @@ async fn bad_gateway_response_is_retried() {
 
 #[tokio::test]
 async fn hanging_endpoint_leaves_time_for_the_next() {
+    use_idle_clock();
     let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let client = Client::builder([&*first.address, &*second.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
@@ -97,6 +99,7 @@ async fn hanging_endpoint_leaves_time_for_the_next() {
 
 #[tokio::test]
 async fn node_query_selects_a_live_endpoint_first() {
+    use_idle_clock();
     let (mut silent, mut other) = (MockServer::start().await, MockServer::start().await);
     let client = Client::builder([&*silent.address, &*other.address]).timeout(Duration::from_secs(4)).build().unwrap();
     let cluster = client.cluster(&default());
@@ -156,6 +159,7 @@ async fn unreachable_error_lists_every_endpoint() {
 
 #[tokio::test]
 async fn missing_response_is_a_timeout_error() {
+    use_idle_clock();
     let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(200)).build().unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
@@ -221,6 +225,7 @@ async fn final_error(write: bool, statuses: &[(u16, &str)]) -> ClientError {
 
 #[tokio::test]
 async fn retries_return_the_most_informative_error() {
+    use_idle_clock();
     let (no_leader, unknown) = ((503, "unavailable"), (503, "outcome-unknown"));
     let read = final_error(false, &[no_leader, (0, "")]).await;
     assert_eq!(read.code(), Some("unavailable"), "{read}");

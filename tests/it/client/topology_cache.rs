@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use slotkeeper_client::{CacheError, CacheOptions, Client, ClientError, TopologyCache};
 use slotkeeper_core::domain::{ClusterId, ClusterName, Version};
+use slotkeeper_test_support::use_idle_clock;
 use tokio::time::Instant;
 
 use crate::support::mock_server::{DEADLINE, MockServer, topology, unused_address, within};
@@ -51,6 +52,7 @@ fn delta(from: u64, to: u64, port: u16) -> serde_json::Value {
 
 #[tokio::test]
 async fn loads_the_topology_and_polls_for_updates() {
+    use_idle_clock();
     let mut server = MockServer::start().await;
     let cache = cache([&server.address]);
     assert!(cache.route(b"any").is_none() && cache.version().is_none());
@@ -75,6 +77,7 @@ async fn loads_the_topology_and_polls_for_updates() {
 
 #[tokio::test]
 async fn cached_version_never_decreases() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     for (generation, epoch) in [(7, 4), (7, 5), (6, 99)] {
         server.next_request().await.reply(200, &topology("c", generation, epoch, 9));
@@ -97,6 +100,7 @@ async fn cached_version_never_decreases() {
 
 #[tokio::test]
 async fn rejects_another_cluster_until_accepted() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     let other = ClusterId::new("other").unwrap();
     server.next_request().await.reply(200, &topology("other", 9, 1, 9));
@@ -119,7 +123,7 @@ async fn rejects_another_cluster_until_accepted() {
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
     let rejected = async {
         while cache.status().failures < 2 {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     within(rejected).await;
@@ -137,6 +141,7 @@ async fn rejects_another_cluster_until_accepted() {
 
 #[tokio::test]
 async fn rejects_an_invalid_topology() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     let mut incomplete = topology("c", 7, 6, 9);
     incomplete["shards"][0]["ranges"] = serde_json::json!([[0, 100]]);
@@ -147,6 +152,7 @@ async fn rejects_an_invalid_topology() {
 
 #[tokio::test]
 async fn applies_deltas_and_refetches_after_a_gap() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     server.next_request().await.reply(200, &delta(5, 8, 4));
     wait_for_version(&cache, "7.8").await;
@@ -163,6 +169,7 @@ async fn applies_deltas_and_refetches_after_a_gap() {
 
 #[tokio::test]
 async fn fails_over_to_the_next_endpoint() {
+    use_idle_clock();
     let mut second = MockServer::start().await;
     let mut third = MockServer::start().await;
     let cache = cache([&unused_address().await, &second.address, &third.address]);
@@ -180,6 +187,7 @@ async fn fails_over_to_the_next_endpoint() {
 
 #[tokio::test]
 async fn keeps_the_topology_during_a_controller_restart() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     let address = server.address.clone();
     let poll = server.next_request().await;
@@ -191,7 +199,7 @@ async fn keeps_the_topology_during_a_controller_restart() {
             if status.failures >= 2 {
                 return status;
             }
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
             assert_eq!(port(&cache), 1, "routes as before");
         }
     })
@@ -207,6 +215,7 @@ async fn keeps_the_topology_during_a_controller_restart() {
 
 #[tokio::test]
 async fn refreshes_are_coalesced_and_rate_limited() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     let poll = server.next_request().await;
     let refresh = || {
@@ -244,6 +253,7 @@ async fn refreshes_are_coalesced_and_rate_limited() {
 
 #[tokio::test]
 async fn refresh_fetches_a_delta_from_the_polled_endpoint() {
+    use_idle_clock();
     let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&first.address, &second.address]);
     first.next_request().await.reply_problem(503, "unavailable");
@@ -269,6 +279,7 @@ async fn refresh_fetches_a_delta_from_the_polled_endpoint() {
 
 #[tokio::test]
 async fn refresh_respects_the_request_timeout() {
+    use_idle_clock();
     let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let cache = TopologyCache::start(&client, &ClusterName::new("default").unwrap(), CacheOptions::default());
@@ -288,6 +299,7 @@ async fn refresh_respects_the_request_timeout() {
 
 #[tokio::test]
 async fn ready_returns_the_last_error_on_timeout() {
+    use_idle_clock();
     let mut server = MockServer::start().await;
     let cache = cache([&server.address]);
     let waiting = tokio::spawn({
@@ -301,6 +313,7 @@ async fn ready_returns_the_last_error_on_timeout() {
 
 #[tokio::test]
 async fn polling_stops_when_the_last_clone_is_dropped() {
+    use_idle_clock();
     let (cache, mut server) = ready_cache().await;
     let poll = server.next_request().await;
     let clone = cache.clone();
@@ -314,6 +327,7 @@ async fn polling_stops_when_the_last_clone_is_dropped() {
 #[tokio::test]
 async fn fails_over_from_a_stale_member() {
     const STALE: &str = "&max_stale=10s";
+    use_idle_clock();
     let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
     isolated.next_request().await.reply(200, &topology("c", 7, 5, 1));
@@ -353,6 +367,7 @@ async fn fails_over_from_a_stale_member() {
 
 #[tokio::test]
 async fn initial_load_prefers_a_fresh_member() {
+    use_idle_clock();
     let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
     let first = isolated.next_request().await;
@@ -364,6 +379,7 @@ async fn initial_load_prefers_a_fresh_member() {
 
 #[tokio::test]
 async fn initial_load_succeeds_if_all_members_are_stale() {
+    use_idle_clock();
     let mut isolated = MockServer::start().await;
     let cache = cache([&isolated.address]);
     isolated.next_request().await.reply_problem(503, "stale-member");

@@ -119,12 +119,15 @@ async fn member_without_quorum_reports_no_leader_and_serves_topology() {
     let stdout = survivor.cli_ok(&["status"]);
     assert!(stdout.contains("leader none") && stdout.contains("NOT READY") && stdout.contains("default"), "{stdout}");
     let dead = group.members[killed].url.clone();
-    for args in [
+    // Each command retries for ten seconds, so they run side by side.
+    let commands = [
         &["cluster", "list"][..],
         &["cluster", "list", "--endpoint", &dead],
         &["cluster", "create", "x", "--driver=cache"],
-    ] {
-        let rejected = survivor.cli(args);
+    ]
+    .map(|args| survivor.command(args));
+    for child in commands.map(|mut command| command.stderr(std::process::Stdio::piped()).spawn().unwrap()) {
+        let rejected = child.wait_with_output().unwrap();
         let stderr = String::from_utf8_lossy(&rejected.stderr);
         assert!(
             rejected.status.code() == Some(6) && stderr.contains("no leader: a majority of the Raft members"),
@@ -144,7 +147,7 @@ async fn member_without_quorum_reports_no_leader_and_serves_topology() {
     // Each peer is logged once when it becomes unreachable and once when it recovers.
     let lines = |needle: &str| survivor.log_text().lines().filter(|line| line.contains(needle)).count();
     eventually("both peers are logged as unreachable", || async { (lines("is unreachable") == 2).then_some(()) }).await;
-    // Without suppression, openraft would have logged about a dozen lines per second for half a minute.
+    // Without suppression, openraft would have logged about a dozen lines per second.
     assert!(lines("openraft::") < 20, "{}", survivor.log_text());
     group.members[killed].start();
     let survivor = &group.members[leader];

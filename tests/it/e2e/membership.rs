@@ -265,21 +265,13 @@ async fn rolling_restart_fails_no_request_after_retry() {
 async fn rollout_runs_each_action_once_across_leader_changes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
-    let member = &group.members[0];
-    import(member, "01-3m3r.nodes.txt").await;
-    set_limits(member, json!({"slots_per_second": 400, "overlap": "50ms"})).await;
-    let response = member.get(CLUSTER).await;
-    let etag = response.headers["etag"].to_str().unwrap().to_owned();
-    let policy = json!({"policy": {"author_may_approve": true}});
-    member.request_with(Method::PATCH, CLUSTER, Some(policy), &[("if-match", &etag)]).await.unwrap().expect(200);
-    let plan = propose(member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
-    approve_and_start(member, member, &plan).await;
+    // The overlap is longer than the time between two actions, so each leader change meets an action in flight.
+    let plan = start_slow_rollout(&group.members[0], "600ms").await;
 
-    let total = plan["summary"]["slots"].as_u64().unwrap();
     for round in 1..=6 {
         let leader = group.leader().await;
         let next = (leader + 1) % 3;
-        wait_for_slots_done(&group.members[next], &plan, total * round / 8).await;
+        wait_for_progress(&group.members[next], &plan).await;
         let before = rollout(&group.members[next], &plan).await;
         let term = term_of(&group.members[next]).await;
         match round % 3 {
@@ -308,8 +300,7 @@ async fn rollout_runs_each_action_once_across_leader_changes() {
         // A resumed leader reports itself as the leader until it sees the new term.
         eventually("the step-down", || async { (term_of(&group.members[leader]).await > term).then_some(()) }).await;
     }
-    wait_for_state(&group.members[0], &plan, "succeeded").await;
-    assert_eq!(slot_counts(&group.members[0]).await, target_counts(&plan));
+    finish_slow_rollout(&group.members[0], &plan).await;
 
     let audit = verify_audit_log(&group.members[0]).await;
     assert_actions_ran_once(&audit, &plan);

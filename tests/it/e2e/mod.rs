@@ -123,6 +123,37 @@ async fn wait_for_slots_done(member: &Member, plan: &Value, slots: u64) {
     .await;
 }
 
+/// Starts a rollout of 4096 slots that would take over two minutes, so that it outlasts a test's faults on any machine.
+/// Returns the plan.
+async fn start_slow_rollout(member: &Member, overlap: &str) -> Value {
+    import(member, "01-3m3r.nodes.txt").await;
+    set_limits(member, json!({"slots_per_second": 1000, "overlap": overlap})).await;
+    configure(member, json!({"policy": {"author_may_approve": true}})).await;
+    let plan = propose(member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
+    approve_and_start(member, member, &plan).await;
+    throttle(member, &plan, 32).await;
+    plan
+}
+
+/// Lifts the throttle of [`start_slow_rollout`], and checks that the rollout reaches its goal.
+async fn finish_slow_rollout(member: &Member, plan: &Value) {
+    throttle(member, plan, 1000).await;
+    wait_for_state(member, plan, "succeeded").await;
+    assert_eq!(slot_counts(member).await, target_counts(plan));
+}
+
+async fn throttle(member: &Member, plan: &Value, slots_per_second: u32) {
+    let path = format!("{CLUSTER}/plans/{}/rollout/throttle", plan["id"].as_str().unwrap());
+    member.post(&path, json!({"slots_per_second": slots_per_second})).await.expect(200);
+}
+
+/// Waits until more slots are done than have begun to move so far.
+async fn wait_for_progress(member: &Member, plan: &Value) {
+    let progress = &wait_for_state(member, plan, "running").await["progress"];
+    let begun = progress["slots_done"].as_u64().unwrap() + progress["slots_in_flight"].as_u64().unwrap();
+    wait_for_slots_done(member, plan, begun + 1).await;
+}
+
 /// Reads the topology linearizably, because the published copy can lag an acknowledged write by 50 ms.
 async fn topology(member: &Member) -> Value {
     member.get(&format!("{CLUSTER}/topology?consistency=linearizable")).await.expect(200)

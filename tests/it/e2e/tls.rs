@@ -76,10 +76,10 @@ async fn start_group(dir: &Path) -> (Group, [String; 3]) {
 }
 
 /// Starts a rollout of 4096 slots that cannot finish within the test unless its rate limit is raised.
-async fn start_slow_rollout(member: &mut Member) -> Value {
+async fn start_reviewed_rollout(member: &mut Member) -> Value {
     import(member, "01-3m3r.nodes.txt").await;
     let request = json!({"add": [{"name": "new", "host": "127.0.0.1", "port": 21003}]});
-    set_limits(member, json!({"slots_per_second": 400, "slots_per_move": 32})).await;
+    set_limits(member, json!({"slots_per_second": 1000, "slots_per_move": 32})).await;
     let plan = propose(member, request).await;
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     member.token = group::token(member, "alice", "approver").await;
@@ -103,7 +103,7 @@ async fn certificates_rotate_during_a_rollout_and_only_peers_connect() {
     let peer_of = |ca_dir: &Path| client(&both, Some(issue(ca_dir, "127.0.0.1", PEER, 2100)));
     let (old_peer, new_peer) = (peer_of(&tls), peer_of(&next));
     let (mut group, peers) = start_group(dir.path()).await;
-    let plan = start_slow_rollout(&mut group.members[0]).await;
+    let plan = start_reviewed_rollout(&mut group.members[0]).await;
 
     for peer in &peers {
         assert!(reaches_peer_api(&old_peer, peer).await);
@@ -145,7 +145,7 @@ async fn certificates_rotate_during_a_rollout_and_only_peers_connect() {
     let member = &group.members[0];
     wait_for_state(member, &plan, "running").await;
     let throttle = format!("{CLUSTER}/plans/{}/rollout/throttle", plan["id"].as_str().unwrap());
-    member.post(&throttle, json!({"slots_per_second": 400})).await.expect(200);
+    member.post(&throttle, json!({"slots_per_second": 1000})).await.expect(200);
     for member in &group.members {
         wait_for_state(member, &plan, "succeeded").await;
     }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-use super::{GroupConfig, Member, config, create, fast_tuning, free_addresses, leader_of, must_submit};
+use super::{GroupConfig, Member, config, create, eventually, fast_tuning, free_addresses, leader_of, must_submit};
 
 /// Starts a server that responds to every request with `status`.
 async fn fake_server(status: StatusCode) -> String {
@@ -109,6 +109,7 @@ async fn restored_member_uses_listed_address_only_if_it_has_none() {
     let known = async || {
         let member = Member::start(listed.clone()).await;
         member.recovered().await;
+        eventually("the placeholder is replaced", || async { member.raft.status().members[0].1 != alone[&1] }).await;
         // Membership is reconciled every 500 ms.
         sleep(Duration::from_secs(1)).await;
         let known = member.raft.status().members;

@@ -4,6 +4,7 @@ mod address_change;
 mod concurrent_writes;
 mod leader_transfer;
 mod peer_auth;
+mod simulated;
 mod single_voter;
 mod slow_members;
 mod snapshots;
@@ -26,7 +27,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Enough writes that a member which misses them needs a snapshot.
-const WRITES: usize = 700;
+const WRITES: usize = 140;
 /// Timeout for each step, sized for a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -240,13 +241,11 @@ async fn members_start_in_any_order_and_all_accept_writes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn term_fenced_write_is_rejected_by_other_leaders_and_terms() {
-    let group = GroupConfig::new(fast_tuning()).await;
-    let members = group.start_all().await;
-    must_submit(&members[0].raft, &create("before")).await;
-    let (leader, other) = (leader_of(&members).await, |leader: usize| (leader + 1) % 3);
-    let (old, next) = (&members[leader].raft, &members[other(leader)].raft);
+    let group = simulated::Group::start(3, 1, fast_tuning()).await;
+    let old = &group.leading().unwrap().raft;
+    let next = &group.follower().raft;
     let term = old.status().term;
     assert!(old.submit_in(term, create("in-time")).await.unwrap().applied.outcome.is_ok());
     let assert_no_leader =
@@ -259,11 +258,9 @@ async fn term_fenced_write_is_rejected_by_other_leaders_and_terms() {
     // The former leader forwards only unfenced writes.
     assert_no_leader(old.submit_in(term, create("too-late")).await);
     must_submit(old, &create("forwarded")).await;
-    wait_for_same_state(&members).await;
-    assert_eq!(names(next), ["before", "forwarded", "in-time"]);
-    for member in members {
-        member.stop().await;
-    }
+    group.wait_for_same_state().await;
+    assert_eq!(names(next), ["first", "forwarded", "in-time"]);
+    group.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -308,27 +305,28 @@ async fn writes_survive_failover_and_full_restart() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn requests_without_quorum_fail_promptly() {
-    let group = GroupConfig::new(fast_tuning()).await;
-    let mut members = group.start_all().await;
-    must_submit(&members[0].raft, &create("a")).await;
-    members.remove(0).stop().await;
-    members.remove(0).stop().await;
-    let alone = members.pop().unwrap();
-    let started = std::time::Instant::now();
-    // A leader appends the command and times out. A follower reports that there is no leader.
-    let result = alone.raft.submit(create("b")).await;
-    assert!(matches!(result, Err(RaftError::NoLeader | RaftError::Timeout)), "{result:?}");
-    assert!(matches!(alone.raft.linearize().await, Err(RaftError::NoLeader)));
-    assert!(started.elapsed() < Duration::from_secs(6), "{:?}", started.elapsed());
-    eventually("the member reports staleness", || async { alone.raft.status().stale_ms > Some(400) }).await;
-    alone.stop().await;
+    for is_leader in [true, false] {
+        let group = simulated::Group::start(3, 1, fast_tuning()).await;
+        let alone = if is_leader { group.leading().unwrap() } else { group.follower() };
+        for other in group.members.iter().filter(|member| member.address != alone.address) {
+            other.stop().await;
+        }
+        let started = tokio::time::Instant::now();
+        // A leader appends the command and times out. A follower reports that there is no leader.
+        let result = alone.raft.submit(create("b")).await;
+        assert!(matches!(result, Err(RaftError::NoLeader | RaftError::Timeout)), "{result:?}");
+        assert!(matches!(alone.raft.linearize().await, Err(RaftError::NoLeader)));
+        assert!(started.elapsed() < Duration::from_secs(6), "{:?}", started.elapsed());
+        eventually("the member reports staleness", || async { alone.raft.status().stale_ms > Some(400) }).await;
+        alone.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_behind_purged_log_catches_up_from_snapshot() {
-    let tuning = Tuning { snapshot_every: 200, entries_kept: 20, ..fast_tuning() };
+    let tuning = Tuning { snapshot_every: 40, entries_kept: 4, ..fast_tuning() };
     let group = GroupConfig::new(tuning).await;
     let mut members = group.start_all().await;
     must_submit(&members[0].raft, &create("first")).await;
@@ -374,21 +372,16 @@ async fn follower_behind_purged_log_catches_up_from_snapshot() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_is_transferred_on_request() {
-    let group = GroupConfig::new(fast_tuning()).await;
-    let members = group.start_all().await;
-    must_submit(&members[0].raft, &create("a")).await;
-    wait_for_same_state(&members).await;
-    let leader = leader_of(&members).await;
-    let next = (leader + 1) % 3;
-    members[leader].raft.transfer_leader(members[next].raft.status().id).await.unwrap();
-    let mut leading = members[next].raft.leading();
-    timeout(DEADLINE, leading.wait_for(Option::is_some)).await.expect("it leads in time").unwrap();
-    must_submit(&members[leader].raft, &create("b")).await;
-    for member in members {
-        member.stop().await;
-    }
+    let group = simulated::Group::start(3, 1, fast_tuning()).await;
+    group.wait_for_same_state().await;
+    let old = &group.leading().unwrap().raft;
+    let next = &group.follower().raft;
+    old.transfer_leader(next.status().id).await.unwrap();
+    timeout(DEADLINE, next.leading().wait_for(Option::is_some)).await.expect("it leads in time").unwrap();
+    must_submit(old, &create("b")).await;
+    group.stop().await;
 }
 
 async fn open_error(config: Config) -> OpenError {

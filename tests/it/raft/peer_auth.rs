@@ -1,19 +1,23 @@
 //! Authentication and validation on the peer listener.
 
+use std::time::Duration;
+
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use slotkeeper::raft::{GroupChange, RaftError};
+use slotkeeper::raft::{Config, GroupChange, RaftError};
 use slotkeeper::state::Command;
 use slotkeeper_test_support::http_client;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{
-    DEADLINE, GroupConfig, Member, config, create, fast_tuning, free_addresses, must_submit, wait_for_same_state,
+    DEADLINE, GroupConfig, Member, config, create, fast_tuning, free_addresses, must_submit, names, simulated,
 };
+
+const SECRET: &str = "a long enough secret";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_listener_rejects_non_members_and_invalid_requests() {
@@ -63,12 +67,8 @@ async fn peer_listener_rejects_non_members_and_invalid_requests() {
 /// The group ID is not secret, because it derives from the initial addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_without_the_secret_are_rejected() {
-    let mut group = GroupConfig::new(fast_tuning()).await;
-    let secret = Some("a long enough secret".to_owned());
-    for config in &mut group.configs[..2] {
-        config.peer_secret.clone_from(&secret);
-    }
-    let mut members = vec![group.start(0).await, group.start(1).await];
+    let group = group_with_secret().await;
+    let members = [group.start(0).await, group.start(1).await];
     must_submit(&members[0].raft, &create("a")).await;
     let group_id = members[0].raft.status().group_id;
     let client = http_client().build().unwrap();
@@ -83,24 +83,39 @@ async fn peers_without_the_secret_are_rejected() {
         let (status, text) = (response.status().as_u16(), response.text().await.unwrap());
         assert!(status == 403 && text.contains("--peer-secret-file"), "{verb}: {status} {text}");
     }
-    // A member without the secret catches up after restarting with it.
-    let without = group.start(2).await;
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    must_submit(&members[1].raft, &create("b")).await;
-    assert_ne!(without.raft.state_hash(), members[0].raft.state_hash());
-    without.stop().await;
-    group.configs[2].peer_secret = secret;
-    members.push(group.start(2).await);
-    wait_for_same_state(&members).await;
     for member in members {
         member.stop().await;
     }
 }
 
+/// The last start has the right secret. It shows that a member which is admitted catches up within the same wait.
+#[tokio::test(start_paused = true)]
+async fn member_reads_and_writes_only_with_the_secret() {
+    let config = |id, secret: Option<&str>| Config {
+        peer_secret: secret.map(str::to_owned),
+        ..simulated::member_config(id, 3, fast_tuning())
+    };
+    let group = simulated::Group::start_with([1, 2].map(|id| config(id, Some(SECRET))), 1).await;
+    let mut dir = simulated::data_dir();
+    for (secret, is_admitted) in [(None, false), (Some("another long secret"), false), (Some(SECRET), true)] {
+        let third = simulated::Member::start(&group.network, config(3, secret), dir, 1).await;
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(names(&third.raft) == ["first"], is_admitted, "{secret:?}");
+        let result = third.raft.submit(create("second")).await;
+        assert_eq!(result.is_ok(), is_admitted, "{secret:?}: {result:?}");
+        let leader = &group.leading().unwrap().raft;
+        assert_eq!(names(leader) == ["first", "second"], is_admitted, "{secret:?}");
+        assert_eq!(third.raft.state_hash() == leader.state_hash(), is_admitted, "{secret:?}");
+        third.stop().await;
+        dir = third.dir;
+    }
+    group.stop().await;
+}
+
 async fn group_with_secret() -> GroupConfig {
     let mut group = GroupConfig::new(fast_tuning()).await;
     for config in &mut group.configs {
-        config.peer_secret = Some("a long enough secret".to_owned());
+        config.peer_secret = Some(SECRET.to_owned());
     }
     group
 }

@@ -1,172 +1,29 @@
 //! Slow disks, slow followers and leader crashes, on a simulated clock and network.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::Router;
-use axum::body::{Body, to_bytes};
-use axum::http::{Request, Response};
-use futures::future::{BoxFuture, join_all, pending};
+use futures::future::join_all;
 use slotkeeper::controller::{Caller, Controller};
-use slotkeeper::raft::{
-    Config, Disk, FatalHook, GroupChange, Lane, Raft, RaftError, Transport, TransportError, Tuning, seeded,
-};
-use slotkeeper_core::domain::MemberId;
-use tempfile::TempDir;
+use slotkeeper::raft::{GroupChange, Raft, RaftError, Tuning};
 use tokio::time::{Instant, sleep};
-use tower::ServiceExt;
 
+use super::simulated::{Group, Member, data_dir, member_config};
 use super::{churn, create, eventually, first_entry, must_submit};
 
-/// One-way message latency.
-const LATENCY: Duration = Duration::from_millis(1);
 /// An election takes about five syncs, and votes are sometimes split.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Twenty times the normal retention, plus the writes during one request to the slow follower.
 const LOG_MAX: u64 = 6_000;
 
-#[derive(Default)]
-struct Network {
-    routers: Mutex<BTreeMap<String, Router>>,
-    /// Disconnected members. Requests to and from them hang.
-    down: Mutex<BTreeSet<String>>,
-    /// Extra replication latency for one member.
-    slow: Mutex<Option<(String, Duration)>>,
-    /// Snapshots that were sent and installed.
-    installed: AtomicUsize,
-}
-
-/// One member's connection to the network.
-#[derive(Clone)]
-struct Endpoint {
-    own: String,
-    network: Arc<Network>,
-}
-
-impl Network {
-    fn is_down(&self, address: &str) -> bool {
-        self.down.lock().unwrap().contains(address)
-    }
-
-    fn latency(&self, to: &str) -> Duration {
-        let slow = self.slow.lock().unwrap().clone();
-        LATENCY + slow.filter(|(address, _)| address == to).map_or(Duration::ZERO, |slow| slow.1)
-    }
-}
-
-impl Endpoint {
-    fn is_cut(&self, to: &str) -> bool {
-        self.network.is_down(to) || self.network.is_down(&self.own)
-    }
-}
-
-impl Transport for Endpoint {
-    fn send(
-        &self,
-        lane: Lane,
-        request: Request<reqwest::Body>,
-    ) -> BoxFuture<'_, Result<Response<reqwest::Body>, TransportError>> {
-        Box::pin(async move {
-            let (to, path) = (request.uri().authority().unwrap().to_string(), request.uri().path().to_owned());
-            let is_replication = lane == Lane::Entries && path.ends_with("/append");
-            sleep(if is_replication { self.network.latency(&to) } else { LATENCY }).await;
-            if self.is_cut(&to) {
-                return pending().await;
-            }
-            let router = self.network.routers.lock().unwrap().get(&to).cloned();
-            let router = router.ok_or_else(|| TransportError::Connect("connection refused".to_owned()))?;
-            // A delivered request runs even if the sender cancels it.
-            let response = tokio::spawn(router.oneshot(request.map(Body::new))).await.unwrap().unwrap();
-            let (header, body) = response.into_parts();
-            let body = to_bytes(body, usize::MAX).await.unwrap();
-            if body.starts_with(br#"{"installed""#) {
-                self.network.installed.fetch_add(1, Ordering::Relaxed);
-            }
-            sleep(LATENCY).await;
-            if self.is_cut(&to) {
-                return pending().await;
-            }
-            Ok(Response::from_parts(header, reqwest::Body::from(body)))
-        })
-    }
-}
-
-struct Member {
-    raft: Raft,
-    disk: Disk,
-    dir: TempDir,
-    address: String,
-}
-
-struct Group {
-    network: Arc<Network>,
-    members: Vec<Member>,
-}
-
-impl Member {
-    /// Starts member `id` of a group of `count`.
-    async fn start(network: &Arc<Network>, id: MemberId, count: u64, dir: TempDir, seed: u64, tuning: Tuning) -> Self {
-        let first: BTreeMap<MemberId, String> = (1..=count).map(|id| (id, format!("m{id}:7000"))).collect();
-        let address = first[&id].clone();
-        let disk = Disk::new(dir.path().to_owned(), seed + id);
-        let config = Config {
-            member_id: Some(id),
-            initial_members: first,
-            tuning,
-            on_fatal: FatalHook::new(|reason| panic!("fatal: {reason}")),
-            ..Config::new(Path::new("unused"), &address)
-        };
-        let endpoint = Endpoint { own: address.clone(), network: Arc::clone(network) };
-        let opened = seeded(seed * 8 + id, Raft::open_simulated(config, disk.clone(), Arc::new(endpoint))).await;
-        let (raft, router) = opened.unwrap();
-        network.routers.lock().unwrap().insert(address.clone(), router);
-        Self { raft, disk, dir, address }
-    }
-}
-
-impl Group {
-    async fn start(count: u64, seed: u64, tuning: Tuning) -> Self {
-        let (network, mut members) = (Arc::new(Network::default()), Vec::new());
-        for id in 1..=count {
-            members.push(Member::start(&network, id, count, in_memory(), seed, tuning.clone()).await);
-        }
-        let group = Self { network, members };
-        must_submit(&group.members[0].raft, &create("first")).await;
-        group
-    }
-
-    /// The connected leader with the highest term.
-    fn leading(&self) -> Option<&Member> {
-        let live = self.members.iter().filter(|member| !self.network.is_down(&member.address));
-        live.filter(|member| member.raft.leading().borrow().is_some()).max_by_key(|member| member.raft.status().term)
-    }
-
-    fn disconnect(&self, address: &str) {
-        self.network.down.lock().unwrap().insert(address.to_owned());
-    }
-
-    fn set_sync_ms(&self, sync_ms: u64) {
-        for member in &self.members {
-            member.disk.set_sync_ms(sync_ms..=sync_ms);
-        }
-    }
-
-    async fn stop(self) {
-        join_all(self.members.iter().map(|member| member.raft.shutdown())).await;
-    }
-}
-
 /// Measures the time from losing the leader to the next acknowledged write. Returns `None` on timeout.
 async fn failover_time(count: u64, seed: u64, sync_ms: u64, tuning: Tuning) -> Option<Duration> {
     let group = Group::start(count, seed, tuning).await;
-    let down = group.leading().expect("the group has a leader").address.clone();
+    let leader = group.leading().expect("the group has a leader");
     group.set_sync_ms(sync_ms);
     // Vary the phase relative to heartbeats.
     sleep(Duration::from_millis(37 * seed)).await;
-    group.disconnect(&down);
+    group.network.disconnect(leader);
     let started = Instant::now();
     let elapsed = loop {
         if started.elapsed() > FAILOVER_TIMEOUT {
@@ -227,9 +84,9 @@ async fn slow_follower_does_not_block_log_purge() {
     let tuning = Tuning { snapshot_every: 100, entries_kept: 50, ..Tuning::default() };
     let group = Group::start(3, 1, tuning).await;
     let leader = group.leading().unwrap();
-    let slow = group.members.iter().find(|member| member.address != leader.address).unwrap();
+    let slow = group.follower();
     // Below the append timeout.
-    *group.network.slow.lock().unwrap() = Some((slow.address.clone(), Duration::from_millis(1_500)));
+    group.network.delay_replication(slow, Duration::from_millis(1_500));
     let applied = |member: &Member| member.raft.status().applied;
     let mut writes = 0;
     // The follower falls behind again after each snapshot.
@@ -242,12 +99,8 @@ async fn slow_follower_does_not_block_log_purge() {
         assert!(log < LOG_MAX, "the log has {log} entries; the follower applied {} of {writes}", applied(slow));
     }
     assert_eq!(group.leading().unwrap().address, leader.address);
-    *group.network.slow.lock().unwrap() = None;
-    eventually("all states match", || async {
-        let hashes: Vec<_> = group.members.iter().map(|member| member.raft.state_hash()).collect();
-        hashes.iter().all(|hash| *hash == hashes[0])
-    })
-    .await;
+    group.network.heal();
+    group.wait_for_same_state().await;
     group.stop().await;
 }
 
@@ -255,7 +108,7 @@ async fn slow_follower_does_not_block_log_purge() {
 async fn new_leader_replicates_after_failover() {
     let group = Group::start(3, 1, Tuning::default()).await;
     let leader = group.leading().unwrap();
-    group.disconnect(&leader.address);
+    group.network.disconnect(leader);
     let next = loop {
         match group.leading() {
             Some(next) => break next,
@@ -274,8 +127,8 @@ async fn transfer_waits_for_a_lagging_target() {
     for seed in 0..6 {
         let group = Group::start(3, seed, Tuning::default()).await;
         let leader = group.leading().unwrap();
-        let next = group.members.iter().find(|member| member.address != leader.address).unwrap();
-        *group.network.slow.lock().unwrap() = Some((next.address.clone(), Duration::from_secs(1)));
+        let next = group.follower();
+        group.network.delay_replication(next, Duration::from_secs(1));
         must_write(&leader.raft, 0).await;
         let term = leader.raft.status().term;
         leader.raft.change_group(GroupChange::Transfer { to: next.raft.status().id, or_another: false }).await.unwrap();
@@ -292,9 +145,9 @@ async fn member_is_notified_only_after_its_removal_commits() {
     for seed in 0..4 {
         let group = Group::start(2, seed, Tuning::default()).await;
         let leader = group.leading().unwrap();
-        let other = group.members.iter().find(|member| member.address != leader.address).unwrap();
+        let other = group.follower();
         // Widen the gap between the joint and the final membership entry.
-        *group.network.slow.lock().unwrap() = Some((other.address.clone(), Duration::from_millis(300)));
+        group.network.delay_replication(other, Duration::from_millis(300));
         let (controller, id) = (Controller::new(leader.raft.clone()), other.raft.status().id);
         let removing =
             tokio::spawn(async move { controller.member_admin().remove(&Caller::system("test"), id, false).await });
@@ -308,25 +161,19 @@ async fn member_is_notified_only_after_its_removal_commits() {
         assert!(!removing.is_finished(), "seed {seed}: removal finished before it was durable");
         removing.abort();
 
-        let image = in_memory();
+        let image = data_dir();
         for file in std::fs::read_dir(leader.dir.path()).unwrap().map(Result::unwrap) {
             std::fs::copy(file.path(), image.path().join(file.file_name())).unwrap();
         }
-        *group.network.slow.lock().unwrap() = None;
-        let restarted =
-            Member::start(&group.network, leader.raft.status().id, 2, image, seed + 100, Tuning::default()).await;
+        group.network.heal();
+        let config = member_config(leader.raft.status().id, 2, Tuning::default());
+        let restarted = Member::start(&group.network, config, image, seed + 100).await;
         must_submit(&restarted.raft, &create("after")).await;
         eventually("the member learns of its removal", || async { other.raft.removed().borrow().is_some() }).await;
         restarted.raft.shutdown().await;
         group.set_sync_ms(0);
         group.stop().await;
     }
-}
-
-/// Uses tmpfs if available, since sync latency is simulated.
-fn in_memory() -> TempDir {
-    let memory = Path::new("/dev/shm");
-    if memory.is_dir() { TempDir::new_in(memory) } else { TempDir::new() }.unwrap()
 }
 
 async fn must_write(raft: &Raft, number: usize) {

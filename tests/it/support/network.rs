@@ -23,8 +23,6 @@ const MEMBER_HEADER: &str = "x-slotkeeper-member:";
 struct Faults {
     cut: BTreeSet<(usize, usize)>,
     delays: BTreeMap<(usize, usize), Duration>,
-    /// Whether connections that match the trigger are stalled.
-    stalled: bool,
 }
 
 /// A complete peer request.
@@ -52,8 +50,6 @@ struct Trigger {
     text: String,
     to: Vec<usize>,
     cut: Box<dyn Fn(usize) -> Vec<(usize, usize)> + Send>,
-    /// Whether to stall every connection that carries `text`, including retries.
-    stalls: bool,
     sender: Option<usize>,
 }
 
@@ -123,14 +119,7 @@ impl Network {
     /// Cuts the links returned by `cut(sender)` just before `text` is forwarded to a member in `to`.
     /// The matching data is still delivered unless its own link is cut.
     pub fn cut_on(&self, text: &str, to: Vec<usize>, cut: impl Fn(usize) -> Vec<(usize, usize)> + Send + 'static) {
-        let trigger = Trigger { text: text.to_owned(), to, cut: Box::new(cut), stalls: false, sender: None };
-        *self.state.trigger.lock().unwrap() = Some(trigger);
-    }
-
-    /// Stalls connections that carry `text` to member `to` until the network heals. Other connections are unaffected.
-    pub fn stall(&self, text: &str, to: usize) {
-        let cut = Box::new(|_| Vec::new());
-        let trigger = Trigger { text: text.to_owned(), to: vec![to], cut, stalls: true, sender: None };
+        let trigger = Trigger { text: text.to_owned(), to, cut: Box::new(cut), sender: None };
         *self.state.trigger.lock().unwrap() = Some(trigger);
     }
 
@@ -216,10 +205,7 @@ impl ProxyState {
         let discard_count = self.discard_count(from);
         loop {
             if !buffer.is_empty() {
-                if self.check_trigger((from, to), &mut tail, &buffer) {
-                    let mut faults = self.faults.subscribe();
-                    let _ = faults.wait_for(|faults| !faults.stalled).await;
-                }
+                self.check_trigger((from, to), &mut tail, &buffer);
                 let delay = self.faults.borrow().delays.get(&(from, to)).copied();
                 tokio::time::sleep(delay.unwrap_or_default()).await;
                 let was_open = self.is_open(from, to);
@@ -242,28 +228,21 @@ impl ProxyState {
         }
     }
 
-    /// Fires the trigger if `buffer` matches, and returns whether the connection must stall.
+    /// Fires the trigger if `buffer` matches.
     /// `tail` keeps the end of the previous data, because a match can span two reads.
-    fn check_trigger(&self, (from, to): (usize, usize), tail: &mut Vec<u8>, buffer: &[u8]) -> bool {
+    fn check_trigger(&self, (from, to): (usize, usize), tail: &mut Vec<u8>, buffer: &[u8]) {
         let mut trigger = self.trigger.lock().unwrap();
-        let stalled = self.faults.borrow().stalled;
-        let is_armed = |trigger: &&mut Trigger| (trigger.sender.is_none() || stalled) && trigger.to.contains(&to);
-        let Some(Trigger { text, cut, stalls, sender, .. }) = trigger.as_mut().filter(is_armed) else {
-            tail.clear();
-            return false;
+        let is_armed = |trigger: &&mut Trigger| trigger.sender.is_none() && trigger.to.contains(&to);
+        let Some(Trigger { text, cut, sender, .. }) = trigger.as_mut().filter(is_armed) else {
+            return tail.clear();
         };
         tail.extend_from_slice(buffer);
         if tail.windows(text.len()).any(|window| window == text.as_bytes()) {
-            self.faults.send_modify(|faults| {
-                faults.cut.extend(cut(from));
-                faults.stalled = *stalls;
-            });
+            self.faults.send_modify(|faults| faults.cut.extend(cut(from)));
             *sender = Some(from);
-            tail.clear();
-            return *stalls;
+            return tail.clear();
         }
         tail.drain(..tail.len().saturating_sub(text.len()));
-        false
     }
 
     fn is_open(&self, from: usize, to: usize) -> bool {

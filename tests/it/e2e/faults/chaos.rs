@@ -5,10 +5,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::e2e::faults::pauses::start_rollout;
 use crate::e2e::faults::registers::Registers;
 use crate::e2e::membership::assert_actions_ran_once;
-use crate::e2e::{Watcher, slot_counts, target_counts, wait_for_state};
+use crate::e2e::{Watcher, slot_counts, start_slow_rollout, target_counts, throttle, wait_for_state};
 
 const ROUNDS: usize = 6;
 
@@ -19,8 +18,9 @@ async fn history_is_linearizable_under_random_faults() {
     let mut rng = StdRng::seed_from_u64(testbed.seed);
     let registers = Registers::start(&testbed, 4).await;
     registers.wait_for_writes(&testbed, 5).await;
-    // The rate limit keeps the rollout running throughout the faults.
-    let plan = start_rollout(testbed.member(0), json!({"slots_per_second": 150, "overlap": "50ms"})).await;
+    let plan = start_slow_rollout(testbed.member(0), "50ms").await;
+    // At this rate, a fault is likely to meet an action in flight.
+    throttle(testbed.member(0), &plan, 150).await;
     let watcher = Watcher::start(vec![testbed.member(0).url.clone()], testbed.member(0).token.clone());
     for round in 0..rounds {
         testbed.note(format!("round {}", round + 1));

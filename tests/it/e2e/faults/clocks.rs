@@ -7,12 +7,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use slotkeeper_core::wire::Timestamp;
 use slotkeeper_test_support::http_client;
 
-use super::pauses::start_rollout;
 use super::*;
 use crate::e2e::faults::registers::Registers;
 use crate::e2e::{
-    CLUSTER, approve_and_start, import, propose, rollout, set_limits, slot_counts, target_counts, wait_for_slots_done,
-    wait_for_state,
+    CLUSTER, approve_and_start, finish_slow_rollout, import, propose, rollout, set_limits, start_slow_rollout,
+    wait_for_progress, wait_for_slots_done,
 };
 
 const DAY_S: i64 = 24 * 3600;
@@ -206,7 +205,7 @@ async fn opposite_clock_jumps_disturb_neither_writes_nor_rollouts() {
     let registers = Registers::start(&testbed, 3).await;
     let before = testbed.leader().await;
     let (leader, follower, other) = (before.0, (before.0 + 1) % 3, (before.0 + 2) % 3);
-    let plan = start_rollout(testbed.member(other), json!({"slots_per_second": 400, "overlap": "300ms"})).await;
+    let plan = start_slow_rollout(testbed.member(other), "300ms").await;
 
     for (leader_offset, follower_offset) in [(DAY_S, -DAY_S), (-DAY_S, DAY_S)] {
         // Reset one clock first, so that the two never agree.
@@ -217,15 +216,13 @@ async fn opposite_clock_jumps_disturb_neither_writes_nor_rollouts() {
     }
     let before = testbed.assert_stable_leader(before, 1, "four clock jumps").await;
     let others: Vec<usize> = (0..3).filter(|&index| index != before.0).collect();
-    let done = rollout(testbed.member(other), &plan).await["progress"]["slots_done"].as_u64().unwrap();
-    wait_for_slots_done(testbed.member(other), &plan, done + 100).await;
+    wait_for_progress(testbed.member(other), &plan).await;
     testbed.kill(before.0);
     testbed.wait_for_new_leader(&others, before).await;
     registers.wait_for_writes(&testbed, 15).await;
     testbed.restart(before.0);
     testbed.member(before.0).ready().await;
-    wait_for_state(testbed.member(other), &plan, "succeeded").await;
-    assert_eq!(slot_counts(testbed.member(other)).await, target_counts(&plan));
+    finish_slow_rollout(testbed.member(other), &plan).await;
 
     let (audit, _) = registers.finish(&testbed).await;
     let times: Vec<u64> = audit.iter().map(millis).collect();

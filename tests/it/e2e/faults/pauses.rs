@@ -2,26 +2,10 @@
 
 use super::*;
 use crate::e2e::faults::registers::Registers;
-use crate::e2e::{
-    CLUSTER, approve_and_start, import, propose, rollout, set_limits, slot_counts, target_counts, wait_for_slots_done,
-};
-use crate::e2e::{Watcher, wait_for_state};
+use crate::e2e::{Watcher, finish_slow_rollout, start_slow_rollout, wait_for_progress};
 
 /// Number of times the follower is paused.
 const FLAPS: usize = 5;
-
-/// Starts a rollout that moves 4096 slots to a new shard under `limits`. Returns the plan.
-pub async fn start_rollout(member: &Member, limits: Value) -> Value {
-    import(member, "01-3m3r.nodes.txt").await;
-    set_limits(member, limits).await;
-    let response = member.get(CLUSTER).await;
-    let etag = response.headers["etag"].to_str().unwrap().to_owned();
-    let policy = json!({"policy": {"author_may_approve": true}});
-    member.request_with(Method::PATCH, CLUSTER, Some(policy), &[("if-match", &etag)]).await.unwrap().expect(200);
-    let plan = propose(member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
-    approve_and_start(member, member, &plan).await;
-    plan
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_leader_stops_executing_after_it_resumes() {
@@ -32,10 +16,10 @@ async fn paused_leader_stops_executing_after_it_resumes() {
     let before = testbed.leader().await;
     let others = [(before.0 + 1) % 3, (before.0 + 2) % 3];
     let member = testbed.member(others[0]);
-    let plan = start_rollout(member, json!({"slots_per_second": 250})).await;
+    let plan = start_slow_rollout(member, "0s").await;
     let urls = others.iter().map(|&index| testbed.member(index).url.clone()).collect();
     let watcher = Watcher::start(urls, member.token.clone());
-    wait_for_slots_done(member, &plan, 200).await;
+    wait_for_progress(member, &plan).await;
 
     testbed.signal("STOP", before.0);
     let stopped = Instant::now();
@@ -45,9 +29,8 @@ async fn paused_leader_stops_executing_after_it_resumes() {
     let fail_over = async {
         testbed.wait_for_new_leader(&others, before).await;
         registers.wait_for_writes(&testbed, 20).await;
-        let done = rollout(member, &plan).await["progress"]["slots_done"].as_u64().unwrap();
-        wait_for_slots_done(member, &plan, done + 200).await;
-        testbed.note(format!("the new leader continued from {done} slots after {:?}", stopped.elapsed()));
+        wait_for_progress(member, &plan).await;
+        testbed.note(format!("the new leader continued after {:?}", stopped.elapsed()));
         tokio::time::sleep(Duration::from_secs(10).saturating_sub(stopped.elapsed())).await;
         testbed.signal("CONT", before.0);
     };
@@ -63,12 +46,10 @@ async fn paused_leader_stops_executing_after_it_resumes() {
     })
     .await;
     let log_offset = testbed.member(before.0).log_text().len();
-    let done = rollout(member, &plan).await["progress"]["slots_done"].as_u64().unwrap();
-    wait_for_slots_done(member, &plan, done + 200).await;
+    wait_for_progress(member, &plan).await;
     let new_log = testbed.member(before.0).log_text()[log_offset..].to_owned();
     assert!(!new_log.contains("slotkeeper::executor"), "the executor ran on a follower: {new_log}");
-    wait_for_state(member, &plan, "succeeded").await;
-    assert_eq!(slot_counts(member).await, target_counts(&plan));
+    finish_slow_rollout(member, &plan).await;
     watcher.finish();
 
     let (audit, term) = registers.finish(&testbed).await;
