@@ -70,10 +70,22 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
-# .ci/run runs the same targets, except for test-matrix.
+.PHONY: test-field
+test-field: SEEDS ?= 20
+test-field: FIRST ?= 1
+test-field: JOBS ?= 10
+test-field: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
+test-field: servers $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
+	@scripts/install-deps field
+	@scripts/install-tools $(TOOLS) field
+	cargo run $(CARGO_FLAGS) -p slotkeeper-field-test -- --tools $(TOOLS) --jobs $(JOBS) \
+	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/debug/slotkeeper)" $(ONLY)
+
+# .ci/run runs the same targets, except for test-matrix, and only a few seeds of test-field.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
+test-full: test-field
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist
@@ -210,7 +222,7 @@ fmt-check:
 
 .PHONY: clippy
 clippy:
-	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
+	cargo clippy $(CARGO_FLAGS) --workspace --all-targets -- -D warnings
 	cargo clippy $(CARGO_FLAGS) -- -D warnings # without test-util
 
 # In a build of the whole workspace, the features of other crates could hide a missing or an extra dependency.

@@ -16,7 +16,7 @@ jobs:
   verify:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The tests use Debian's packages, and some of them mount file systems.
+    # The tests use Debian's packages, and some of them mount file systems or create network namespaces.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init

@@ -37,7 +37,8 @@ pub struct NodeLine {
 }
 
 impl NodeLine {
-    fn parse(line: &str) -> Self {
+    /// Parses a line. Panics if it is malformed.
+    pub fn parse(line: &str) -> Self {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (open, ranges): (Vec<&str>, Vec<&str>) = words[8..].iter().partition(|word| word.starts_with('['));
         let slots = ranges.iter().flat_map(|range| {

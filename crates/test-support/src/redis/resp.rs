@@ -97,13 +97,23 @@ fn client_config() -> ClientConfig {
 impl Connection {
     /// Connects and authenticates. `timeout` also applies to each later read and write.
     pub fn open(address: SocketAddr, access: &Access, timeout: Duration) -> io::Result<Self> {
+        Self::open_with(address, access, timeout, || Arc::new(client_config()))
+    }
+
+    /// Like [`Self::open`], for a server with other certificates than those in `tests/fixtures/tls`.
+    pub fn open_with(
+        address: SocketAddr,
+        access: &Access,
+        timeout: Duration,
+        tls_config: impl FnOnce() -> Arc<ClientConfig>,
+    ) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
         let stream: Box<dyn Stream> = if access.tls {
             let name = ServerName::IpAddress(address.ip().into());
-            let connection = ClientConnection::new(Arc::new(client_config()), name).map_err(io::Error::other)?;
+            let connection = ClientConnection::new(tls_config(), name).map_err(io::Error::other)?;
             Box::new(StreamOwned::new(connection, stream))
         } else {
             Box::new(stream)

@@ -1,0 +1,255 @@
+//! Turns a seed into a deployment and a sequence of requests. This module is pure.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus as Random;
+use rand::{RngExt as _, SeedableRng as _};
+
+const SHARDS: RangeInclusive<usize> = 3..=6;
+const MAX_REPLICAS: usize = 2;
+const STEPS: usize = 3;
+const STEPS_WITH_SLOW_SYNC: usize = 2;
+/// A roll restarts one node at a time, so it would dominate the duration of a seed with more nodes.
+const MAX_ROLLED_NODES: usize = 10;
+
+/// Everything that a seed decides.
+pub struct Scenario {
+    seed: u64,
+    pub site: Site,
+    /// Whether a controller group manages the cluster. Otherwise, commands use `--seed`.
+    pub has_group: bool,
+    pub steps: Vec<Step>,
+}
+
+/// The servers and their network before the first request.
+#[derive(Clone)]
+pub struct Site {
+    pub server: Server,
+    /// Each shard's relative share of the slots.
+    pub shares: Vec<usize>,
+    /// The number of replicas per shard.
+    pub replicas: usize,
+    pub addressing: Addressing,
+    pub protection: Protection,
+    /// The delay that the network adds between any two hosts.
+    pub round_trip: Duration,
+    pub has_slow_sync: bool,
+    pub min_replicas_to_write: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Server {
+    Redis6,
+    Redis7,
+    Redis8,
+    Valkey,
+}
+
+/// How the operator names a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addressing {
+    IpAddresses,
+    /// The servers also announce their names, if they can.
+    HostNames,
+    /// The operator's host forwards a port to each server. The server announces that address, and everybody uses it.
+    AnnouncedPorts,
+    /// The same, except that the operator uses `127.0.0.1:PORT`.
+    LoopbackPorts,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protection {
+    Open,
+    Password,
+    AclUser,
+    Tls,
+}
+
+/// One request of the operator.
+pub struct Step {
+    pub change: Change,
+    pub surface: Surface,
+    /// Whether the operator makes the same request again after it has succeeded.
+    pub is_repeated: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Surface {
+    Flags,
+    File,
+    Rest,
+}
+
+/// What a request asks for. `shard` is an index into the shards of that moment, where new shards come last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    AddShard {
+        replicas: usize,
+    },
+    DrainShard {
+        shard: usize,
+    },
+    ReplaceShard {
+        shard: usize,
+    },
+    AddReplica {
+        shard: usize,
+    },
+    DrainReplica {
+        shard: usize,
+    },
+    ReplaceReplica {
+        shard: usize,
+    },
+    DrainPrimary {
+        shard: usize,
+    },
+    ReplacePrimary {
+        shard: usize,
+    },
+    Reweight {
+        shard: usize,
+        weight: usize,
+    },
+    /// Lists one shard's worth of hosts fewer, as after scaling down a `StatefulSet`.
+    DropLastHosts,
+    Roll,
+}
+
+impl Scenario {
+    pub fn draw(seed: u64) -> Self {
+        let random = &mut Random::seed_from_u64(seed);
+        let site = Site::draw(random);
+        let mut replicas = vec![site.replicas; site.shares.len()];
+        let length = if site.has_slow_sync { STEPS_WITH_SLOW_SYNC } else { STEPS };
+        let mut scenario = Self { seed, site, has_group: random.random_ratio(1, 3), steps: Vec::new() };
+        while scenario.steps.len() < length {
+            let change = scenario.draw_change(random, &replicas);
+            if let Some(result) = scenario.site.predict_replicas(change, &replicas) {
+                replicas = result;
+                scenario.steps.push(scenario.draw_step(random, change));
+            }
+        }
+        scenario
+    }
+
+    fn draw_change(&self, random: &mut Random, replicas: &[usize]) -> Change {
+        // Only the initial cluster is laid out like a StatefulSet.
+        if self.steps.is_empty() && !self.has_group && random.random_ratio(1, 5) {
+            return Change::DropLastHosts;
+        }
+        // Shard 0 has the server that the operator and the applications are configured with.
+        let shard = random.random_range(1..replicas.len());
+        if self.steps.is_empty() && self.site.has_slow_sync {
+            // These changes can start the full sync of a shard that has data.
+            let changes =
+                [Change::DrainShard { shard }, Change::ReplaceShard { shard }, Change::ReplacePrimary { shard }];
+            return pick(random, &changes);
+        }
+        let changes = [
+            (3, Change::AddShard { replicas: replicas[shard] }),
+            (3, Change::DrainShard { shard }),
+            (1, Change::ReplaceShard { shard }),
+            (1, Change::AddReplica { shard }),
+            (1, Change::DrainReplica { shard }),
+            (1, Change::ReplaceReplica { shard }),
+            (2, Change::DrainPrimary { shard }),
+            (3, Change::ReplacePrimary { shard }),
+            (1, Change::Reweight { shard, weight: random.random_range(2..=3) }),
+            (3, Change::Roll),
+        ];
+        let lots: Vec<_> = changes.into_iter().flat_map(|(count, change)| vec![change; count]).collect();
+        pick(random, &lots)
+    }
+
+    fn draw_step(&self, random: &mut Random, change: Change) -> Step {
+        let surface = match change {
+            Change::Roll => Surface::Flags,
+            Change::DropLastHosts => Surface::File,
+            _ if self.has_group => Surface::Rest,
+            _ => pick(random, &[Surface::Flags, Surface::Flags, Surface::File]),
+        };
+        // `apply` states a goal. A roll, and the REST calls that create or delete something, do not.
+        let is_repeatable = match surface {
+            Surface::Rest => matches!(change, Change::Reweight { .. }),
+            Surface::Flags | Surface::File => change != Change::Roll,
+        };
+        Step { change, surface, is_repeated: random.random_ratio(1, 2) && is_repeatable }
+    }
+}
+
+impl Site {
+    fn draw(random: &mut Random) -> Self {
+        use Addressing::{AnnouncedPorts, HostNames, IpAddresses, LoopbackPorts};
+
+        let shards = pick(random, &[3, 3, 4, 4, 4, 5, 6]);
+        let replicas = pick(random, &[0, 1, 1, MAX_REPLICAS]);
+        let max_share = pick(random, &[2, 2, 5]);
+        Self {
+            server: pick(random, &[Server::Redis6, Server::Redis7, Server::Redis8, Server::Valkey]),
+            shares: (0..shards).map(|_| random.random_range(2..=max_share)).collect(),
+            replicas,
+            addressing: pick(random, &[IpAddresses, IpAddresses, HostNames, HostNames, AnnouncedPorts, LoopbackPorts]),
+            protection: pick(random, &[Protection::Open, Protection::Password, Protection::AclUser, Protection::Tls]),
+            round_trip: Duration::from_micros(pick(random, &[200, 1000, 2000])),
+            has_slow_sync: random.random_ratio(1, 5),
+            min_replicas_to_write: usize::from(random.random_ratio(1, 5) && replicas > 0),
+        }
+    }
+
+    /// Returns each shard's number of replicas after a change, or `None` if the change is not a routine one here.
+    fn predict_replicas(&self, change: Change, before: &[usize]) -> Option<Vec<usize>> {
+        let mut after = before.to_vec();
+        match change {
+            Change::AddShard { replicas } => after.push(replicas),
+            Change::DrainShard { shard } => _ = after.remove(shard),
+            Change::DropLastHosts => _ = after.pop(),
+            Change::ReplaceShard { shard } => after[shard..].rotate_left(1),
+            Change::AddReplica { shard } => after[shard] += 1,
+            Change::DrainReplica { shard } | Change::DrainPrimary { shard } => {
+                after[shard] = before[shard].checked_sub(1)?;
+            }
+            Change::ReplaceReplica { shard } if before[shard] == 0 => return None,
+            Change::Roll if !self.can_roll(before) => return None,
+            Change::ReplaceReplica { .. } | Change::ReplacePrimary { .. } | Change::Reweight { .. } | Change::Roll => {}
+        }
+        let allowed_replicas = self.min_replicas_to_write..=MAX_REPLICAS;
+        let is_in_range = SHARDS.contains(&after.len()) && after.iter().all(|count| allowed_replicas.contains(count));
+        // Stock servers do not keep such a shape: a spare replica migrates to the primary that has lost its last one.
+        let is_unstable = after.contains(&0) && after.contains(&MAX_REPLICAS);
+        (is_in_range && !is_unstable).then_some(after)
+    }
+
+    fn can_roll(&self, replicas: &[usize]) -> bool {
+        let nodes = replicas.len() + replicas.iter().sum::<usize>();
+        let has_spares = replicas.iter().all(|&count| count > self.min_replicas_to_write);
+        has_spares && nodes <= MAX_ROLLED_NODES && !self.has_slow_sync
+    }
+}
+
+fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
+    choices[random.random_range(0..choices.len())]
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Site { server, shares, replicas, addressing, protection, round_trip, .. } = &self.site;
+        write!(f, "seed {}: {server:?}, slot shares {shares:?}, replicas {replicas}, ", self.seed)?;
+        write!(f, "{addressing:?}, {protection:?}, round trip {round_trip:?}")?;
+        let traits = [
+            (self.site.has_slow_sync, "slow full sync"),
+            (self.site.min_replicas_to_write > 0, "min-replicas-to-write"),
+            (self.has_group, "controller group"),
+        ];
+        traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
+        self.steps.iter().try_for_each(|step| write!(f, "\n    {step}"))
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} by {:?}{}", self.change, self.surface, if self.is_repeated { ", twice" } else { "" })
+    }
+}

@@ -1,0 +1,72 @@
+//! The field test: random routine changes on stock servers, judged from the servers and from real client libraries.
+//!
+//! [`runner`] starts one process per seed, in its own namespaces. There, [`seed`] builds what [`draw`] has chosen, has
+//! the [`operator`] make each [`request`], and asks the [`judge`]. See `docs/decisions/0053-field-test.md`.
+
+mod applications;
+mod data;
+mod deployment;
+mod draw;
+mod judge;
+mod layout;
+mod network;
+mod operator;
+mod process;
+mod request;
+mod runner;
+mod security;
+mod seed;
+
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Parser;
+
+/// Runs random routine changes on stock servers.
+#[derive(Parser)]
+struct Args {
+    /// The seeds to run.
+    #[arg(required = true)]
+    seeds: Vec<u64>,
+    /// The slotkeeper binary to test.
+    #[arg(long, default_value = "target/debug/slotkeeper")]
+    binary: PathBuf,
+    /// The directory of scripts/install-tools.
+    #[arg(long, default_value = "target/tools")]
+    tools: PathBuf,
+    /// Where each seed keeps its files and logs, in a directory that the next run of that seed replaces.
+    #[arg(long, default_value = "target/field")]
+    logs: PathBuf,
+    /// How many seeds run at once.
+    #[arg(long, default_value = "10")]
+    jobs: NonZeroUsize,
+    /// Only print what the seeds draw.
+    #[arg(long)]
+    list: bool,
+    /// Run one seed in the current directory and namespaces.
+    #[arg(long, hide = true)]
+    isolated: bool,
+}
+
+fn main() -> ExitCode {
+    if let Err(error) = run(&Args::parse()) {
+        eprintln!("field test: {error:#}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn run(args: &Args) -> Result<()> {
+    if args.list {
+        for &seed in &args.seeds {
+            println!("{}", draw::Scenario::draw(seed));
+        }
+        Ok(())
+    } else if args.isolated {
+        seed::run(args.seeds[0], &args.binary, &args.tools)
+    } else {
+        runner::run(args)
+    }
+}

@@ -1,0 +1,20 @@
+#!/bin/sh
+# The service manager of a seed's servers. Usage: server start HOST | stop HOST | restart NODE_ID
+set -eu
+case $1 in
+  start)
+    cd "$2"
+    nsenter --net="/run/netns/$2" ./redis-server ./server.conf >>log 2>&1 </dev/null &
+    echo $! >pid
+    ;;
+  stop)
+    pid=$(cat "$2/pid")
+    kill "$pid"
+    while [ -e "/proc/$pid/exe" ]; do sleep 0.1; done
+    ;;
+  restart)
+    file=$(grep -l "^$2 .*myself" -- */nodes.conf)
+    sh "$0" stop "${file%/*}"
+    sh "$0" start "${file%/*}"
+    ;;
+esac
