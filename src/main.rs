@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use slotkeeper::app;
@@ -75,8 +75,20 @@ fn reject_client_options(matches: &ArgMatches) {
     }
 }
 
+/// Removes the rejected argument from a usage error if it may hold a password.
+fn hide_passwords(mut error: clap::Error) -> clap::Error {
+    let is_seed = error.get(ContextKind::InvalidArg).is_some_and(|arg| arg.to_string().starts_with("--seed "));
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
+        let Some(ContextValue::String(text)) = error.get(kind) else { continue };
+        if text.contains('@') || is_seed && kind == ContextKind::InvalidValue && !text.is_empty() {
+            error.insert(kind, ContextValue::String("***".to_owned()));
+        }
+    }
+    error
+}
+
 fn main() -> ExitCode {
-    let matches = program().get_matches();
+    let matches = program().try_get_matches().unwrap_or_else(|error| hide_passwords(error).exit());
     let Arguments { global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match command {
         Command::Serve(_) => {

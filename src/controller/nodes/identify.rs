@@ -33,7 +33,8 @@ impl Controller {
             return Ok(desired::reconcile(&cluster, desired, &self.identify_by_address(&cluster, desired)?)?);
         };
         let identifier = Identifier { controller: self, caller, cluster: &cluster, nodes: inspector.nodes() };
-        let listed = desired.listed();
+        let mut listed = desired.listed();
+        listed.retain(|address| !desired.drain.contains(address));
         let queries: Vec<_> = listed.iter().map(|address| identifier.identify(address)).collect();
         let found: Vec<NodeId> = stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await?;
         let mut ids: BTreeMap<Address, NodeId> = listed.iter().cloned().zip(found).collect();

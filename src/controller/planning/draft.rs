@@ -163,6 +163,7 @@ fn plan_goal(
     limits: &Limits,
     facts: Option<&Facts>,
 ) -> Result<PlanBody, ControlError> {
+    let NodeActions { replica_moves, removals } = propose.node_actions.clone().unwrap_or_default();
     let body = planner::assemble(&AssemblyInput {
         input,
         nodes,
@@ -171,9 +172,8 @@ fn plan_goal(
         placement: propose.placement,
         limits,
         history: &history::owner_history(cluster, None),
-        promotions: &promotions(cluster, facts),
+        promotions: &promotions(cluster, facts, &replica_moves),
     })?;
-    let NodeActions { replica_moves, removals } = propose.node_actions.clone().unwrap_or_default();
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
     let body = planner::with_leading_waves(body, joins(cluster));
     let removals = order_removals(cluster, &body, &removals)?;
@@ -585,8 +585,8 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
 
 /// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
 /// draining, which is better than lost). Among replicas in the same state, one outside maintenance is preferred,
-/// then a healthy one, and then the most up-to-date one.
-fn promotions(cluster: &Cluster, facts: Option<&Facts>) -> Vec<ActionKind> {
+/// then a healthy one, and then the most up-to-date one. A replica that moves to another shard is no candidate.
+fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId, ShardId)]) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
     shards
         .filter_map(|shard| {
@@ -597,7 +597,8 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>) -> Vec<ActionKind> {
             // A new replica gets its data from the primary when it joins. A cache needs no data.
             let can_sync = rank(cluster, &shard.primary) > 0 || !cluster.driver.capabilities().moves_data;
             let will_have_data = |node: &&NodeId| cluster.has_joined(node) || can_sync && will_join(cluster, node);
-            let best = shard.replicas.iter().rev().filter(will_have_data).max_by_key(fitness)?;
+            let stays = |node: &&NodeId| replica_moves.iter().all(|(moved, to)| moved != *node || *to == shard.id);
+            let best = shard.replicas.iter().rev().filter(will_have_data).filter(stays).max_by_key(fitness)?;
             (rank(cluster, best) > rank(cluster, &shard.primary)).then(|| ActionKind::Promote {
                 shard: shard.id.clone(),
                 from: shard.primary.clone(),

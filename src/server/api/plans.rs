@@ -222,13 +222,14 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
         no_plan_reason: changed.no_plan_reason.clone(),
         notes: Vec::new(),
         unlisted: Vec::new(),
+        rejoining: Vec::new(),
     }
 }
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
 pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Reconciliation) -> Response {
-    let Reconciliation { notes, unlisted, .. } = reconciled;
-    let body = PlanResponse { notes, unlisted, ..plan_response(app, changed, dry_run) };
+    let Reconciliation { notes, unlisted, rejoining, .. } = reconciled;
+    let body = PlanResponse { notes, unlisted, rejoining, ..plan_response(app, changed, dry_run) };
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);

@@ -29,6 +29,7 @@ impl App {
             no_plan_reason: None,
             notes: Vec::new(),
             unlisted: Vec::new(),
+            rejoining: Vec::new(),
         };
         Ok(with_etag(StatusCode::OK, record.revision, response))
     }

@@ -230,18 +230,20 @@ impl Settings {
         };
         let configured = or_default(file.endpoints);
         let endpoints = if args.endpoint.is_empty() { configured.clone() } else { args.endpoint.clone() };
+        let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
         let given_tls = TlsFiles { cacert: args.cacert.clone(), cert: args.cert.clone(), key: args.key.clone() };
         let ((token, token_from), tls) = if online {
             let token = token(args.token_file.as_deref(), file.token_file.as_deref())?;
             let TlsFiles { cacert, cert, key } = given_tls.clone();
-            (
-                token,
-                TlsFiles { cacert: cacert.or(file.cacert), cert: cert.or(file.cert), key: key.or(file.key) }.read()?,
-            )
+            let files = TlsFiles { cacert: cacert.or(file.cacert), cert: cert.or(file.cert), key: key.or(file.key) };
+            // This is no error, because the user may be unable to change the mode, as with a mounted Kubernetes Secret.
+            if let Some(key) = files.key.as_deref().filter(|key| input::is_world_readable(key)) {
+                output.note(&format!("warning: {}: key file is world-readable", key.display()));
+            }
+            (token, files.read()?)
         } else {
             ((None, None), Tls::default())
         };
-        let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
         let cluster = args.cluster.clone().or(file.cluster.clone()).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
         // Work out which cluster and endpoints a follow-up command suggested by the CLI would use by default. Suggested
         // commands omit `--client-config`, so the configuration file counts only if it would also be loaded without

@@ -41,7 +41,6 @@ impl TlsFiles {
             }
             (None, Some(_)) => return Err(CliError::invalid("--key requires --cert")),
             (Some(cert), Some(key)) => {
-                input::ensure_private(&key)?;
                 let (name, cert) = pem(&cert, "CERTIFICATE")?;
                 let (key_name, key) = pem(&key, "PRIVATE KEY")?;
                 Some((format!("{name} with {key_name}"), SecretString::from(format!("{}\n{key}", cert.trim_end()))))

@@ -8,6 +8,7 @@ use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, Text};
 
 use crate::error::CliError;
 use crate::settings::duration;
+use crate::shared::byte_size::{parse_byte_rate, parse_bytes};
 
 const SERVER_LOAD: &str = "Server load (redis driver)";
 
@@ -39,8 +40,8 @@ pub struct PolicyArgs {
     pub claim_timeout_ms: Option<u64>,
     #[command(flatten)]
     pub limits: LimitArgs,
-    /// Merge moves into atomic transfers of up to this size; 0 disables merging
-    #[arg(long, value_name = "N", help_heading = SERVER_LOAD)]
+    /// Merge moves into atomic transfers of up to this size, such as 256MiB; 0 disables merging
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes, help_heading = SERVER_LOAD)]
     pub max_transfer_bytes: Option<u64>,
     /// Wait while a source or target replies more slowly than this, such as 20ms
     #[arg(long, value_name = "DURATION|none", value_parser = millis_or_none, help_heading = SERVER_LOAD)]
@@ -48,8 +49,8 @@ pub struct PolicyArgs {
     /// Wait while a target uses a larger share of its maxmemory, or of its host's memory if that is unset
     #[arg(long, value_name = "N|none", value_parser = number_or_none, help_heading = SERVER_LOAD)]
     pub max_target_memory_percent: Option<Bound>,
-    /// Wait while a replica of a source or target is further behind than this
-    #[arg(long, value_name = "N|none", value_parser = parse_bound::<u64>, help_heading = SERVER_LOAD)]
+    /// Wait while a replica of a source or target is further behind than this, such as 10MB
+    #[arg(long, value_name = "SIZE|none", value_parser = bytes_or_none, help_heading = SERVER_LOAD)]
     pub max_replica_lag_bytes: Option<Bound<u64>>,
     #[command(flatten)]
     pub health: HealthArgs,
@@ -113,15 +114,15 @@ fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound<T = u32>(pub Option<T>);
 
-pub fn number_or_none(text: &str) -> Result<Bound, String> {
-    parse_bound(text)
+fn bytes_or_none(text: &str) -> Result<Bound<u64>, &'static str> {
+    (text != "none").then(|| parse_bytes(text)).transpose().map(Bound)
 }
 
 fn millis_or_none(text: &str) -> Result<Bound<u64>, String> {
     (text != "none").then(|| duration_ms(text)).transpose().map(Bound)
 }
 
-fn parse_bound<T: std::str::FromStr>(text: &str) -> Result<Bound<T>, String> {
+pub fn number_or_none(text: &str) -> Result<Bound, String> {
     if text == "none" {
         return Ok(Bound(None));
     }
@@ -187,8 +188,8 @@ pub struct LimitArgs {
     /// Rate limit for the rollout, in slots
     #[arg(long, value_name = "N")]
     pub slots_per_second: Option<u32>,
-    /// Rate limit for the rollout, in bytes
-    #[arg(long, value_name = "N")]
+    /// Rate limit for the rollout, such as 50MB
+    #[arg(long, value_name = "SIZE", value_parser = parse_byte_rate)]
     pub bytes_per_second: Option<u64>,
     /// How long cache clients can fetch a moved value from its previous owner, such as 30s or 5m
     #[arg(long = "overlap", value_name = "DURATION", value_parser = duration_ms)]

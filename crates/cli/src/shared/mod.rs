@@ -3,9 +3,11 @@
 pub mod prompt;
 pub mod hints;
 pub mod proposal;
+pub mod byte_size;
 pub mod args;
 pub mod load;
 pub mod node_spec;
 pub mod zones;
 pub mod cluster_toml;
+pub mod seed;
 pub mod session;

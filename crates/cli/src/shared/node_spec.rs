@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use slotkeeper_core::domain::{Host, Invalid, Weight};
+use slotkeeper_core::domain::{Address, Host, Invalid, Weight};
 use slotkeeper_core::wire::NodeSpec;
 
 use crate::error::CliError;
@@ -60,14 +60,8 @@ pub fn parse_optional<T: std::str::FromStr<Err = Invalid>>(text: Option<&str>) -
 
 /// Parses `host:port`. Brackets around an IPv6 host are optional.
 pub fn parse_address(text: &str) -> Result<(Host, NonZeroU16), CliError> {
-    let (host, port) = text
-        .rsplit_once(':')
-        .ok_or_else(|| CliError::invalid(format!("invalid address {text:?}: expected HOST:PORT")))?;
-    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    let number = port.bytes().all(|b| b.is_ascii_digit()).then(|| port.parse().ok()).flatten();
-    let port =
-        number.ok_or_else(|| CliError::invalid(format!("invalid address {text:?}: port must be in 1..=65535")))?;
-    Ok((Host::new(host)?, port))
+    let Address { host, port } = text.parse()?;
+    Ok((host, NonZeroU16::new(port).expect("a parsed address has a port above 0")))
 }
 
 #[cfg(test)]

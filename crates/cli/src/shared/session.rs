@@ -13,6 +13,7 @@ use crate::error::{CliError, Exit};
 use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, StartLocal};
 use crate::settings::{EndpointSource, Settings};
 use crate::shared::hints;
+use crate::shared::seed::SeedArg;
 
 const PASSWORD_VARIABLES: [&str; 2] = ["REDISCLI_AUTH", "VALKEYCLI_AUTH"];
 const READING: &str = "reading the cluster";
@@ -21,9 +22,9 @@ const READING: &str = "reading the cluster";
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Servers")]
 pub struct ServerArgs {
-    /// Any node of the Redis or Valkey cluster; no controller is needed
-    #[arg(long, value_name = "HOST:PORT")]
-    pub seed: Option<Address>,
+    /// Any node, as HOST[:PORT] or a Redis URL; no controller is needed
+    #[arg(long, value_name = "ADDRESS")]
+    pub seed: Option<SeedArg>,
     /// ACL user name
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -38,10 +39,10 @@ pub struct ServerArgs {
     #[arg(long)]
     tls: bool,
     /// Name that the servers' certificates must have; with --cacert, any name is accepted by default
-    #[arg(long, value_name = "NAME", requires = "tls")]
+    #[arg(long, value_name = "NAME")]
     sni: Option<String>,
     /// Accept any server certificate
-    #[arg(long, requires = "tls")]
+    #[arg(long)]
     insecure: bool,
     /// Directory for unfinished rollouts, weights and zones [default: ~/.local/state/slotkeeper]
     #[arg(long, value_name = "DIR", env = "SLOTKEEPER_STATE_DIR", hide_env_values = true)]
@@ -76,10 +77,13 @@ impl Session {
         settings: &Settings,
         start: StartLocal,
     ) -> Result<Self, CliError> {
+        if (args.sni.is_some() || args.insecure) && !args.uses_tls() {
+            return Err(CliError::invalid("--sni and --insecure need --tls or a rediss:// URL"));
+        }
         let seeds = match &args.seed {
             // A command that changes the cluster must not bypass the review of a group that the user has named.
             Some(_) if settings.endpoint_source == EndpointSource::Given && state != StateUse::Ignore => Vec::new(),
-            Some(seed) => vec![seed.clone()],
+            Some(seed) => vec![seed.address.clone()],
             None if settings.endpoint_source != EndpointSource::Default => Vec::new(),
             None => listed,
         };
@@ -103,7 +107,7 @@ impl Session {
             ));
         }
         let api = Api::open(settings)?;
-        if let Some(seed) = &args.seed
+        if let Some(seed) = args.seed.as_ref().map(|seed| seed.address_for_group(settings.output))
             && let Err(CliError::Exit(Exit::NotFound, _)) = api.node(&seed.to_string())
         {
             let (cluster, flags) = (&settings.cluster, settings.global_flags());
@@ -174,12 +178,20 @@ pub const fn is_open(state: PlanState) -> bool {
 }
 
 impl ServerArgs {
+    fn uses_tls(&self) -> bool {
+        self.tls || self.seed.as_ref().is_some_and(|seed| seed.tls)
+    }
+
+    fn user(&self) -> Option<String> {
+        self.user.clone().or_else(|| self.seed.as_ref()?.user.clone())
+    }
+
     fn options(&self, seeds: Vec<Address>, state: StateUse, settings: &Settings) -> Result<LocalOptions, CliError> {
         let password = self.password()?;
         if self.user.is_some() && password.is_none() {
             return Err(CliError::invalid("--user needs a password: set REDISCLI_AUTH, or pass --askpass"));
         }
-        let tls = self.tls.then(|| settings.given_tls.read()).transpose()?.map(|files| LocalTls {
+        let tls = self.uses_tls().then(|| settings.given_tls.read()).transpose()?.map(|files| LocalTls {
             authorities: files.authorities.map(|(_, pem)| pem),
             identity: files.identity.map(|(_, pem)| pem),
             server_name: self.sni.clone(),
@@ -190,13 +202,14 @@ impl ServerArgs {
             StateUse::Preview => self.state_root().map_or(LocalState::Temporary, LocalState::KeptIfPresent),
             StateUse::Ignore => LocalState::Temporary,
         };
-        Ok(LocalOptions { seeds, user: self.user.clone(), password, tls, state, verbose: settings.verbose })
+        Ok(LocalOptions { seeds, user: self.user(), password, tls, state, verbose: settings.verbose })
     }
 
     fn password(&self) -> Result<Option<SecretString>, CliError> {
         if !self.askpass {
             let mut variables = PASSWORD_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
-            return Ok(self.pass.clone().or_else(|| variables.find(|text| !text.is_empty()).map(SecretString::from)));
+            let given = self.pass.clone().or_else(|| self.seed.as_ref()?.password.clone());
+            return Ok(given.or_else(|| variables.find(|text| !text.is_empty()).map(SecretString::from)));
         }
         let terminal = console::Term::stderr();
         if !terminal.is_term() {
@@ -219,10 +232,10 @@ impl ServerArgs {
         let mut flags = format!(" --seed {seed}");
         let is_inherited = |dir: &&PathBuf| std::env::var_os("SLOTKEEPER_STATE_DIR").is_some_and(|set| set == **dir);
         let state_dir = self.state_dir.as_ref().filter(|dir| !is_inherited(dir)).map(|dir| dir.display().to_string());
-        for (flag, value) in [("user", &self.user), ("sni", &self.sni), ("state-dir", &state_dir)] {
+        for (flag, value) in [("user", &self.user()), ("sni", &self.sni), ("state-dir", &state_dir)] {
             flags.extend(value.as_ref().map(|value| format!(" --{flag} {value}")));
         }
-        if self.tls {
+        if self.uses_tls() {
             let _ =
                 write!(flags, " --tls{}{}", settings.given_tls.flags(), if self.insecure { " --insecure" } else { "" });
         }

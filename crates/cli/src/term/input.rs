@@ -57,16 +57,18 @@ pub fn ensure_plain_text(prefix: &[u8]) -> Result<(), CliError> {
     Err(CliError::invalid(format!("input is {encoding}; {hint}")))
 }
 
-/// Rejects a world-readable secret file. Pipes and devices are accepted.
+/// Returns whether every user can read the file. Returns `false` for a pipe, a device or a missing file.
+pub fn is_world_readable(path: &Path) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
+}
+
+/// Rejects a world-readable secret file.
 pub fn ensure_private(path: &Path) -> Result<(), CliError> {
-    match std::fs::metadata(path) {
-        Ok(metadata) if metadata.is_file() && metadata.permissions().mode() & 0o004 != 0 => {
-            let name = path.display();
-            Err(CliError::invalid(format!("{name}: secret file is world-readable; run chmod 600 on it")))
-        }
-        // Ignore errors here. If the file is missing, the caller reports that when it reads the file.
-        _ => Ok(()),
+    if is_world_readable(path) {
+        let name = path.display();
+        return Err(CliError::invalid(format!("{name}: secret file is world-readable; run chmod 600 on it")));
     }
+    Ok(())
 }
 
 fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {

@@ -38,11 +38,12 @@ pub struct DesiredState {
     )]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub zones: BTreeMap<Zone, Vec<Address>>,
-    /// Whether to drain every node that is not listed in `shards` or `nodes`.
+    /// Whether to drain every node that is not listed in `shards` or `nodes`. This also lets listed nodes leave the
+    /// cluster to take another place in it; see `rejoining` in the response.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub prune: bool,
-    /// Nodes to drain, as `HOST:PORT`.
+    /// Nodes to drain, as `HOST:PORT`. If an entry of `shards` lists one, its other servers join that node's shard.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
     pub drain: Vec<Address>,

@@ -126,6 +126,11 @@ pub struct PlanResponse {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unlisted: Vec<Address>,
+    /// The `HOST:PORT` of each listed server that must leave the cluster before it can take its place in `desired`.
+    /// This plan drains and removes them. Send the same request again after it has succeeded, to add them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub rejoining: Vec<Address>,
 }
 
 /// A brief description of a plan, used in plan lists and event streams.

@@ -417,10 +417,17 @@ fn permissions(participants: &Participants<'_>) -> Check {
             format!("{}: {user} may not run {}", node.address, node.denied.join(", "))
         })
         .collect();
+    let is_too_old = |node: &NodeFacts| {
+        ServerVersion::parse(&node.server, &node.version).is_some_and(ServerVersion::lacks_acl_dry_run)
+    };
     match names.first() {
-        None if participants.values().any(|node| node.acl_hidden) => {
+        None if participants.values().any(|node| node.acl_hidden && !is_too_old(node)) => {
             let text = "permissions could not be checked: the controller's user needs +acl|whoami +acl|dryrun";
             Check::warn(CheckName::AclPermissions, text)
+        }
+        // The operator can do nothing about this, and the rehearsal tries the migration itself.
+        None if participants.values().any(|node| is_too_old(node)) => {
+            Check::ok(CheckName::AclPermissions, "permissions are not checked in advance before Redis 7")
         }
         None => Check::ok(CheckName::AclPermissions, "the controller's user may run all required commands"),
         Some(_) => Check::fail(CheckName::AclPermissions, format_list(names.iter().map(String::as_str))),

@@ -1,6 +1,9 @@
 //! Derives the changes that bring a cluster to a desired state. Performs no I/O.
 //!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference.
+//!
+//! No action moves a primary to another shard, or lets a replica start one. Such a node *rejoins*: this plan drains and
+//! removes it, and the next comparison finds it as a new server. See decision 0055.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,9 +21,9 @@ pub struct Desired {
     pub members: Members,
     /// The zones of some of the members.
     pub zones: BTreeMap<Address, Zone>,
-    /// Whether to drain every node that is not among the members.
+    /// Whether to drain every node that is not among the members, and the members that must rejoin.
     pub prune: bool,
-    /// Nodes to drain.
+    /// Nodes to drain. One that is also in a [`DesiredShard`] only names the shard that the other servers join.
     pub drain: Vec<Address>,
     /// Shards to drain, by the address of one of their nodes.
     pub drain_shards: Vec<Address>,
@@ -62,6 +65,8 @@ pub struct Reconciliation {
     pub notes: Vec<String>,
     /// The nodes that the desired state neither lists nor drains.
     pub unlisted: Vec<Address>,
+    /// The listed nodes that the plan removes, so that the next plan can add them in another place.
+    pub rejoining: Vec<Address>,
 }
 
 impl Desired {
@@ -89,18 +94,37 @@ pub(in crate::controller) fn reconcile(
             return Err(Rejection::conflict(format!("{other} and {address} report the same node ID")));
         }
     }
-    let comparison = Comparison { cluster, desired, ids, listed };
-    let shards = match &desired.members {
-        Members::Shards(shards) => shards.clone(),
+    let mut comparison = Comparison { cluster, desired, ids, listed };
+    let mut groups = match &desired.members {
+        Members::Shards(shards) => {
+            for address in &desired.drain {
+                comparison.listed.remove(&ids[address]);
+            }
+            comparison.match_shards(shards)?
+        }
         Members::Pool { nodes, replicas } => comparison.group(nodes, usize::from(*replicas) + 1)?,
     };
     let mut result = Reconciliation::default();
-    comparison.update_nodes(&mut result);
-    for (shard, existing) in shards.iter().zip(comparison.match_shards(&shards)?) {
-        comparison.form_shard(shard, existing, &mut result)?;
+    let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
+    let mut incomplete = Vec::new();
+    for group in &mut groups {
+        let rejoining = comparison.find_rejoining(group, &kept)?;
+        group.shard.nodes.retain(|address| !rejoining.contains(address));
+        incomplete.extend(group.existing.filter(|_| !rejoining.is_empty()));
+        result.rejoining.extend(rejoining);
     }
-    comparison.drain_nodes(&mut result)?;
+    comparison.update_nodes(&mut result);
+    for group in &groups {
+        comparison.form_shard(&group.shard, group.existing, &mut result);
+    }
+    comparison.drain_nodes(&incomplete, &mut result)?;
     Ok(result)
+}
+
+/// A desired shard, and the existing shard that it describes.
+struct Group<'a> {
+    shard: DesiredShard,
+    existing: Option<&'a Shard>,
 }
 
 struct Comparison<'a> {
@@ -121,8 +145,20 @@ impl<'a> Comparison<'a> {
         self.shard_at(address).is_some_and(|shard| shard.primary == self.ids[address])
     }
 
-    /// Groups `nodes` into shards of `size` nodes. Nodes stay in their shards, unless those are too large.
-    fn group(&self, nodes: &[Address], size: usize) -> Result<Vec<DesiredShard>, Rejection> {
+    /// Fails with `obstacle` unless nodes may rejoin.
+    fn require_rejoin(&self, obstacle: &str) -> Result<(), Rejection> {
+        let remedy = if !self.cluster.driver.capabilities().changes_membership {
+            "drain and remove the nodes that change their shard first"
+        } else if self.desired.prune {
+            return Ok(());
+        } else {
+            "drain the nodes that change their shard first, or apply a cluster file with --prune"
+        };
+        Err(Rejection::conflict(format!("{obstacle}: {remedy}")))
+    }
+
+    /// Groups `nodes` into shards of `size` nodes. Nodes stay in their shards, unless those are too large or too many.
+    fn group(&self, nodes: &[Address], size: usize) -> Result<Vec<Group<'a>>, Rejection> {
         let mut existing: BTreeMap<&ShardId, Vec<Address>> = BTreeMap::new();
         let mut free = Vec::new();
         for address in nodes {
@@ -133,14 +169,22 @@ impl<'a> Comparison<'a> {
         }
         let count = nodes.len() / size;
         if existing.len() > count {
-            return Err(Rejection::conflict(format!(
-                "the listed nodes are in {}, but {} with {} each form only {count}: leave out all nodes of a shard, \
-                 or list the shards",
+            self.require_rejoin(&format!(
+                "the listed nodes are in {}, but {} with {} each form only {count}",
                 plural(existing.len(), "shard"),
                 plural(nodes.len(), "node"),
                 plural(size - 1, "replica"),
-            )));
+            ))?;
+            // Give up the shards that cost the fewest full syncs, and then the fewest slot moves.
+            let mut ranked: Vec<&ShardId> = existing.keys().copied().collect();
+            ranked.sort_by_cached_key(|id| {
+                let slots = self.cluster.table.count_of(id);
+                let has_pins = !self.cluster.shards[*id].value.pinned.is_empty();
+                Reverse((has_pins, slots > 0, existing[id].len().min(size), slots))
+            });
+            free.extend(ranked[count..].iter().filter_map(|id| existing.remove(id)).flatten());
         }
+        let kept: Vec<&Shard> = existing.keys().map(|id| &self.cluster.shards[*id].value).collect();
         let mut groups: Vec<Vec<Address>> = existing.into_values().collect();
         for group in &mut groups {
             group.sort_by_key(|address| !self.is_primary(address));
@@ -153,7 +197,8 @@ impl<'a> Comparison<'a> {
                 group.push(free.remove(self.choose_member(group, &free)));
             }
         }
-        Ok(groups.into_iter().map(|nodes| DesiredShard { nodes, weight: None }).collect())
+        let shards = groups.into_iter().map(|nodes| DesiredShard { nodes, weight: None });
+        Ok(shards.enumerate().map(|(index, shard)| Group { shard, existing: kept.get(index).copied() }).collect())
     }
 
     /// Returns the index of the server in `free` that best spreads `group` over zones and hosts. Takes from the fullest
@@ -175,30 +220,57 @@ impl<'a> Comparison<'a> {
         (0..free.len()).min_by_key(|index| cost(&free[*index])).expect("the groups have room for exactly the servers")
     }
 
-    /// Returns the existing shard that each of `shards` describes: that of a primary that it lists, or else that of a
-    /// replica, if no other entry has taken it.
-    fn match_shards(&self, shards: &[DesiredShard]) -> Result<Vec<Option<&'a Shard>>, Rejection> {
-        let mut matches = Vec::new();
+    /// Finds the existing shard that each of `shards` describes: that of a drained node that it lists, or else that of
+    /// its first primary, or else that of a replica, if no other entry has taken it.
+    fn match_shards(&self, shards: &[DesiredShard]) -> Result<Vec<Group<'a>>, Rejection> {
+        let mut groups = Vec::new();
         for shard in shards {
-            let mut primaries = shard.nodes.iter().filter(|address| self.is_primary(address));
-            let first = primaries.next();
-            if let Some((first, second)) = first.zip(primaries.next()) {
-                return Err(Rejection::conflict(format!(
-                    "{first} and {second} cannot form one shard, because both are primaries: drain one of them first"
-                )));
-            }
-            matches.push(first.and_then(|address| self.shard_at(address)));
+            let (nodes, drained): (Vec<Address>, Vec<Address>) =
+                shard.nodes.iter().cloned().partition(|address| self.listed.contains_key(&self.ids[address]));
+            let existing = match drained.first() {
+                None => nodes.iter().find(|address| self.is_primary(address)).and_then(|at| self.shard_at(at)),
+                Some(address) if nodes.is_empty() => return Err(reject_kept_and_drained(address)),
+                // When the request is repeated, the drained node has left and its replacement names the shard.
+                Some(address) => {
+                    let existing = drained.iter().chain(&nodes).find_map(|at| self.shard_at(at));
+                    let reason = || format!("{} cannot replace {address}, which is not in the cluster", nodes[0]);
+                    Some(existing.ok_or_else(|| Rejection::conflict(reason()))?)
+                }
+            };
+            groups.push(Group { shard: DesiredShard { nodes, weight: shard.weight }, existing });
         }
-        let mut taken: BTreeSet<&ShardId> = matches.iter().flatten().map(|shard| &shard.id).collect();
-        for (shard, matched) in shards.iter().zip(&mut matches).filter(|(_, matched)| matched.is_none()) {
-            *matched = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
+        let mut taken: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
+        for Group { shard, existing } in groups.iter_mut().filter(|group| group.existing.is_none()) {
+            *existing = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
         }
-        Ok(matches)
+        Ok(groups)
+    }
+
+    /// Returns the nodes that cannot move to `group` as replicas. `kept` has the shards that any group describes.
+    fn find_rejoining(&self, group: &Group<'_>, kept: &BTreeSet<&ShardId>) -> Result<Vec<Address>, Rejection> {
+        let has_primary = group.existing.is_some() || group.shard.nodes.iter().any(|at| self.shard_at(at).is_none());
+        let is_elsewhere = |current: &&Shard| group.existing.is_none_or(|existing| existing.id != current.id);
+        let mut rejoining = Vec::new();
+        for address in &group.shard.nodes {
+            let Some(current) = self.shard_at(address).filter(is_elsewhere) else { continue };
+            let obstacle = if self.is_primary(address) {
+                "cannot change its shard, because it is a primary"
+            } else if !has_primary {
+                "cannot start a shard, because it is a replica"
+            } else if self.desired.prune && !kept.contains(&current.id) {
+                "cannot leave its shard, because no other node stays in it"
+            } else {
+                continue;
+            };
+            self.require_rejoin(&format!("{address} {obstacle}"))?;
+            rejoining.push(address.clone());
+        }
+        Ok(rejoining)
     }
 
     /// Undrains the listed nodes and sets their zones.
     fn update_nodes(&self, result: &mut Reconciliation) {
-        for (id, address) in &self.listed {
+        for (id, address) in self.listed.iter().filter(|(_, address)| !result.rejoining.contains(address)) {
             let Some(node) = self.cluster.nodes.get(*id).map(|node| &node.value) else { continue };
             match node.state {
                 NodeState::Active => {}
@@ -214,21 +286,14 @@ impl<'a> Comparison<'a> {
     }
 
     /// Adds the new servers of `shard`, moves its replicas from other shards, and sets its weight.
-    fn form_shard(
-        &self,
-        shard: &DesiredShard,
-        existing: Option<&Shard>,
-        result: &mut Reconciliation,
-    ) -> Result<(), Rejection> {
+    fn form_shard(&self, shard: &DesiredShard, existing: Option<&Shard>, result: &mut Reconciliation) {
         let mut new = shard.nodes.iter().filter(|address| self.shard_at(address).is_none());
         let id = if let Some(existing) = existing {
             result.changes.extend(self.update_shard(existing, shard.weight));
             existing.id.clone()
         } else {
-            let primary = new.next().ok_or_else(|| {
-                let replica = &shard.nodes[0];
-                Rejection::conflict(format!("{replica} cannot start a shard, because it is a replica: drain it first"))
-            })?;
+            // If all of its servers rejoin, the next plan creates the shard.
+            let Some(primary) = new.next() else { return };
             let id = ShardId::new(self.ids[primary].as_str()).expect("a valid node ID is also a valid shard ID");
             let place = Place::NewShard { shard: id.clone(), weight: shard.weight.unwrap_or(Weight::ONE) };
             result.changes.push(self.add_node(primary, place));
@@ -237,7 +302,6 @@ impl<'a> Comparison<'a> {
         result.changes.extend(new.map(|address| self.add_node(address, Place::ReplicaOf { shard: id.clone() })));
         let moved = shard.nodes.iter().filter(|address| self.shard_at(address).is_some_and(|now| now.id != id));
         result.node_actions.replica_moves.extend(moved.map(|address| (self.ids[address].clone(), id.clone())));
-        Ok(())
     }
 
     fn add_node(&self, address: &Address, place: Place) -> Change {
@@ -267,8 +331,9 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    /// Drains and removes the unwanted nodes.
-    fn drain_nodes(&self, result: &mut Reconciliation) -> Result<(), Rejection> {
+    /// Drains and removes the unwanted and the rejoining nodes. The `incomplete` shards get more nodes in the next
+    /// plan, and keep their unlisted ones until then.
+    fn drain_nodes(&self, incomplete: &[&Shard], result: &mut Reconciliation) -> Result<(), Rejection> {
         let Self { cluster, desired, .. } = *self;
         let mut unwanted = BTreeSet::new();
         let single = desired.drain.iter().map(|address| (address, false));
@@ -280,26 +345,32 @@ impl<'a> Comparison<'a> {
             }
         }
         if let Some(address) = unwanted.iter().find_map(|id| self.listed.get(id)) {
-            return Err(Rejection::conflict(format!("{address} cannot be both kept and drained")));
+            return Err(reject_kept_and_drained(address));
         }
+        let unlisted = cluster.nodes.keys().filter(|id| !self.listed.contains_key(id));
         if desired.prune {
-            unwanted.extend(cluster.nodes.keys().filter(|id| !self.listed.contains_key(id)));
+            let needed: BTreeSet<&NodeId> = incomplete.iter().flat_map(|shard| shard.nodes()).collect();
+            unwanted.extend(unlisted.filter(|id| desired.lost || !cluster.has_joined(id) || !needed.contains(id)));
+        } else {
+            let unlisted = unlisted.filter(|id| !unwanted.contains(id));
+            result.unlisted = unlisted.map(|id| Address::from(&cluster.nodes[id].value)).collect();
+            result.unlisted.sort();
         }
-        let unlisted = cluster.nodes.keys().filter(|id| !self.listed.contains_key(id) && !unwanted.contains(id));
-        result.unlisted = unlisted.map(|id| Address::from(&cluster.nodes[id].value)).collect();
-        result.unlisted.sort();
+        unwanted.extend(result.rejoining.iter().map(|address| &self.ids[address]));
         self.check_replica_moves(&result.node_actions.replica_moves, &unwanted)?;
         // A record can go only after those of its replicas.
         let is_primary = |id: &&NodeId| cluster.shard_of(id).is_some_and(|shard| shard.value.primary == **id);
         let (primaries, replicas): (Vec<&NodeId>, Vec<&NodeId>) = unwanted.into_iter().partition(is_primary);
-        let state = if desired.lost { NodeState::Lost } else { NodeState::Draining };
         for node in replicas.into_iter().chain(primaries).cloned() {
             if !cluster.has_joined(&node) {
                 result.changes.push(Change::RemoveNode { node, if_match: None });
                 continue;
             }
+            // A rejoining node is running, and its keys must move.
+            let lost = desired.lost && !self.listed.contains_key(&node);
+            let state = if lost { NodeState::Lost } else { NodeState::Draining };
             if ![state, NodeState::Lost].contains(&cluster.nodes[&node].value.state) {
-                result.changes.push(Change::DrainNode { node: node.clone(), lost: desired.lost });
+                result.changes.push(Change::DrainNode { node: node.clone(), lost });
             }
             if cluster.needs_plan_to_remove(&node) {
                 result.node_actions.removals.push(node);
@@ -319,6 +390,10 @@ impl<'a> Comparison<'a> {
             )))
         })
     }
+}
+
+fn reject_kept_and_drained(address: &Address) -> Rejection {
+    Rejection::conflict(format!("{address} cannot be both kept and drained"))
 }
 
 #[cfg(test)]

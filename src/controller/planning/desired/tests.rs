@@ -57,6 +57,10 @@ fn pruned(desired: Desired) -> Desired {
     Desired { prune: true, ..desired }
 }
 
+fn draining(names: &str, desired: Desired) -> Desired {
+    Desired { drain: addresses(names), ..desired }
+}
+
 fn compare(cluster: &Cluster, desired: &Desired) -> Result<Reconciliation, Rejection> {
     let all = desired.listed().into_iter().chain(desired.drain.clone()).chain(desired.drain_shards.clone());
     reconcile(cluster, desired, &all.map(|at| (at.clone(), id(&format!("{}{}", at.host, at.port)))).collect())
@@ -70,6 +74,7 @@ fn difference(cluster: &Cluster, desired: &Desired) -> String {
     let changes = result.changes.iter().map(|change| match change {
         Change::AddNode { node, place: Place::NewShard { .. } } => format!("add {}", node.id),
         Change::AddNode { node, place: Place::ReplicaOf { shard } } => format!("add {} to {shard}", node.id),
+        Change::DrainNode { node, lost: true } => format!("lose {node}"),
         Change::DrainNode { node, .. } => format!("drain {node}"),
         Change::UndrainNode { node } => format!("undrain {node}"),
         Change::RemoveNode { node, .. } => format!("forget {node}"),
@@ -134,13 +139,99 @@ fn drain_of_a_shard_covers_its_replicas_and_ignores_other_servers() {
 fn layouts_that_no_plan_reaches_are_refused() {
     let cluster = cluster(&["a1 b1", "c1 d1"]);
     for (desired, expected) in [
-        (shards(&["a1 c1"]), "a:1 and c:1 cannot form one shard"),
+        (shards(&["a1 c1"]), "c:1 cannot change its shard"),
         (shards(&["a1", "b1"]), "b:1 cannot start a shard"),
-        (pruned(shards(&["a1 b1 d1"])), "d:1 cannot leave its shard"),
+        (draining("c1", shards(&["a1 b1 d1"])), "d:1 cannot leave its shard"),
+        (draining("a1", shards(&["a1"])), "a:1 cannot be both kept and drained"),
+        (draining("a1", pool("a1 b1", 1)), "a:1 cannot be both kept and drained"),
+        (draining("y1", shards(&["y1 z1"])), "z:1 cannot replace y:1, which is not in the cluster"),
         (pool("a1 c1", 1), "the listed nodes are in 2 shards, but 2 nodes with 1 replica each form only 1"),
         (Desired { drain_shards: addresses("a1"), ..shards(&["b1"]) }, "b:1 cannot be both kept and drained"),
     ] {
         let error = compare(&cluster, &desired).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn drained_node_names_the_shard_of_its_replacement() {
+    let desired = draining("a1", shards(&["a1 x1"]));
+    for layout in ["a1", "a1 b1", "b1 a1"] {
+        assert_eq!(difference(&cluster(&[layout]), &desired), "add x1 to s0, drain a1, remove a1");
+    }
+    let both = draining("a1 b1", shards(&["a1 x1", "b1 y1"]));
+    let expected = "add x1 to s0, add y1 to s0, drain b1, drain a1, remove b1, remove a1";
+    assert_eq!(difference(&cluster(&["a1 b1"]), &both), expected);
+    assert_eq!(difference(&cluster(&["x1 y1"]), &both), "");
+}
+
+#[test]
+fn shard_keeps_its_replica_until_the_rejoining_node_arrives() {
+    let before = cluster(&["a1 f1", "b1 g1", "c1 h1", "d1 e1"]);
+    let desired = pruned(pool("a1 b1 c1 d1 e1 f1", 1));
+    assert_eq!(difference(&before, &desired), "drain h1, drain c1, remove h1, remove c1");
+    assert_eq!(compare(&before, &desired).unwrap().rejoining, addresses("c1"));
+    assert_eq!(difference(&cluster(&["a1 f1", "b1 g1", "d1 e1"]), &desired), "add c1 to s1, drain g1, remove g1");
+    let expected = "lose g1, lose h1, drain c1, remove g1, remove h1, remove c1";
+    assert_eq!(difference(&before, &Desired { lost: true, ..desired }), expected);
+}
+
+fn cluster_of(layout: &[Vec<String>]) -> Cluster {
+    let names: Vec<String> = layout.iter().map(|nodes| nodes.join(" ")).collect();
+    cluster(&names.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// Returns the layout after one plan for `desired`, and whether another plan must follow.
+fn run_plan(layout: &[Vec<String>], desired: &Desired) -> (Vec<Vec<String>>, bool) {
+    let before = cluster_of(layout);
+    let result = compare(&before, desired).unwrap_or_else(|error| panic!("{layout:?} {desired:?}: {error}"));
+    let changed = before.with_changes(&result.changes).unwrap();
+    let NodeActions { replica_moves, removals } = &result.node_actions;
+    let stays = |node: &&NodeId| !removals.contains(node) && replica_moves.iter().all(|(moved, _)| moved != *node);
+    let members = |shard: &Shard| -> Vec<String> {
+        assert!(replica_moves.iter().all(|(moved, _)| *moved != shard.primary), "{layout:?}");
+        let arriving = replica_moves.iter().filter(|(_, to)| *to == shard.id).map(|(node, _)| node);
+        shard.nodes().filter(stays).chain(arriving).map(ToString::to_string).collect()
+    };
+    let after = changed.shards.values().map(|shard| members(&shard.value)).filter(|nodes| !nodes.is_empty());
+    (after.collect(), !result.rejoining.is_empty())
+}
+
+#[test]
+fn two_plans_reach_any_shape_from_any_layout() {
+    let names = ["a1", "b1", "c1", "d1", "e1", "f1"];
+    // Every partition of the first five servers, with the first and with the last server of a shard as its primary.
+    let mut layouts: Vec<Vec<Vec<String>>> = vec![Vec::new()];
+    for name in &names[..5] {
+        for layout in std::mem::take(&mut layouts) {
+            for index in 0..=layout.len() {
+                let mut extended = layout.clone();
+                extended.resize(layout.len().max(index + 1), Vec::new());
+                extended[index].push((*name).to_owned());
+                layouts.push(extended);
+            }
+        }
+    }
+    let mut failed_over = layouts.clone();
+    failed_over.iter_mut().flatten().for_each(|nodes| nodes.reverse());
+    for layout in layouts.iter().chain(&failed_over) {
+        for (count, replicas) in [(3, 0), (3, 2), (4, 1), (6, 1)] {
+            let size = usize::from(replicas) + 1;
+            let entries: Vec<String> = names[..count].chunks(size).map(|nodes| nodes.join(" ")).collect();
+            let entries: Vec<&str> = entries.iter().map(String::as_str).collect();
+            for desired in [pool(&entries.join(" "), replicas), shards(&entries)].map(pruned) {
+                let first = run_plan(layout, &desired);
+                let (mut after, continues) = if first.1 { run_plan(&first.0, &desired) } else { first };
+                assert!(!continues && after.iter().all(|nodes| nodes.len() == size), "{layout:?}: {after:?}");
+                if matches!(desired.members, Members::Pool { .. }) {
+                    after = vec![after.concat()];
+                }
+                for nodes in &mut after {
+                    nodes.sort();
+                }
+                after.sort();
+                assert_eq!(after.concat(), names[..count], "{layout:?}");
+            }
+        }
     }
 }

@@ -99,6 +99,9 @@ impl ApplyArgs {
             if spec.name.is_some() || spec.shard.is_some() {
                 return Err(CliError::invalid(format!("{address}: name= and shard= are options of `plan create`")));
             }
+            if self.drain.contains(&address) {
+                return Err(CliError::invalid(format!("{address} cannot be both added and drained")));
+            }
             if let Some(zone) = spec.zone {
                 desired.zones.entry(zone).or_default().push(address.clone());
             }

@@ -46,6 +46,9 @@ struct Outcome {
     /// The last rollout.
     rollout: Option<RolloutView>,
     notes: Vec<String>,
+    /// The servers that the last plan removes, so that the next one can add them in another place.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rejoining: Vec<Address>,
 }
 
 pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
@@ -78,21 +81,26 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     })
 }
 
+/// Takes the servers in `removed` out of a request that drains them.
+fn omit_drained(desired: &mut DesiredState, removed: &BTreeSet<Address>) {
+    for shard in &mut desired.shards {
+        shard.nodes.retain(|address| !(removed.contains(address) && desired.drain.contains(address)));
+    }
+    desired.drain.retain(|address| !removed.contains(address));
+    desired.drain_shards.retain(|address| !removed.contains(address));
+}
+
 impl Apply<'_> {
     fn run(&self, mut request: PlanRequest) -> Result<(), CliError> {
         let Self { api, args, .. } = *self;
         self.open_console()?;
+        let mut removed = BTreeSet::new();
         match api.call(api.cluster.show())?.active_plan {
             Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
             Some(plan) => {
                 let before = self.list_addresses()?;
                 self.finish_unfinished(&plan)?;
-                // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.
-                let removed = &before - &self.list_addresses()?;
-                if let Some(desired) = &mut request.desired {
-                    desired.drain.retain(|address| !removed.contains(address));
-                    desired.drain_shards.retain(|address| !removed.contains(address));
-                }
+                removed = &before - &self.list_addresses()?;
             }
             None if args.abort || args.rollback => {
                 let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
@@ -100,7 +108,22 @@ impl Apply<'_> {
             }
             None => self.read_cluster(&request)?,
         }
-        let mut no_plan_reason = self.apply(&request)?;
+        let mut no_plan_reason = match self.apply(&request) {
+            // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.
+            Err(CliError::Exit(Exit::NotFound, _)) if !removed.is_empty() => {
+                if let Some(desired) = &mut request.desired {
+                    omit_drained(desired, &removed);
+                }
+                self.apply(&request)?
+            }
+            result => result?,
+        };
+        if !args.dry_run && !self.outcome.borrow().rejoining.is_empty() {
+            no_plan_reason = self.apply(&request)?;
+            if !self.outcome.borrow().rejoining.is_empty() {
+                return Err(CliError::conflict("the cluster changed between the plans: run the same command again"));
+            }
+        }
         let is_previewed = args.dry_run && no_plan_reason.is_none();
         // A repair assigns only a limited number of slots. A plan that moves no other slot assigns the rest.
         if args.repair && !is_previewed && api.call(api.cluster.show())?.unassigned > 0 {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, PlanState};
+use slotkeeper_core::domain::{Ack, Address, PlanState};
 use slotkeeper_core::wire::{ApprovalRequest, PlanRequest, PlanResponse, PlanView};
 use slotkeeper_render::screen::{Screen, plan_title};
 
@@ -87,10 +87,16 @@ impl Apply<'_> {
         })?;
         let mut notes = response.notes.clone();
         if self.args.file.is_some() && !response.unlisted.is_empty() {
-            let mut names: Vec<String> = response.unlisted.iter().take(NAMES_MAX).map(ToString::to_string).collect();
-            names.extend((response.unlisted.len() > NAMES_MAX).then(|| "and more".to_owned()));
-            notes.push(format!("the file does not list {}; only --prune drains such nodes", names.join(", ")));
+            let names = format_addresses(&response.unlisted);
+            notes.push(format!("the file does not list {names}; only --prune drains such nodes"));
         }
+        if !response.rejoining.is_empty() {
+            let names = format_addresses(&response.rejoining);
+            notes.push(format!(
+                "this takes two plans: the first drains and removes {names}, which the second adds in another place"
+            ));
+        }
+        self.outcome.borrow_mut().rejoining.clone_from(&response.rejoining);
         self.print_notes(notes)?;
         Ok(response)
     }
@@ -197,6 +203,12 @@ impl Apply<'_> {
             _ => Ok(()),
         }
     }
+}
+
+fn format_addresses(addresses: &[Address]) -> String {
+    let mut names: Vec<String> = addresses.iter().take(NAMES_MAX).map(ToString::to_string).collect();
+    names.extend((addresses.len() > NAMES_MAX).then(|| "and more".to_owned()));
+    names.join(", ")
 }
 
 /// Returns the plan once it no longer awaits approval, or can no longer get one.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use slotkeeper_core::domain::{Address, Host};
+use slotkeeper_core::domain::Host;
 use slotkeeper_core::wire::ImportRequest;
 
 use crate::api::Api;
@@ -11,6 +11,7 @@ use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
 use crate::shared::prompt::confirm;
+use crate::shared::seed::SeedArg;
 use crate::shared::zones::ZoneArgs;
 use crate::term::output::plural;
 use crate::term::{input, table};
@@ -20,9 +21,9 @@ pub struct ImportArgs {
     /// File with CLUSTER NODES output (- for stdin)
     #[arg(value_name = "FILE", required_unless_present = "seed", conflicts_with = "seed")]
     pub file: Option<String>,
-    /// Any node of the running cluster, which may be degraded or empty
-    #[arg(long, value_name = "HOST:PORT", conflicts_with = "default_host")]
-    pub seed: Option<Address>,
+    /// Any node, as HOST[:PORT] or a Redis URL; its cluster may be degraded or empty
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "default_host")]
+    pub seed: Option<SeedArg>,
     /// Host to use for nodes that FILE lists without one
     #[arg(long, value_name = "HOST")]
     pub default_host: Option<String>,
@@ -41,7 +42,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     let body = ImportRequest {
         nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
         default_host: args.default_host.as_deref().map(Host::new).transpose()?,
-        seed: args.seed.clone(),
+        seed: args.seed.as_ref().map(|seed| seed.address_for_group(settings.output)),
         zones: zones.named,
         zone_pattern: zones.pattern,
         replace: args.replace,

@@ -30,6 +30,10 @@ impl FromStr for Address {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
+        if text.contains(['@', '/']) {
+            // The text may hold a password, so the error does not quote it.
+            return Err(Invalid::new("address", "expected HOST:PORT, without `@` or `/`"));
+        }
         let shown: String = text.chars().take(80).collect();
         let invalid = |reason: &str| Invalid::new("address", format!("{shown:?} {reason}"));
         let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;

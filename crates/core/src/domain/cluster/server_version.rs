@@ -52,6 +52,12 @@ impl ServerVersion {
         }
     }
 
+    /// Returns whether this release is too old to have `ACL DRYRUN`.
+    #[must_use]
+    pub const fn lacks_acl_dry_run(self) -> bool {
+        self.number.0 < 7
+    }
+
     /// Returns whether a delayed cluster message can make this release drop a slot and its keys.
     #[must_use]
     pub const fn has_slot_loss_bug(self) -> bool {

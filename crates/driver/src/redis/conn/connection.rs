@@ -189,6 +189,11 @@ impl Connection {
         self.broken.load(Ordering::Acquire) || *self.term_ended.borrow()
     }
 
+    /// Returns whether the connection is neither broken nor known to have been closed by the server.
+    pub(in crate::redis) fn is_reusable(&self) -> bool {
+        !self.is_broken() && !self.reader.is_finished()
+    }
+
     /// Returns whether the server has ever replied on this connection.
     pub(crate) fn has_replied(&self) -> bool {
         self.has_replied.load(Ordering::Relaxed)

@@ -129,7 +129,7 @@ impl ConnectionPool {
         port: u16,
     ) -> Result<Arc<Connection>, ConnectionError> {
         let key = (cluster.cloned(), format_address(host, port));
-        if let Some(conn) = self.locked(|term| term.shared.get(&key).filter(|conn| !conn.is_broken()).cloned()) {
+        if let Some(conn) = self.locked(|term| term.shared.get(&key).filter(|conn| conn.is_reusable()).cloned()) {
             return Ok(conn);
         }
         let conn = Arc::new(self.dial(cluster, host, port).await?);
@@ -156,7 +156,7 @@ impl ConnectionPool {
         let reused = self.locked(|term| {
             let idle = term.idle.get_mut(&key)?;
             while let Some(conn) = idle.pop() {
-                if !conn.is_broken() {
+                if conn.is_reusable() {
                     return Some(conn);
                 }
             }

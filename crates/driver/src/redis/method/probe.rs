@@ -187,6 +187,10 @@ pub(super) async fn find_login_error(
     }
     let user = credentials.as_ref().and_then(|credentials| credentials.username.as_deref()).unwrap_or("default");
     let admin = Connection::dial(settings, configured, endpoint, closed).await.ok()?;
+    let info = admin.call(&command(&["INFO", "server"])).await.ok()?;
+    if ServerVersion::parse("redis", field(text(&info)?, "redis_version")?)?.lacks_acl_dry_run() {
+        return None;
+    }
     let verdict = query(&admin, &["ACL", "DRYRUN", user, "PSYNC", "?", "-1"]).await.ok()?.ok()?;
     let denial = text(&verdict).filter(|verdict| *verdict != "OK")?;
     Some(format!("{primary} denies a command to the replication user: {denial:?}"))

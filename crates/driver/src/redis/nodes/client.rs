@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
-use slotkeeper_core::domain::{Address, Condition, Diagnosis, NodeFacts, NodeId, plural};
+use slotkeeper_core::domain::{Address, Condition, Diagnosis, NodeFacts, NodeId, ServerVersion, plural};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::facts::Info;
@@ -171,8 +171,15 @@ impl<'a> NodeClient<'a> {
         }
     }
 
+    /// Sends queries. Retries once if the pooled connection turns out to be closed: a host that has restarted reveals
+    /// that only when it receives data.
     pub async fn pipeline(&self, commands: Vec<Cmd>) -> Result<Vec<Reply>, NodesError> {
-        self.pipeline_on(&*self.link().await?, commands).await
+        let link = self.link().await?;
+        let was_open = link.has_replied();
+        match self.pipeline_on(&link, commands.clone()).await {
+            Err(NodesError::Unavailable(_)) if was_open => self.pipeline_on(&*self.link().await?, commands).await,
+            result => result,
+        }
     }
 
     /// Sends `commands` on a specific connection to the server.
@@ -185,11 +192,7 @@ impl<'a> NodeClient<'a> {
 
     /// Returns the raw `CLUSTER NODES` output.
     pub async fn raw_nodes(&self) -> Result<Vec<u8>, NodesError> {
-        let link = self.link().await?;
-        let reply = link
-            .request(&command(&["CLUSTER", "NODES"]), self.timeout)
-            .await
-            .map_err(|error| to_nodes_error(&error))?;
+        let reply = self.pipeline(vec![command(&["CLUSTER", "NODES"])]).await?.remove(0);
         self.cluster_reply(reply, &["CLUSTER", "NODES"])
     }
 
@@ -204,24 +207,10 @@ impl<'a> NodeClient<'a> {
         Ok(replies.into_iter().next().and_then(serves))
     }
 
-    /// Reads the server's state. Retries once if a pooled connection has been closed, for example by a restart.
+    /// Reads the server's state.
     pub async fn report(&self, depth: Depth) -> Result<NodeReport, NodesError> {
-        let link = self.link().await?;
-        let was_open = link.has_replied();
-        match self.read_report(depth).await {
-            Err(NodesError::Unavailable(_)) if was_open && link.is_broken() => self.read_report(depth).await,
-            result => result,
-        }
-    }
-
-    async fn read_report(&self, depth: Depth) -> Result<NodeReport, NodesError> {
         let (text, mut facts) = match depth {
-            Depth::Status => {
-                let (id, facts) = self.query_status(&["CLUSTER", "MYID"]).await?;
-                let id =
-                    NodeId::new(&String::from_utf8_lossy(&id)).map_err(|_| self.unexpected_reply("CLUSTER MYID"))?;
-                return Ok(NodeReport { view: View::default(), facts: NodeFacts { id: Some(id), ..facts } });
-            }
+            Depth::Status => return Ok(NodeReport { view: View::default(), facts: self.read_own_facts().await? }),
             Depth::Views => self.query_status(&["CLUSTER", "NODES"]).await?,
             Depth::Full => self.status().await?,
         };
@@ -232,6 +221,23 @@ impl<'a> NodeClient<'a> {
         facts.endpoints =
             view.myself().map(|me| endpoints::parse(server, (me.port, endpoints::bus_port(&text)), config.as_ref()));
         Ok(NodeReport { view, facts })
+    }
+
+    /// Returns the server's node ID and the facts that need no settings.
+    async fn read_own_facts(&self) -> Result<NodeFacts, NodesError> {
+        match self.query_status(&["CLUSTER", "MYID"]).await {
+            Ok((id, facts)) => {
+                let id =
+                    NodeId::new(&String::from_utf8_lossy(&id)).map_err(|_| self.unexpected_reply("CLUSTER MYID"))?;
+                Ok(NodeFacts { id: Some(id), ..facts })
+            }
+            // A user for monitoring may have only the commands of `redis-cli --cluster check`.
+            Err(NodesError::Denied(_) | NodesError::Refused(_)) => {
+                let (text, facts) = self.query_status(&["CLUSTER", "NODES"]).await?;
+                Ok(NodeFacts { id: self.parse_view(&text)?.myself().map(|me| me.id.clone()), ..facts })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the reply to the cluster command `args`, and the facts that need no settings.
@@ -301,7 +307,11 @@ impl<'a> NodeClient<'a> {
         let attempt = async {
             let link = self.links.dial_unfenced(&self.address.host, self.address.port).await;
             let reply = link.map_err(|error| to_nodes_error(&error))?.request(&command(&ARGS), self.timeout).await;
-            self.cluster_reply(reply.map_err(|error| to_nodes_error(&error))?, &ARGS)
+            match reply.map_err(|error| to_nodes_error(&error))? {
+                // The server checks permissions only after it has accepted the connection and the user.
+                Err(refusal) if refusal.code() == "NOPERM" => Ok(()),
+                reply => self.cluster_reply(reply, &ARGS).map(drop),
+            }
         };
         // A slow handshake proves nothing about a server that has just replied.
         let error = timeout(self.timeout, attempt).await.ok()?.err()?;
@@ -351,9 +361,10 @@ impl<'a> NodeClient<'a> {
             Err(_) => {}
         }
         let user = next();
-        facts.acl_hidden = user.is_err();
+        let version = ServerVersion::parse(&facts.server, &facts.version);
+        facts.acl_hidden = user.is_err() || version.is_some_and(ServerVersion::lacks_acl_dry_run);
         facts.user = user.ok().and_then(|value| text(&value).map(str::to_owned));
-        if let Some(user) = facts.user.clone() {
+        if let Some(user) = facts.user.clone().filter(|_| !facts.acl_hidden) {
             (facts.denied, facts.acl_hidden) = self.denied(&user).await?;
         }
         Ok((nodes, facts))

@@ -100,8 +100,8 @@ async fn pool_replaces_broken_connections_and_closes_all_on_step_down() {
     assert!(matches!(&unreachable, Err(ConnectionError::Unreachable { .. })), "{unreachable:?}");
     server.restart();
 
-    // The pool notices that the restart broke a connection only when it is used, so this call may fail.
-    drop(pool.exclusive(&cluster, &server_node).await.unwrap().call(&cmd("PING")).await);
+    // The restart has closed the idle connection.
+    pool.exclusive(&cluster, &server_node).await.unwrap().call(&cmd("PING")).await.unwrap();
 
     // Stepping down interrupts a pending call.
     let mut blocked = pool.exclusive(&cluster, &server_node).await.unwrap();
@@ -142,4 +142,17 @@ async fn pool_finds_nodes_by_id_and_rejects_other_servers() {
     for error in [pool.shared(&name, &first).await.unwrap_err(), pool.exclusive(&name, &first).await.unwrap_err()] {
         assert!(matches!(&error, ConnectionError::OtherNode { found, .. } if *found == second.id), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_connection_that_a_restart_closed_is_not_reused() {
+    let mut server = Server::start(&[]);
+    let pool = ConnectionPool::new(Settings::default());
+    let cluster = ClusterName::new("c").unwrap();
+    let closed = pool.shared(&cluster, &node(server.port)).await.unwrap();
+    closed.call(&cmd("PING")).await.unwrap();
+    server.kill_9();
+    server.restart();
+    slotkeeper_test_support::until("the connection has ended", || (!closed.is_reusable()).then_some(()));
+    pool.shared(&cluster, &node(server.port)).await.unwrap().call(&cmd("PING")).await.unwrap();
 }

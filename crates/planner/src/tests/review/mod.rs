@@ -296,6 +296,17 @@ fn each_condition_is_reported_at_its_level() {
             }),
         ),
         ("acl-permissions", Warn, "could not be checked", false, Box::new(|f| node(f, 1).acl_hidden = true)),
+        (
+            "acl-permissions",
+            Ok,
+            "not checked in advance",
+            false,
+            Box::new(|f| {
+                for node in f.nodes.values_mut() {
+                    (node.server, node.version, node.acl_hidden) = ("redis".to_owned(), "6.2.7".to_owned(), true);
+                }
+            }),
+        ),
         ("versions", Fail, "s-0001 (3.2.1)", false, Box::new(|f| node(f, 1).version = "3.2.1".to_owned())),
         (
             "versions",

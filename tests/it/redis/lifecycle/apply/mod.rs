@@ -1,10 +1,12 @@
 //! `slotkeeper apply`, and the other commands that work with `--seed`, on real servers.
 
+mod access;
 mod file;
 mod group;
 mod interruptions;
 mod maintenance;
 mod refusals;
+mod replace;
 mod roll;
 mod switchover;
 
