@@ -73,7 +73,7 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 .PHONY: test-field
 test-field: SEEDS ?= 20
 test-field: FIRST ?= 1
-test-field: JOBS ?= 10
+test-field: JOBS ?= 5
 test-field: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
 	@scripts/install-deps field

@@ -55,7 +55,7 @@ struct Profile {
     reads: usize,
 }
 
-const BUSY_PAUSE: Duration = Duration::from_millis(250);
+const BUSY_PAUSE: Duration = Duration::from_millis(500);
 const PROFILES: [Profile; 4] = [
     Profile { name: "redis-py", library: Library::RedisPy, pause: BUSY_PAUSE, reads: 1 },
     Profile { name: "ioredis", library: Library::Ioredis, pause: BUSY_PAUSE, reads: 1 },
@@ -69,7 +69,9 @@ impl Applications {
     pub fn start(deployment: &Deployment, tools: &Path) -> Result<Self> {
         let mut applications = Vec::new();
         for profile in PROFILES {
-            let application = Arc::new(Mutex::new(Application::start(profile, deployment, tools)?));
+            let mut application = Application::start(profile, deployment, tools)?;
+            application.probe(profile.reads).with_context(|| format!("{} did not start", profile.name))?;
+            let application = Arc::new(Mutex::new(application));
             applications.push(Arc::clone(&application));
             thread::spawn(move || {
                 let mut first = 0;
@@ -86,7 +88,7 @@ impl Applications {
     pub fn probe(&self) -> Result<()> {
         let probe = |application: &Mutex<Application>| {
             let mut application = application.lock().unwrap();
-            application.probe().with_context(|| format!("{} does not work", application.name))
+            application.probe(PROBE_READS).with_context(|| format!("{} does not work", application.name))
         };
         thread::scope(|scope| {
             let threads: Vec<_> = self.0.iter().map(|application| scope.spawn(move || probe(application))).collect();
@@ -168,10 +170,10 @@ impl Application {
         })
     }
 
-    fn probe(&mut self) -> Result<()> {
+    fn probe(&mut self, reads: usize) -> Result<()> {
         for _ in 0..PROBE_ATTEMPTS {
             let errors_before = self.error_count;
-            self.serve(0, PROBE_READS)?;
+            self.serve(0, reads)?;
             if self.error_count == errors_before {
                 return Ok(());
             }

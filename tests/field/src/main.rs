@@ -40,7 +40,7 @@ struct Args {
     #[arg(long, default_value = "target/field")]
     logs: PathBuf,
     /// How many seeds run at once.
-    #[arg(long, default_value = "10")]
+    #[arg(long, default_value = "5")]
     jobs: NonZeroUsize,
     /// Only print what the seeds draw.
     #[arg(long)]

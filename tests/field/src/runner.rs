@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
+use std::time::Duration;
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,13 +13,16 @@ use crate::Args;
 use crate::draw::Scenario;
 use crate::seed::SUMMARY_FILE;
 
+/// The start of a seed takes a few seconds of CPU time.
+const START_INTERVAL: Duration = Duration::from_secs(3);
+
 /// Runs all seeds, and fails if one of them does.
 pub fn run(args: &Args) -> Result<()> {
     let queue = Mutex::new(args.seeds.iter().copied());
     let take_seed = || queue.lock().unwrap().next();
     let failures = Mutex::new(Vec::new());
     thread::scope(|scope| {
-        for _ in 0..args.jobs.get() {
+        for _ in 0..args.jobs.get().min(args.seeds.len()) {
             scope.spawn(|| {
                 while let Some(seed) = take_seed() {
                     if let Err(error) = run_seed(args, seed) {
@@ -27,6 +31,7 @@ pub fn run(args: &Args) -> Result<()> {
                     }
                 }
             });
+            thread::sleep(START_INTERVAL);
         }
     });
     let mut failures = failures.into_inner()?;
@@ -65,7 +70,8 @@ fn run_seed(args: &Args, seed: u64) -> Result<()> {
 fn isolate(args: &Args, seed: u64) -> Result<Command> {
     let find = |path: &Path| path.canonicalize().with_context(|| format!("cannot find {}", path.display()));
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig=KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]);
+    // Linux can share the CPU by session. A burst of work in one seed, or a compiler, then does not starve the others.
+    command.args(["--pdeathsig=KILL", "setsid", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]);
     if !rustix::process::geteuid().is_root() {
         command.arg("--map-root-user");
     }

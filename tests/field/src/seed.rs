@@ -55,7 +55,6 @@ impl Field {
         let layout = judge::wait_for_shape(&deployment, &Goal::keep(shards), 2 * TIMEOUT)?;
         data::load(&deployment, &layout)?;
         let applications = Applications::start(&deployment, tools)?;
-        applications.probe()?;
         let operator = Operator::start(binary, &deployment, scenario.has_group)?;
         Ok(Self { deployment, operator, applications, layout })
     }
