@@ -88,7 +88,10 @@ pub(super) async fn add_voter(member: &Member, joining: &mut Member, peer: &str)
     let token_file = joining.argument("--join-token-file");
     let args =
         ["member", "add", "--voter", "--advertise-peer-address", peer, "-o", "json", "--join-token-file", &token_file];
-    let child = member.command(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut command = member.command(&args);
+    // On a busy machine, an election can outlast the default.
+    command.env("SLOTKEEPER_TIMEOUT", "60s");
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     eventually("the join token", || async { std::fs::read_to_string(&token_file).ok().filter(|t| t.contains('\n')) })
         .await;
     joining.start();

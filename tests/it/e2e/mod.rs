@@ -61,9 +61,7 @@ async fn set_limits(member: &Member, limits: Value) {
 
 /// Patches the default cluster.
 async fn configure(member: &Member, body: Value) {
-    let response = member.get(CLUSTER).await;
-    let etag = response.headers["etag"].to_str().unwrap().to_owned();
-    member.request_with(Method::PATCH, CLUSTER, Some(body), &[("if-match", &etag)]).await.unwrap().expect(200);
+    member.patch(CLUSTER, body).await.expect(200);
 }
 
 /// Creates a plan and returns it.

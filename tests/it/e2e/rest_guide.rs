@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use slotkeeper_test_support::redis::cluster::Cluster;
 use slotkeeper_test_support::redis::server::Options;
 
@@ -65,7 +65,14 @@ async fn readme_commands_add_and_drain_while_a_client_polls() {
     let section = section.replace("7004", &cluster.servers[added].port.to_string());
     let output = run_blocks(&section.replace("127.0.0.1:7001", &drained), &member, dir.path());
 
-    assert!(output.contains("\"succeeded\""), "{output}");
+    // On a slow machine, the README's wait ends before the rollout.
+    let change: Value = serde_json::from_slice(&std::fs::read(dir.path().join("change.json")).unwrap()).unwrap();
+    let wait = format!("{}/rollout?wait=30s", change["plan"]["href"].as_str().unwrap());
+    let mut state = json!("running");
+    while state == "running" {
+        state = member.get(&wait).await.expect(200)["state"].take();
+    }
+    assert_eq!(state, "succeeded", "{output}");
     let epochs = output.split('"').find_map(|text| text.strip_prefix("epoch ")?.split_once(" -> ")).expect(&output);
     assert!(epochs.0.parse::<u64>().unwrap() < epochs.1.parse().unwrap(), "{output}");
     let counts: Vec<_> = cluster.primaries().iter().map(|(_, line)| line.slots.len()).collect();

@@ -233,11 +233,29 @@ impl Member {
 
     /// Sends a POST and retries on 503. An idempotency key makes the retries safe.
     pub async fn post(&self, path: &str, body: Value) -> Response {
+        self.send_until_available(Method::POST, path, Some(body), &[]).await
+    }
+
+    /// Sends a PATCH for the current version of a resource, and retries like [`Self::post`].
+    pub async fn patch(&self, path: &str, body: Value) -> Response {
+        let current = self.send_until_available(Method::GET, path, None, &[]).await;
+        let headers = [("if-match", current.headers["etag"].to_str().unwrap())];
+        self.send_until_available(Method::PATCH, path, Some(body), &headers).await
+    }
+
+    async fn send_until_available(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+        headers: &[(&str, &str)],
+    ) -> Response {
         let key = format!("test-{}-{}", std::process::id(), NEXT_KEY.fetch_add(1, Ordering::Relaxed));
-        let headers = [("idempotency-key", key.as_str())];
-        eventually(&format!("a response to POST {path}"), || async {
-            let response = self.request_with(Method::POST, path, Some(body.clone()), &headers).await;
-            let response = response.unwrap_or_else(|error| panic!("POST {path}: {error}"));
+        let mut headers = headers.to_vec();
+        headers.extend(body.is_some().then_some(("idempotency-key", key.as_str())));
+        eventually(&format!("a response to {method} {path}"), || async {
+            let response = self.request_with(method.clone(), path, body.clone(), &headers).await;
+            let response = response.unwrap_or_else(|error| panic!("{method} {path}: {error}"));
             (response.status != StatusCode::SERVICE_UNAVAILABLE).then_some(response)
         })
         .await
