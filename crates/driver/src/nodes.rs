@@ -238,8 +238,6 @@ pub struct Candidate {
     pub id: NodeId,
     /// The client address.
     pub address: Address,
-    /// The cluster bus port, unless it is the default.
-    pub bus_port: Option<u16>,
     /// Warnings for the operator.
     pub notes: Vec<String>,
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Migrated, Route, SlotSet};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tracing::error;
 
 use super::{Direction, Reason};
@@ -19,6 +20,8 @@ pub struct ProgressReporter(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     waiting: Mutex<BTreeMap<ActionId, Reason>>,
+    /// When each action last had to wait for the full sync of a replica.
+    sync_waits: Mutex<BTreeMap<ActionId, Instant>>,
     reports: Mutex<Reports>,
     transfers: Mutex<BTreeMap<ActionId, Transfer>>,
     arrivals: Mutex<BTreeMap<ActionId, Arrival>>,
@@ -123,6 +126,16 @@ impl ProgressReporter {
         if previous.is_some() != waiting.contains_key(&action) {
             self.0.changed.notify_one();
         }
+    }
+
+    /// Records that `action` has to wait for a replica that is receiving a full copy.
+    pub(crate) fn record_sync_wait(&self, action: ActionId) {
+        self.0.sync_waits.lock().unwrap_or_else(PoisonError::into_inner).insert(action, Instant::now());
+    }
+
+    /// Returns the time of the last `record_sync_wait` for `action`.
+    pub(crate) fn last_sync_wait(&self, action: ActionId) -> Option<Instant> {
+        self.0.sync_waits.lock().unwrap_or_else(PoisonError::into_inner).get(&action).copied()
     }
 
     /// Returns the waiting action with the lowest id, and its reason.

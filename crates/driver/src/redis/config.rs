@@ -108,6 +108,8 @@ pub struct ActionTimeouts {
     pub abort_grace: Duration,
     /// The delay before an atomic migration is retried, multiplied by the number of failures.
     pub retry_delay: Duration,
+    /// How long the nodes that a plan removes keep redirecting the clients that are connected to them.
+    pub redirect: Duration,
 }
 
 impl Default for ActionTimeouts {
@@ -119,6 +121,7 @@ impl Default for ActionTimeouts {
             transfer: Duration::from_secs(30 * 60),
             abort_grace: Duration::from_secs(10),
             retry_delay: Duration::from_millis(500),
+            redirect: Duration::from_secs(30),
         }
     }
 }

@@ -5,21 +5,24 @@
 //! connection. Ownership is confirmed once the replicas and a majority of the primaries attribute the slots to the
 //! target. A replica then takes the slots over in a failover, and no replica of the source can win them back.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use redis::Value;
-use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Role};
-use slotkeeper_core::domain::{Ack, CheckName, Checkpoint, Node, Slot};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role};
+use slotkeeper_core::domain::{Ack, CheckName, Checkpoint, Node, NodeState, Slot};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 use tokio::time::{Instant, sleep};
 
 use super::conn::error::ConnectionError;
 use super::conn::pool::ConnectionPool;
-use super::conn::reply::{bytes, command, field, text};
+use super::conn::reply::{bytes, command, field, list, text};
 use super::ownership::{find_node, is_loss_acknowledged};
-use super::probe::{NodeError, NodeProbe};
+use super::probe::{NodeError, NodeProbe, members};
+use super::replication::{ELECTION_SETTINGS, can_be_elected, serves_full_sync};
 use crate::{Hint, Job, Reason};
 
 /// The most unconfirmed keys and bytes per target. A single key may be larger.
@@ -97,57 +100,84 @@ pub(crate) struct Replicas<'a> {
     pool: &'a ConnectionPool,
     job: &'a Job,
     primary: &'a NodeProbe,
-    nodes: Vec<&'a Node>,
+    nodes: Vec<Cow<'a, Node>>,
+    /// Whether the plan relies on a replica, so that one must confirm even if none could be elected now.
+    needs_copy: bool,
 }
 
 impl<'a> Replicas<'a> {
     /// Selects the replicas that `primary` lists, except those whose loss an operator has acknowledged. A replica that
-    /// the cluster marks as failed is left out if another one remains, or if the plan accepts a less durable target.
+    /// the cluster marks as failed is left out if it is not in the topology, if another one remains, or if the plan
+    /// accepts a less durable target.
     pub(crate) fn of(pool: &'a ConnectionPool, job: &'a Job, primary: &'a NodeProbe) -> Self {
         let role = Role::ReplicaOf(primary.id.clone());
         let entries = primary.view.nodes.iter().filter(|entry| entry.role == role);
-        let mut nodes: Vec<&Node> = entries.filter_map(|entry| find_node(job, &entry.id)).collect();
+        let locate = |entry: &NodeEntry| match find_node(job, &entry.id) {
+            Some(node) => Some(Cow::Borrowed(node)),
+            None => locate_unrecorded(entry).map(Cow::Owned),
+        };
+        let mut nodes: Vec<_> = entries.filter_map(locate).collect();
         nodes.retain(|node| !is_loss_acknowledged(job, &node.id));
-        let is_running = |node: &&Node| primary.sees_as_running(&node.id);
+        let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
+        let needs_copy = shard.into_iter().flat_map(members).any(|own| nodes.iter().any(|node| node.id == own.id));
+        let is_running = |node: &Cow<'_, Node>| primary.sees_as_running(&node.id);
         if nodes.iter().any(is_running) || job.acks.contains(&CheckName::LessDurable.into()) {
             nodes.retain(is_running);
         }
-        Self { pool, job, primary, nodes }
+        Self { pool, job, primary, nodes, needs_copy }
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Waits until every replica has the primary's current replication offset, and returns that position.
+    /// Waits until every replica that could be elected has the primary's current replication offset, and returns that
+    /// position.
     pub(crate) async fn confirm_writes(&self) -> Result<Checkpoint, NodeError> {
         let mut checkpoint = self.primary.checkpoint.clone();
-        let (replication_id, offset) = self.read_position(&self.primary.node, "master_repl_offset").await?;
-        let Some(offset) = offset.filter(|_| replication_id == checkpoint.replication_id) else {
+        let info = self.read_replication(&self.primary.node).await?;
+        let Some(offset) = parse_offset(&info, &checkpoint, "master_repl_offset") else {
             let reason = format!("{} has begun a new replication stream", self.primary.node);
             return Err(NodeError::Transient(reason.into()));
         };
         checkpoint.offset = offset;
-        for node in &self.nodes {
-            let result = self.wait_for_offset(node, &checkpoint).await;
-            result.map_err(|lag| self.lag_error(node, "has not confirmed the writes of", &lag))?;
+        let mut lacks_copy = self.needs_copy;
+        for (index, node) in self.nodes.iter().enumerate() {
+            let is_required = lacks_copy && index + 1 == self.nodes.len();
+            match self.wait_for_offset(node, &checkpoint, is_required).await {
+                Ok(Confirmation::Given) => lacks_copy = false,
+                Ok(Confirmation::NotNeeded) => {}
+                Err(Lag::Unlinked) if serves_full_sync(&info) => return Err(self.sync_error(node)),
+                Err(Lag::Synchronizing) => return Err(self.sync_error(node)),
+                Err(lag) => return Err(self.lag_error(node, "has not confirmed the writes of", &lag)),
+            }
         }
         Ok(checkpoint)
     }
 
-    /// Polls `node` until it has `checkpoint`, for at most [`CONFIRM_TIMEOUT`].
-    async fn wait_for_offset(&self, node: &Node, checkpoint: &Checkpoint) -> Result<(), Lag> {
+    /// Polls `node` until it has `checkpoint`, for at most [`CONFIRM_TIMEOUT`]. Unless `is_required`, does not wait for
+    /// a node that cannot be elected.
+    async fn wait_for_offset(
+        &self,
+        node: &Node,
+        checkpoint: &Checkpoint,
+        is_required: bool,
+    ) -> Result<Confirmation, Lag> {
         let started = Instant::now();
         let mut polls = 0;
         loop {
-            let lag = match self.read_position(node, "slave_repl_offset").await {
-                Ok((id, _)) if id != checkpoint.replication_id => Lag::Behind("it is not synchronized".to_owned()),
-                Ok((_, Some(offset))) if offset >= checkpoint.offset => return Ok(()),
-                Ok((_, Some(offset))) => Lag::Behind(format!("it is {} bytes behind", checkpoint.offset - offset)),
-                Ok((_, None)) => Lag::Behind("it is not a replica".to_owned()),
-                Err(error) => Lag::Unknown(error),
+            let info = self.read_replication(node).await.map_err(Lag::Unknown);
+            let Err(lag) = info.and_then(|info| check_position(&info, checkpoint)) else {
+                return Ok(Confirmation::Given);
             };
-            if started.elapsed() >= CONFIRM_TIMEOUT {
+            let is_late = started.elapsed() >= CONFIRM_TIMEOUT;
+            // A linked replica usually confirms sooner than its settings could be read.
+            let is_unlinked = polls == 0 && matches!(lag, Lag::Unlinked | Lag::Synchronizing);
+            let is_behind = is_late && matches!(lag, Lag::Behind(_));
+            if !is_required && (is_unlinked || is_behind) && self.is_electable(node).await == Ok(false) {
+                return Ok(Confirmation::NotNeeded);
+            }
+            if is_late {
                 return Err(lag);
             }
             polls += 1;
@@ -157,29 +187,41 @@ impl<'a> Replicas<'a> {
         }
     }
 
+    async fn is_electable(&self, node: &Node) -> Result<bool, ConnectionError> {
+        let conn = self.pool.shared(&self.job.cluster, node).await?;
+        let queries = ELECTION_SETTINGS.map(|name| command(&["CONFIG", "GET", name]));
+        let replies = conn.pipeline(queries.into(), CONFIRM_TIMEOUT).await?;
+        let mut settings = BTreeMap::new();
+        for (name, reply) in ELECTION_SETTINGS.into_iter().zip(&replies) {
+            let value = reply.as_ref().ok().and_then(|pair| text(list(pair)?.get(1)?));
+            settings.extend(value.map(|value| (name, value.to_owned())));
+        }
+        Ok(can_be_elected(&self.read_replication(node).await?, &settings))
+    }
+
     /// Sends one query. A timeout closes the connection, so that a healed network is not hidden by TCP retransmission.
     async fn query(&self, node: &Node, words: &[&str]) -> Result<Value, ConnectionError> {
         let conn = self.pool.shared(&self.job.cluster, node).await?;
         conn.request(&command(words), CONFIRM_TIMEOUT).await?.map_err(|reply| conn.reply_error(reply))
     }
 
-    /// Returns a node's replication ID and the `INFO` field `offset_field`.
-    async fn read_position(&self, node: &Node, offset_field: &str) -> Result<(String, Option<u64>), ConnectionError> {
+    async fn read_replication(&self, node: &Node) -> Result<String, ConnectionError> {
         let reply = self.query(node, &["INFO", "replication"]).await?;
-        let info = text(&reply).unwrap_or_default();
-        let offset = field(info, offset_field).and_then(|offset| offset.parse().ok());
-        Ok((field(info, "master_replid").unwrap_or_default().to_owned(), offset))
+        Ok(text(&reply).unwrap_or_default().to_owned())
     }
 
-    /// Checks that every replica and a majority of the primaries attribute `slots` to the primary.
+    /// Checks that every electable replica and a majority of the primaries attribute `slots` to the primary.
     ///
     /// # Errors
     /// Returns a transient error that names a node which does not.
     pub(crate) async fn confirm_ownership(&self, slots: &[Slot]) -> Result<(), NodeError> {
         let replicas = async {
             for node in &self.nodes {
-                let result = self.check_view(node, slots).await;
-                result.map_err(|lag| self.lag_error(node, "has not confirmed the new slots of", &lag))?;
+                if let Err(lag) = self.check_view(node, slots).await
+                    && self.is_electable(node).await != Ok(false)
+                {
+                    return Err(self.lag_error(node, "has not confirmed the new slots of", &lag));
+                }
             }
             Ok(())
         };
@@ -226,16 +268,57 @@ impl<'a> Replicas<'a> {
         unknown.map_or(Ok(()), |slot| Err(Lag::Behind(format!("it has not learned the owner of slot {slot}"))))
     }
 
+    /// A full sync is no fault, so it does not count as a stall.
+    fn sync_error(&self, replica: &Node) -> NodeError {
+        self.job.progress.record_sync_wait(self.job.action.id);
+        let reason = format!("replica {replica} is receiving a full copy of {}", self.primary.node);
+        NodeError::Transient(Reason::new(reason, Hint::fix("wait for the sync to end")))
+    }
+
     fn lag_error(&self, replica: &Node, what: &str, lag: &Lag) -> NodeError {
         let primary = &self.primary.node;
         let fix = match lag {
-            Lag::Behind(_) => format!("check the replication link and the cluster bus from {replica} to {primary}"),
             Lag::Unknown(_) => format!("start {replica} and give the controller access to it"),
+            _ => format!("check the replication link and the cluster bus from {replica} to {primary}"),
         };
-        let ack = Ack::LostNode(replica.id.clone());
-        let hint = Hint::fix(fix).or(format!("move slots without that replica with `rollout resume --ack {ack}`"));
+        let alternative = if find_node(self.job, &replica.id).is_some() {
+            format!("move slots without that replica with `rollout resume --ack {}`", Ack::LostNode(replica.id.clone()))
+        } else {
+            "stop that server, which is not in the topology".to_owned()
+        };
+        let hint = Hint::fix(fix).or(alternative);
         NodeError::Transient(Reason::new(format!("replica {replica} {what} {primary}: {lag}"), hint))
     }
+}
+
+/// Returns a running node that the topology does not have, at the address that its primary lists.
+fn locate_unrecorded(entry: &NodeEntry) -> Option<Node> {
+    let host = entry.host.clone().filter(|_| entry.health < Health::Failed)?;
+    Some(Node { id: entry.id.clone(), host, port: entry.port, zone: None, state: NodeState::Active, announced: None })
+}
+
+/// Returns the offset in the `INFO` field `name`, if it belongs to the replication stream of `checkpoint`.
+fn parse_offset(info: &str, checkpoint: &Checkpoint, name: &str) -> Option<u64> {
+    field(info, "master_replid").filter(|id| *id == checkpoint.replication_id)?;
+    field(info, name)?.parse().ok()
+}
+
+/// Checks that the replica whose `INFO replication` is `info` has reached `checkpoint`.
+fn check_position(info: &str, checkpoint: &Checkpoint) -> Result<(), Lag> {
+    Err(match (parse_offset(info, checkpoint, "slave_repl_offset"), field(info, "master_link_status")) {
+        (Some(offset), _) if offset >= checkpoint.offset => return Ok(()),
+        (_, None) => Lag::Behind("it is not a replica".to_owned()),
+        (Some(offset), Some("up")) => Lag::Behind(format!("it is {} bytes behind", checkpoint.offset - offset)),
+        (None, Some("up")) => Lag::Behind("it is not synchronized".to_owned()),
+        _ if field(info, "master_sync_in_progress") == Some("1") => Lag::Synchronizing,
+        _ => Lag::Unlinked,
+    })
+}
+
+enum Confirmation {
+    Given,
+    /// The replica lags, but cannot be elected.
+    NotNeeded,
 }
 
 /// Why a node has not confirmed.
@@ -243,6 +326,10 @@ impl<'a> Replicas<'a> {
 enum Lag {
     #[error("{0}")]
     Behind(String),
+    #[error("its replication link is down")]
+    Unlinked,
+    #[error("it is receiving a full copy")]
+    Synchronizing,
     /// The node could not be queried.
     #[error("{0}")]
     Unknown(ConnectionError),

@@ -172,10 +172,14 @@ fn cli_address(address: &str) -> String {
 }
 
 /// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a
-/// move that is already reported as stalled.
+/// move that is already reported as stalled. The full sync of a replica is progress, however long it takes.
 pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     let stall = pool.settings().action_timeouts.stall;
-    if job.is_ending() { stall.min(REPORT_AFTER) } else { stall }
+    if job.is_ending() {
+        return stall.min(REPORT_AFTER);
+    }
+    let awaits_sync = job.progress.last_sync_wait(job.action.id).is_some_and(|at| at.elapsed() < stall);
+    if awaits_sync { Duration::MAX } else { stall }
 }
 
 /// Returns the hint for a target that holds keys in `slot` although it neither owns nor imports the slot.

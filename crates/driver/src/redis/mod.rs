@@ -17,8 +17,10 @@ mod method;
 mod migration_state;
 mod nodes;
 mod ownership;
+mod peer_address;
 mod probe;
 pub mod protocol;
+mod replication;
 mod setslot;
 mod throttle;
 mod verify;
@@ -32,6 +34,7 @@ use slotkeeper_core::domain::{
     ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
     Topology, TopologyShard,
 };
+use tokio::time::Instant;
 use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
@@ -42,6 +45,7 @@ use self::actions::classic::{ClassicMigration, RetryState};
 use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
+use self::actions::replica_migration::Suspensions;
 use self::actions::{arrivals, membership, promotion, roles};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls, Trust,
@@ -70,6 +74,7 @@ pub struct Redis {
     migrations: MigrationState,
     dialects: DialectCache,
     busy: Arc<BusyShards>,
+    suspensions: Suspensions,
     /// The state of each cluster's most recent plan.
     plans: Mutex<BTreeMap<ClusterName, PlanState>>,
 }
@@ -85,6 +90,8 @@ struct PlanState {
     /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
     /// when the scheduler retries an action, it may merge other moves into it, which changes its slots.
     loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
+    /// When the first removal began. Removals come last, so all nodes to remove have redirected clients since then.
+    removing_since: Option<Instant>,
 }
 
 impl Redis {
@@ -97,6 +104,7 @@ impl Redis {
             migrations: MigrationState::default(),
             dialects: DialectCache::default(),
             busy: Arc::default(),
+            suspensions: Suspensions::default(),
             plans: Mutex::new(BTreeMap::new()),
         }
     }
@@ -119,7 +127,12 @@ impl Redis {
             ActionKind::Join { node, replica_of } => {
                 membership::join(&self.pool, &self.servers, job, node, replica_of.as_ref()).await
             }
-            ActionKind::Remove { node } => membership::remove(&self.servers, job, node).await,
+            ActionKind::Remove { node } => {
+                // All slots have moved, and the wait for clients is a likely time for an interruption.
+                self.suspensions.restore(&self.pool, &job.topology.cluster_id).await;
+                let since = self.with_plan(job, |state| *state.removing_since.get_or_insert_with(Instant::now));
+                membership::remove(&self.pool, &self.servers, job, node, since).await
+            }
             ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
                 "cannot roll back a slot assignment: the slots have no previous owner to return to",
@@ -172,6 +185,7 @@ impl Redis {
         slots: &[Slot],
     ) -> Result<(), DriverError> {
         let loss_check = self.loss_check(job);
+        self.suspensions.prepare_move(&self.pool, job, from, slots).await;
         let mut attempts = 0;
         loop {
             self.hand_over(job, (from, to), slots, &loss_check).await?;
@@ -358,6 +372,7 @@ impl Redis {
             failed_routes: Arc::default(),
             retries: BTreeMap::new(),
             loss_checks: BTreeMap::new(),
+            removing_since: None,
         };
         let state = plans.entry(job.cluster.clone()).or_insert_with(new);
         if state.plan != job.plan {
@@ -421,7 +436,11 @@ impl Driver for Redis {
         topology: &'a Topology,
         slots: &'a SlotSet,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move { Ok(verify::slots_closed(&self.pool, topology, slots).await?) })
+        Box::pin(async move {
+            verify::slots_closed(&self.pool, topology, slots).await?;
+            self.suspensions.restore(&self.pool, &topology.cluster_id).await;
+            Ok(())
+        })
     }
 
     fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
@@ -433,7 +452,11 @@ impl Driver for Redis {
     }
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move { Ok(verify::verify(&self.pool, topology).await?) })
+        Box::pin(async move {
+            verify::verify(&self.pool, topology).await?;
+            self.suspensions.restore(&self.pool, &topology.cluster_id).await;
+            Ok(())
+        })
     }
 }
 

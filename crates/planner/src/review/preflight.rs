@@ -40,7 +40,7 @@ pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &B
 /// Runs all preflight checks.
 pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
     if body.changes_only_membership() {
-        return membership(body, facts).into_iter().collect();
+        return membership(body, facts).into_iter().chain(orphaned_primaries(body, shards, facts)).collect();
     }
     let participants = Participants::of(body, shards, facts);
     let mut findings =
@@ -61,7 +61,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(memory(&participants, body, facts));
     findings.extend(promotion_memory(body, facts));
     findings.extend(stray_keys(&participants, facts));
-    findings.extend(replica_migration(&participants, body, facts));
+    findings.extend(orphaned_primaries(body, shards, facts).or_else(|| replica_migration(&participants, body, facts)));
     findings.extend(node_timeout(&participants).filter(|_| body.summary.slots > 0));
     findings.extend(unsampled(facts));
     findings.extend(abort(body));
@@ -180,8 +180,18 @@ fn writable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
             shards.extend([from, to]);
         }
     }
-    let nodes = participants.all().into_iter().filter(|(id, _)| shards.contains(id)).map(|(_, node)| node);
-    let messages = nodes.filter_map(|node| {
+    let joining = joining_nodes(body);
+    // Replicas join before any slot moves.
+    let gains_enough_replicas = |id: &ShardId, primary: &NodeFacts| {
+        let replicas = participants.shards.get(id).map_or(&[][..], |shard| &shard.replicas);
+        let is_linked = |id: &&NodeId| facts.nodes.get(*id).is_some_and(|node| node.link_up == Some(true));
+        let before = replicas.iter().filter(is_linked).count() as u64;
+        let after = replicas.iter().filter(|id| is_linked(id) || joining.contains(id)).count() as u64;
+        before < primary.min_replicas && primary.min_replicas <= after
+    };
+    let nodes = participants.all().into_iter();
+    let nodes = nodes.filter(|(id, node)| shards.contains(id) && !gains_enough_replicas(id, node));
+    let messages = nodes.filter_map(|(_, node)| {
         let diagnosis = node.diagnosis.as_ref().filter(|diagnosis| diagnosis.condition == Condition::RefusingWrites)?;
         Some(format!("{} rejects writes: {}", node.address, diagnosis.detail))
     });
@@ -626,8 +636,43 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
     })
 }
 
-/// Tells the reviewer if Redis will automatically turn a drained primary into a replica of the node that takes its last
-/// slot.
+/// Warns if the plan leaves a primary without a replica while another shard has one to spare. The servers then move
+/// that replica by themselves. See `clusterHandleSlaveMigration` in Redis 7.0.
+fn orphaned_primaries(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
+    let mut places: BTreeMap<&NodeId, &ShardId> =
+        shards.iter().flat_map(|shard| shard.nodes().map(move |node| (node, &shard.id))).collect();
+    for action in &body.actions {
+        match &action.kind {
+            ActionKind::SetReplicaOf { node, shard } => _ = places.insert(node, shard),
+            ActionKind::Remove { node } => _ = places.remove(node),
+            _ => {}
+        }
+    }
+    let mut members = BTreeMap::<&ShardId, Vec<&NodeFacts>>::new();
+    for (node, shard) in places {
+        members.entry(shard).or_default().extend(facts.nodes.get(node));
+    }
+    let may_migrate = |node: &&NodeFacts| node.replica_migration != Some(false);
+    members.values().find(|nodes| nodes.len() > 2 && nodes.iter().any(may_migrate))?;
+    let had_replicas = |id: &ShardId| shards.iter().any(|shard| shard.id == *id && !shard.replicas.is_empty());
+    let owners = body.shards.iter().filter(|change| change.after > 0);
+    let orphans = owners.filter_map(|change| match members.get(&change.id)?.as_slice() {
+        [only] if change.before == 0 || had_replicas(&change.id) => Some(only.address.as_str()),
+        _ => None,
+    });
+    let orphans: Vec<&str> = orphans.collect();
+    (!orphans.is_empty()).then(|| {
+        let text = format!(
+            "{} will have no replica, so a spare replica of another shard can move there by itself; add a replica, or \
+             set cluster-allow-replica-migration no",
+            format_list(orphans.iter().copied())
+        );
+        Check::warn(CheckName::ReplicaMigration, text)
+    })
+}
+
+/// Tells the reviewer about replica migration, which turns an emptied primary into a replica of the node that takes its
+/// last slot.
 fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the
@@ -643,10 +688,14 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
     let names: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let names = format_list(names.iter().copied());
-        let text = format!(
-            "{names} will become a replica of another shard once empty; remove it afterwards, or prevent this with \
-             `CONFIG SET cluster-allow-replica-migration no` on that node only"
-        );
+        let text = if repairs {
+            format!("{names} will become a replica of another shard once empty; remove it afterwards")
+        } else {
+            format!(
+                "{names} would copy another shard once empty, so the rollout turns cluster-allow-replica-migration \
+                 off there for the last moves, if CONFIG SET is allowed"
+            )
+        };
         Check::ok(CheckName::ReplicaMigration, text)
     })
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{Ack, NodeId, NodeState, ShardId, Topology};
+use tokio::time::Instant;
 
+use super::clients::{self, Clients};
 use super::roles;
 use crate::nodes::{LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
@@ -53,8 +55,12 @@ async fn try_join(
     // The shard may have failed over since the topology was read.
     let primary = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
     servers.join(&guard(job), &job.topology, &job.planned, node, Some(&primary.id)).await?;
-    let job = Job { topology: Arc::clone(&job.planned), ..job.clone() };
-    roles::set_replica_of(pool, &job, node, shard).await
+    let joined = Job { topology: Arc::clone(&job.planned), ..job.clone() };
+    roles::set_replica_of(pool, &joined, node, shard).await?;
+    if job.topology.table.count_of(&shard.id) == 0 {
+        servers.copy_deferred_functions(&guard(job), &job.planned, shard).await?;
+    }
+    Ok(())
 }
 
 /// Rolls back a join.
@@ -75,11 +81,28 @@ async fn leave(servers: &Servers, job: &Job, topology: Topology, id: &NodeId) ->
     Ok(())
 }
 
-/// Resets a server and makes the other nodes forget it.
-pub(in crate::redis) async fn remove(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
+/// Resets a server once its clients have left, and makes the other nodes forget it.
+pub(in crate::redis) async fn remove(
+    pool: &ConnectionPool,
+    servers: &Servers,
+    job: &Job,
+    node: &NodeId,
+    redirecting_since: Instant,
+) -> Result<(), DriverError> {
     let topology = mark_lost_nodes(job, Topology::clone(&job.topology));
+    let running = topology.nodes().find(|other| other.id == *node && other.state != NodeState::Lost);
+    let deadline = redirecting_since + pool.settings().action_timeouts.redirect;
+    let clients = match running {
+        Some(server) => clients::wait_for_departure(pool, job, server, deadline).await?,
+        None => Clients::Gone,
+    };
     for warning in servers.forget(&guard(job), &topology, node).await? {
         job.warn(&warning);
+    }
+    if let (Some(server), Clients::Remaining) = (running, clients)
+        && let Err(error) = clients::imitate_outage(pool, job, server).await
+    {
+        job.warn(&format!("cannot make the clients of {server} reload their slot maps: {error}; stop that server"));
     }
     Ok(())
 }

@@ -197,7 +197,7 @@ impl Promotion<'_> {
         Ok(None)
     }
 
-    /// Checks that the promotion is final: the other primaries attribute the slots to `new`, and the former primary
+    /// Checks that the promotion is final: the other primaries attribute the slots to `new`, and the rest of the shard
     /// replicates it. A node can also call itself the primary with an outdated epoch, and is then demoted again.
     async fn confirm(&self, new: &NodeProbe) -> Result<Step, NodeError> {
         let Self { pool, job, shard, to, .. } = *self;
@@ -221,10 +221,35 @@ impl Promotion<'_> {
             return Ok(Step::Done);
         };
         let conn = pool.shared(&job.cluster, former).await?;
-        if sees_as_replica_of(&NodeProbe::fetch(&conn, former, &[]).await?, &former.id, &to.id) {
-            return Ok(Step::Done);
+        if !sees_as_replica_of(&NodeProbe::fetch(&conn, former, &[]).await?, &former.id, &to.id) {
+            return Ok(Step::Wait(format!("{former} does not replicate the new primary yet").into()));
         }
-        Ok(Step::Wait(format!("{former} does not replicate the new primary yet").into()))
+        let others = members(shard).filter(|node| node.id != to.id && node.id != former.id);
+        for replica in others.filter(|replica| new.sees_as_running(&replica.id)) {
+            if let Some(reason) = self.redirect_replica(replica, former).await? {
+                return Ok(Step::Wait(reason));
+            }
+        }
+        Ok(Step::Done)
+    }
+
+    /// Makes `replica` follow the new primary if it still follows `former`. Returns what remains to wait for.
+    ///
+    /// A Redis replica changes its primary only when it sees the slots pass from one to the other. If it hears of the
+    /// demotion first, it replicates the former primary for good. See `clusterUpdateSlotsConfigWith` in Redis 7.0.
+    async fn redirect_replica(&self, replica: &Node, former: &Node) -> Result<Option<Reason>, NodeError> {
+        let Self { pool, job, to, .. } = *self;
+        // A replica that is down or loading must not hold up the promotion. Drift detection covers it.
+        let Ok(conn) = pool.shared(&job.cluster, replica).await else { return Ok(None) };
+        let Ok(probe) = NodeProbe::fetch(&conn, replica, &[]).await else { return Ok(None) };
+        if !sees_as_replica_of(&probe, &replica.id, &former.id) {
+            return Ok(None);
+        }
+        if probe.view.node(&to.id).is_some_and(|entry| entry.role == Role::Master) {
+            job.lease.held().await;
+            conn.call(&command(&["CLUSTER", "REPLICATE", to.id.as_str()])).await?;
+        }
+        Ok(Some(format!("{replica} does not replicate the new primary yet").into()))
     }
 }
 

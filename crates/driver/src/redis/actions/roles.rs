@@ -10,6 +10,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, text};
 use crate::redis::nodes::link_lost_ms;
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
+use crate::redis::replication::serves_full_sync;
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
@@ -178,7 +179,7 @@ async fn advance_replication(
         return Ok(match state {
             Replication { link_up: true, .. } => SyncState::InSync,
             Replication { in_progress: true, .. } => SyncState::Syncing,
-            _ if awaits_snapshot(pool, job, &primary.node, node).await => SyncState::Syncing,
+            _ if awaits_snapshot(pool, job, &primary.node).await => SyncState::Syncing,
             _ => SyncState::Waiting(format!("the replication link to {} is down", primary.node).into()),
         });
     }
@@ -203,14 +204,11 @@ async fn advance_replication(
     Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
 }
 
-/// Returns whether `primary` has accepted a replica with the port of `replica`, and is about to make its snapshot. By
-/// default, a primary waits 5 s for more replicas, and the replica meanwhile reports only that its link is down.
-async fn awaits_snapshot(pool: &ConnectionPool, job: &Job, primary: &Node, replica: &Node) -> bool {
+/// Returns whether `primary` has accepted a replica for a full sync. By default, it waits 5 s for more replicas.
+async fn awaits_snapshot(pool: &ConnectionPool, job: &Job, primary: &Node) -> bool {
     let Ok(conn) = pool.shared(&job.cluster, primary).await else { return false };
     let info = conn.call(&command(&["INFO", "replication"])).await.ok();
-    info.as_ref()
-        .and_then(text)
-        .is_some_and(|info| info.contains(&format!(",port={},state=wait_bgsave,", replica.port)))
+    info.as_ref().and_then(text).is_some_and(serves_full_sync)
 }
 
 /// Prepares a primary without slots to become a replica. Fails if it holds keys. Clears any `MIGRATING` or `IMPORTING`

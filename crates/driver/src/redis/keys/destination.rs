@@ -3,12 +3,14 @@
 use std::net::IpAddr;
 
 use redis::Cmd;
-use slotkeeper_core::domain::Node;
+use slotkeeper_cluster_nodes::Health;
+use slotkeeper_core::domain::{Host, Node};
 
 use super::listing::config_value;
 use crate::redis::config::{Credentials, Settings};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::reply::command;
+use crate::redis::peer_address;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::{Hint, Reason};
 
@@ -30,11 +32,22 @@ impl Destination {
         target: (&Node, &Connection),
     ) -> Result<Self, NodeError> {
         let (credentials, tls) = settings.access(&target.0.host, target.0.port);
+        let link = source.0.view.node(&target.0.id).filter(|entry| entry.connected && entry.health == Health::Good);
+        let linked_ip = link.and_then(|entry| entry.host.as_ref()?.as_str().parse().ok());
+        let ip = peer_address::find_ip(&settings.networks, (target.1, target.0.port), linked_ip).await?;
         // `MIGRATE` uses the protocol of the cluster bus, which can differ from the controller's.
-        let port = match source.0.has_tls_bus {
-            Some(has_tls_bus) if has_tls_bus != tls.is_some() => find_port(source.0, target, has_tls_bus).await?,
-            _ => target.0.port,
-        };
+        let needs_tls = source.0.has_tls_bus.unwrap_or(tls.is_some());
+        let port =
+            if needs_tls == tls.is_some() { target.0.port } else { find_port(source.0, target, needs_tls).await? };
+        if ip != target.1.ip().to_canonical() {
+            let host = ip.to_string();
+            let port = find_translated_port(target, needs_tls).await?;
+            // The password goes only to an address for which it is configured.
+            let is_configured = Host::new(&host).is_ok_and(|host| settings.access(&host, port).0 == credentials);
+            if credentials.is_none() || is_configured {
+                return Ok(Self { host, port, credentials: credentials.cloned() });
+            }
+        }
         Ok(Self { host: find_host(settings, source, target)?, port, credentials: credentials.cloned() })
     }
 
@@ -61,20 +74,19 @@ impl Destination {
     }
 }
 
-/// If `allow_networks` is set, returns the IP address that passed that check instead of the host name, because the
-/// source could resolve the name to another address.
+/// Returns the IP address at which the controller reaches the target. The source may be unable to resolve the target's
+/// name, or resolve it to an address that `allow_networks` forbids.
 fn find_host(
     settings: &Settings,
     (source, source_conn): (&NodeProbe, &Connection),
     (target, target_conn): (&Node, &Connection),
 ) -> Result<String, NodeError> {
-    // Without an allowlist, let the source resolve the name in its own network.
-    if target.host.as_str().parse::<IpAddr>().is_ok() || settings.networks.allowed.is_empty() {
-        return Ok(target.host.as_str().to_owned());
-    }
     let ip = target_conn.ip().to_canonical();
     if !ip.is_loopback() || source_conn.ip().to_canonical().is_loopback() {
         return Ok(ip.to_string());
+    }
+    if target.host.as_str().parse::<IpAddr>().is_ok() || settings.networks.allowed.is_empty() {
+        return Ok(target.host.as_str().to_owned());
     }
     // The target's name resolves to loopback here, as is common if the controller runs on the target's host. The source
     // is on another host, so it would connect to itself.
@@ -90,12 +102,33 @@ async fn find_port(
     needs_tls: bool,
 ) -> Result<u16, NodeError> {
     let (setting, tls_cluster) = if needs_tls { ("tls-port", "yes") } else { ("port", "no") };
+    read_port(conn, needs_tls).await?.ok_or_else(|| {
+        let reason = format!("{} has tls-cluster {tls_cluster}, but {target} reports no {setting}", source.node);
+        NodeError::Permanent(reason.into())
+    })
+}
+
+/// Returns the port that peers use for a target which the controller reaches at another address.
+async fn find_translated_port((target, conn): (&Node, &Connection), needs_tls: bool) -> Result<u16, NodeError> {
+    if let Some(port) = read_port(conn, needs_tls).await? {
+        return Ok(port);
+    }
+    // `CLUSTER NODES` is the second choice, because Valkey can list a port there that is meant for clients.
+    Ok(NodeProbe::fetch(conn, target, &[]).await?.view.myself().map_or(target.port, |me| me.port))
+}
+
+/// Returns the TLS or plain port that a server announces, or else listens on. Returns `None` if it has no such port or
+/// denies `CONFIG GET`.
+async fn read_port(conn: &Connection, needs_tls: bool) -> Result<Option<u16>, NodeError> {
     let read = async |name: &str| -> Result<Option<u16>, NodeError> {
         Ok(config_value(conn, name).await?.and_then(|port| port.parse().ok()).filter(|port| *port > 0))
     };
-    let Some(port) = read(setting).await? else {
-        let reason = format!("{} has tls-cluster {tls_cluster}, but {target} reports no {setting}", source.node);
-        return Err(NodeError::Permanent(reason.into()));
-    };
-    Ok(read(&format!("cluster-announce-{setting}")).await?.unwrap_or(port))
+    let setting = if needs_tls { "tls-port" } else { "port" };
+    let Some(port) = read(setting).await? else { return Ok(None) };
+    let mut announced = read(&format!("cluster-announce-{setting}")).await?;
+    // Without a plain port, `cluster-announce-port` can only mean the TLS port, as it does up to Redis 7.0.
+    if announced.is_none() && needs_tls && read("port").await?.is_none() {
+        announced = read("cluster-announce-port").await?;
+    }
+    Ok(Some(announced.unwrap_or(port)))
 }

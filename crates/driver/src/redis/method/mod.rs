@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    Address, ClusterName, MethodChoice, Node, Route, RouteError, RouteMethods, ShardId, Topology,
+    Address, ClusterName, MethodChoice, Node, Route, RouteError, RouteMethods, ShardId, Topology, TopologyShard,
 };
 
 pub(super) use self::probe::{count_databases, parse_dialect};
@@ -42,7 +42,15 @@ impl ProbedServer {
     async fn connect(pool: &ConnectionPool, address: &Address) -> Result<Self, ConnectionError> {
         let conn = pool.dial_unfenced(&address.host, address.port).await?;
         let mut server = Self::read(pool, &conn, address.clone()).await?;
-        probe::probe_writes(&conn, &mut server.capabilities).await?;
+        probe::probe_writes(&conn, &mut server.capabilities, &[]).await?;
+        Ok(server)
+    }
+
+    /// Probes the primary of `shard` as it will be once the shard's new replicas have joined.
+    async fn connect_to_primary(pool: &ConnectionPool, shard: &TopologyShard) -> Result<Self, ConnectionError> {
+        let conn = pool.dial_unfenced(&shard.primary.host, shard.primary.port).await?;
+        let mut server = Self::read(pool, &conn, Address::from(&shard.primary)).await?;
+        probe::probe_writes(&conn, &mut server.capabilities, &shard.replicas).await?;
         Ok(server)
     }
 
@@ -121,8 +129,7 @@ async fn probe_primaries(
 ) -> BTreeMap<ShardId, Result<ProbedServer, ConnectionError>> {
     let mut probes = Vec::new();
     for shard in topology.shards.iter().filter(|shard| shards.contains(&shard.id)) {
-        let address = Address::from(&shard.primary);
-        probes.push(async move { (shard.id.clone(), ProbedServer::connect(pool, &address).await) });
+        probes.push(async move { (shard.id.clone(), ProbedServer::connect_to_primary(pool, shard).await) });
     }
     stream::iter(probes).buffer_unordered(CONCURRENT_PROBES).collect().await
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use redis::Value;
-use slotkeeper_core::domain::{Address, RdbVersion, ServerVersion};
+use slotkeeper_core::domain::{Address, Node, RdbVersion, ServerVersion};
 use tokio::sync::watch;
 
 use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS};
@@ -136,7 +136,13 @@ pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, Co
 
 /// Tests whether the server accepts writes. `MIGRATE` without keys passes the same checks as any write and then does
 /// nothing. It blocks while writes are paused, so `conn` must not be shared.
-pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -> Result<(), ConnectionError> {
+///
+/// `replicas` are those that the server will have when slots move. A lack of replicas that they end is no error.
+pub(super) async fn probe_writes(
+    conn: &Connection,
+    server: &mut Capabilities,
+    replicas: &[Node],
+) -> Result<(), ConnectionError> {
     let mut reply = query(conn, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
     if reply.as_ref().is_err_and(|error| error.is_denied() || error.text().contains("unknown command")) {
         server.disabled_commands.insert("migrate");
@@ -147,6 +153,12 @@ pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -
         // script instead: without the `no-writes` flag, the server treats it as a write.
         reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
     }
+    // The server tests its disk before it counts its replicas.
+    let may_lack_replicas =
+        server.requires_replicas == Some(true) && reply.as_ref().is_err_and(|error| error.code() != "MISCONF");
+    if may_lack_replicas && will_have_enough_replicas(conn, replicas).await? {
+        return Ok(());
+    }
     server.write_error = match reply {
         Err(error) if rejects_writes(error.code()) => Some(error.to_string()),
         Err(error) if server.requires_replicas != Some(false) && error.code() != "READONLY" => {
@@ -155,6 +167,18 @@ pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -
         _ => None,
     };
     Ok(())
+}
+
+/// Returns whether a primary meets `min-replicas-to-write` once those of `replicas` that it does not know have joined.
+async fn will_have_enough_replicas(conn: &Connection, replicas: &[Node]) -> Result<bool, ConnectionError> {
+    let required = optional_setting(conn, "min-slaves-to-write").await.ok().flatten();
+    let Some(required) = required.and_then(|count| count.parse::<usize>().ok()) else { return Ok(false) };
+    let info = conn.call(&command(&["INFO", "replication"])).await?;
+    let good = text(&info).and_then(|info| field(info, "min_slaves_good_slaves")?.parse::<usize>().ok()).unwrap_or(0);
+    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await?;
+    let nodes = text(&nodes).ok_or_else(|| conn.unexpected("CLUSTER NODES"))?;
+    let joining = replicas.iter().filter(|replica| !nodes.contains(replica.id.as_str())).count();
+    Ok(good.saturating_add(joining) >= required)
 }
 
 /// Returns why `primary` would not let `replica` replicate, or `None` if no reason is known.

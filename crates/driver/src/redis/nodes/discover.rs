@@ -167,12 +167,6 @@ fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
     if !lossy.is_empty() {
         notes.push(format!("a crash can lose writes on these nodes, which lack `appendfsync always`: {lossy}"));
     }
-    let migrating = names(&|node| node.facts.replica_migration == Some(true));
-    if !migrating.is_empty() {
-        notes.push(format!(
-            "cluster-allow-replica-migration is on, so a drained node becomes a replica of another shard: {migrating}"
-        ));
-    }
     let denied = names(&|node| !node.facts.denied.is_empty());
     if let Some(node) = statuses.iter().find(|node| !node.facts.denied.is_empty()) {
         let missing = node.facts.denied.join(", ");

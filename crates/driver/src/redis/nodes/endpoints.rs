@@ -1,4 +1,4 @@
-//! Reads the addresses that a server announces, and sends `CLUSTER MEET` to peers that have an outdated address for it.
+//! Reads the addresses that a server announces, and corrects with `CLUSTER MEET` what its peers know about it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -6,11 +6,12 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use redis::Value;
+use slotkeeper_cluster_nodes::View;
 use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology};
 use tokio::time::{Instant, sleep};
 
 use super::{CONCURRENCY, Servers};
-use crate::drift::{has_expected_id, misaddressed};
+use crate::drift::{has_expected_id, members, misaddressed};
 use crate::nodes::{Depth, LeaseGuard, NodesError, Survey};
 use crate::redis::conn::reply::{fields, text};
 
@@ -82,6 +83,33 @@ impl Servers {
                 )));
             }
             sleep(MEET_INTERVAL).await;
+        }
+    }
+
+    /// Makes the node at `address` contact the members that see it in an outdated role.
+    ///
+    /// A server learns a role only from the node that has it, and gossip can postpone their next ping for much longer
+    /// than the node timeout. That ping remains as the fallback, so errors are ignored.
+    pub(super) async fn announce_role(
+        &self,
+        guard: &LeaseGuard,
+        (topology, survey): (&Topology, &Survey),
+        (address, view): (&Address, &View),
+    ) {
+        let Some(me) = view.myself() else { return };
+        for (id, peer) in members(topology, survey) {
+            let is_outdated = peer.view.node(&me.id).is_some_and(|entry| entry.role != me.role);
+            let Some(link) = view.node(id).filter(|link| is_outdated && link.connected) else { continue };
+            let (Some(host), Some(endpoints)) = (&link.host, &peer.facts.endpoints) else { continue };
+            // Keep the address of the link, unless Valkey lists one that is meant for clients.
+            let ip = if endpoints.hosts.contains(host) { endpoints.bus_ip.to_string() } else { host.to_string() };
+            let port = link.port.to_string();
+            let bus = endpoints.bus_port.map(|bus| bus.to_string());
+            let mut args = vec!["CLUSTER", "MEET", &ip, &port];
+            args.extend(bus.as_deref());
+            if self.client(address).execute(guard, &args, "before-meet").await.is_err() {
+                return;
+            }
         }
     }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Role, View};
-use slotkeeper_core::domain::{Address, NodeFacts, NodeId, Topology, plural};
+use slotkeeper_core::domain::{Address, NodeFacts, NodeId, Topology, TopologyShard, plural};
 use tokio::time::{Instant, sleep};
 
-use super::super::method;
+use super::super::{method, peer_address};
 use super::client::to_nodes_error;
 use super::endpoints::{bus_port, can_reach};
 use super::members::{address_of, check_last_copy, has_expected_id, live_shards, members};
@@ -21,8 +21,6 @@ use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey}
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The default offset of the cluster bus port from the client port.
-const BUS_OFFSET: u32 = 10_000;
 /// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
 /// The hints for a server that is in use, without and with data.
@@ -50,7 +48,6 @@ pub(super) async fn inspect(
         }
     }
     let (id, known) = check_candidate(address, &view, &facts, &members, &newcomers)?;
-    let bus_port = custom_bus_port(&text, address);
     let mut notes = compare_with_cluster(servers, topology, address, &facts).await;
     if !facts.denied.is_empty() {
         notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
@@ -58,7 +55,7 @@ pub(super) async fn inspect(
     if known {
         notes.push(format!("{address} already knows the cluster"));
     }
-    Ok(Candidate { id, address: address.clone(), bus_port, notes })
+    Ok(Candidate { id, address: address.clone(), notes })
 }
 
 /// Refuses a server that has the ID of a member and is not that member's process.
@@ -207,12 +204,7 @@ pub(super) async fn check(
     let compatible = method::check_join(&servers.links, &address, &peers, primary.as_ref()).await;
     let compatible = compatible.map_err(|error| to_nodes_error(&error))?;
     compatible.map_err(|reason| NodesError::Refused(format!("{address} cannot join: {reason}")))?;
-    Ok(Candidate { id: found, bus_port: custom_bus_port(&text, &address), address, notes: Vec::new() })
-}
-
-/// Returns the cluster bus port from a server's `CLUSTER NODES` output, unless it is the default.
-fn custom_bus_port(text: &[u8], address: &Address) -> Option<u16> {
-    bus_port(text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET)
+    Ok(Candidate { id: found, address, notes: Vec::new() })
 }
 
 /// What the members of a cluster know about a node that is not in its topology.
@@ -262,12 +254,12 @@ impl Servers {
         candidate: &Candidate,
         replica_of: Option<&NodeId>,
     ) -> Result<(), NodesError> {
-        // Functions reach replicas through replication, but must be copied to a new primary.
-        if replica_of.is_none()
-            && let Some(shard) = live_shards(topology).next()
-            && let Some(functions) = self.client(&Address::from(&shard.primary)).functions().await?
-        {
-            self.client(&candidate.address).restore_functions(guard, &functions).await?;
+        if replica_of.is_none() {
+            let shard = planned.shards.iter().find(|shard| shard.primary.id == candidate.id);
+            let gains_replicas = shard.is_some_and(|shard| !shard.replicas.is_empty());
+            if !gains_replicas || self.client(&candidate.address).report(Depth::Status).await?.facts.min_replicas == 0 {
+                self.copy_functions(guard, topology, &candidate.address).await?;
+            }
         }
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let mut last_meet = MeetTimes::new();
@@ -296,6 +288,45 @@ impl Servers {
             None => Ok(()),
         }
     }
+
+    /// Copies the cluster's functions to a new primary. Replicas get them through replication.
+    async fn copy_functions(&self, guard: &LeaseGuard, topology: &Topology, to: &Address) -> Result<(), NodesError> {
+        let owner = live_shards(topology).find(|shard| topology.table.count_of(&shard.id) > 0);
+        if let Some(shard) = owner.or_else(|| live_shards(topology).next())
+            && let Some(functions) = self.client(&Address::from(&shard.primary)).functions().await?
+        {
+            self.client(to).restore_functions(guard, &functions).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the functions to a new shard whose primary could not take them when it joined, because of
+    /// `min-replicas-to-write`. Call this after each first sync of a replica. It does nothing while too few are linked.
+    pub(in crate::redis) async fn copy_deferred_functions(
+        &self,
+        guard: &LeaseGuard,
+        planned: &Topology,
+        shard: &TopologyShard,
+    ) -> Result<(), NodesError> {
+        let address = Address::from(&shard.primary);
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let mut facts = self.client(&address).report(Depth::Status).await?.facts;
+        if facts.min_replicas == 0 {
+            return Ok(());
+        }
+        let survey = self.survey_cluster(planned, Depth::Status).await;
+        let replicas = planned.shards.iter().filter(|other| other.id == shard.id).flat_map(|shard| &shard.replicas);
+        let linked = replicas.filter(|node| survey.report(&node.id).is_some_and(|at| at.facts.link_up == Some(true)));
+        if (linked.count() as u64) < facts.min_replicas {
+            return Ok(());
+        }
+        // The primary counts a replica only after its first acknowledgement, up to a second later.
+        while facts.diagnosis.is_some() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            facts = self.client(&address).report(Depth::Status).await?.facts;
+        }
+        self.copy_functions(guard, planned, &address).await
+    }
 }
 
 /// Makes a server that has met the cluster a replica of `primary`, and waits until every node knows that.
@@ -307,7 +338,7 @@ async fn replicate(
     primary: &NodeId,
 ) -> Result<(), NodesError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    let mut last_meet = MeetTimes::new();
+    let mut announced_at = None::<Instant>;
     loop {
         let view = servers.client(&candidate.address).view().await?;
         let role = view.myself().map(|me| &me.role);
@@ -316,21 +347,19 @@ async fn replicate(
             let role = Role::ReplicaOf(primary.clone());
             let knows_role =
                 |report: &NodeReport| report.view.node(&candidate.id).is_some_and(|entry| entry.role == role);
-            let lagging = members(topology, &survey).into_iter().filter(|(_, report)| !knows_role(report));
-            let lagging: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
-            if lagging.is_empty() {
+            if members(topology, &survey).into_iter().all(|(_, report)| knows_role(report)) {
                 return Ok(());
             }
-            // Use `CLUSTER MEET` to make the nodes that do not know the new role contact the replica now. They would
-            // otherwise learn it with the next ping, up to half a `cluster-node-timeout` later.
-            drop(meet(servers, guard, lagging, candidate, &mut last_meet).await?);
+            if announced_at.is_none_or(|at| at.elapsed() >= MEET_RETRY_INTERVAL) {
+                servers.announce_role(guard, (topology, &survey), (&candidate.address, &view)).await;
+                announced_at = Some(Instant::now());
+            }
         } else {
             if role != Some(&Role::Master) {
                 check_last_copy(&survey(servers, topology).await, &candidate.address, &view)?;
             }
             let replicate = ["CLUSTER", "REPLICATE", primary.as_str()];
             servers.client(&candidate.address).execute(guard, &replicate, "before-replicate").await?;
-            last_meet.clear();
         }
         if Instant::now() >= deadline {
             let reason = format!("not every node sees {} as a replica of {primary} yet", candidate.address);
@@ -453,8 +482,8 @@ fn check_primaries(topology: &Topology, survey: &Survey) -> Result<(), NodesErro
 /// When each node was last sent `CLUSTER MEET`.
 type MeetTimes = BTreeMap<Address, Instant>;
 
-/// Sends `CLUSTER MEET` with the candidate's resolved IP address to each peer that was not sent one recently. The outer
-/// error is fatal; the inner error is that of the first failed command.
+/// Sends `CLUSTER MEET` with the candidate's peer address to each peer that was not sent one recently. The outer error
+/// is fatal; the inner error is that of the first failed command.
 async fn meet(
     servers: &Servers,
     guard: &LeaseGuard,
@@ -468,8 +497,11 @@ async fn meet(
         return Ok(Ok(()));
     }
     last_meet.extend(peers.iter().map(|at| (at.clone(), Instant::now())));
-    let Candidate { address, bus_port, .. } = candidate;
-    let ip = servers.client(address).link().await?.ip().to_canonical();
+    let address = &candidate.address;
+    let server = servers.client(address);
+    let link = server.link().await?;
+    let ip = peer_address::find_ip(&servers.links.settings().networks, (&link, address.port), None).await;
+    let ip = ip.map_err(|error| to_nodes_error(&error))?;
     for at in &peers {
         if servers.client(at).link().await.is_ok_and(|link| !can_reach(link.ip().to_canonical(), ip)) {
             return Err(NodesError::Refused(format!(
@@ -479,8 +511,11 @@ async fn meet(
         }
     }
     let ip = ip.to_string();
-    let port = address.port.to_string();
-    let bus = bus_port.map(|bus| bus.to_string());
+    // A server lists itself with the ports that it announces to its peers.
+    let text = server.raw_nodes().await?;
+    let own_port = server.parse_view(&text).ok().and_then(|view| Some(view.myself()?.port));
+    let port = own_port.unwrap_or(address.port).to_string();
+    let bus = bus_port(&text).map(|bus| bus.to_string());
     let mut args = vec!["CLUSTER", "MEET", &ip, &port];
     args.extend(bus.as_deref());
     let args = &args;

@@ -8,7 +8,7 @@ use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role};
 use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topology, plural};
 use tokio::time::{Instant, sleep};
 
-use super::members::{address_of, check_last_copy, has_expected_id, is_member};
+use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::drift::node_repairs;
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
@@ -29,7 +29,7 @@ async fn forget(
     id: &NodeId,
 ) -> Result<Vec<String>, NodesError> {
     let address = address_of(topology, id)?;
-    let mut survey = wait_until_removable(servers, topology, id).await?;
+    let mut survey = wait_until_removable(servers, guard, topology, id).await?;
     let mut warnings = Vec::new();
     if is_member(topology, &survey, id) {
         // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
@@ -73,14 +73,23 @@ async fn forget(
 
 /// Returns the first survey in which nothing depends on the node. The nodes may not have heard yet of the move or the
 /// promotion that came just before the removal.
-async fn wait_until_removable(servers: &Servers, topology: &Topology, id: &NodeId) -> Result<Survey, NodesError> {
+async fn wait_until_removable(
+    servers: &Servers,
+    guard: &LeaseGuard,
+    topology: &Topology,
+    id: &NodeId,
+) -> Result<Survey, NodesError> {
     let deadline = Instant::now() + GOSSIP_TIMEOUT;
     loop {
         let survey = servers.survey_cluster(topology, Depth::Views).await;
         match check(topology, &survey, id) {
-            Err(NodesError::Refused(_)) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            Err(NodesError::Refused(_)) if Instant::now() < deadline => {}
             result => return result.map(|()| survey),
         }
+        for (node, report) in members(topology, &survey) {
+            servers.announce_role(guard, (topology, &survey), (&survey.nodes[node].address, &report.view)).await;
+        }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -41,6 +41,9 @@ use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurve
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// How much longer a full survey waits for a node that was not already unreachable. It takes several round trips more,
+/// and one late reply would refuse a request.
+const FULL_SURVEY_PATIENCE: u32 = 3;
 /// The minimum time between two attempts of the leader's polls to open a new connection to every node.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of nodes queried concurrently.
@@ -91,8 +94,11 @@ impl Servers {
         let mut suspects = Vec::new();
         let mut others = Vec::new();
         for (id, address) in nodes_of(topology) {
-            let queue = if previous.unreachable.contains(id) { &mut suspects } else { &mut others };
-            queue.push(self.query_node(id.clone(), address, depth, connects || previous.refusing.contains(id)));
+            let is_suspect = previous.unreachable.contains(id);
+            let patience = if matches!(depth, Depth::Full) && !is_suspect { FULL_SURVEY_PATIENCE } else { 1 };
+            let connects = connects || previous.refusing.contains(id);
+            let queue = if is_suspect { &mut suspects } else { &mut others };
+            queue.push(self.query_node(id.clone(), address, depth, connects, patience));
         }
         let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
         let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
@@ -116,15 +122,24 @@ impl Servers {
         survey
     }
 
-    /// Queries a node on its pooled connection. If `connects` is set, also tries a new one.
-    async fn query_node(&self, id: NodeId, address: Address, depth: Depth, connects: bool) -> (NodeId, NodeSurvey) {
-        let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
-        let mut report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
+    /// Queries a node on its pooled connection. If `connects` is set, also tries a new one. `patience` multiplies the
+    /// time limits.
+    async fn query_node(
+        &self,
+        id: NodeId,
+        address: Address,
+        depth: Depth,
+        connects: bool,
+        patience: u32,
+    ) -> (NodeId, NodeSurvey) {
+        let time_limit = SURVEY_TIMEOUT * patience;
+        let server = self.client(&address).with_timeout(QUERY_TIMEOUT * patience);
+        let mut report = if let Ok(report) = timeout(time_limit, server.report(depth)).await {
             report
         } else {
-            let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
+            let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), time_limit).await;
             Err(error.unwrap_or_else(|| {
-                NodesError::Unavailable(format!("no connection within {} ms", SURVEY_TIMEOUT.as_millis()))
+                NodesError::Unavailable(format!("no connection within {} ms", time_limit.as_millis()))
             }))
         };
         if let Ok(report) = &mut report

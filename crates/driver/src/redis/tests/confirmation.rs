@@ -111,6 +111,25 @@ async fn concurrent_moves_share_the_window_and_continue(flavor: Flavor) {
 }
 test_on!(concurrent_moves_share_the_window_and_continue: redis7, valkey; matrix: redis8);
 
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_outside_the_topology_must_confirm() {
+    let (cluster, job) = start(Flavor::Redis7);
+    let mut topology = cluster.topology();
+    topology.shards.iter_mut().for_each(|shard| shard.replicas.clear());
+    let job = Job { topology: Arc::new(topology), ..job };
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "in-drain", stop_replication));
+    let mut moving = driver.execute(&job);
+    let reason = tokio::select! {
+        result = &mut moving => panic!("{result:?} with {} unconfirmed keys", count_unconfirmed(&cluster)),
+        reason = wait_reason(&job) => reason,
+    };
+    assert!(reason.contains("is not in the topology"), "{reason}");
+    assert!((1..=WINDOW_KEYS).contains(&count_unconfirmed(&cluster)), "{}", count_unconfirmed(&cluster));
+    resume_replication(&cluster);
+    moving.await.unwrap();
+    assert_eq!(cluster.servers[REPLICA].number(&["DBSIZE"]), KEYS);
+}
+
 async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
     let (cluster, job) = start(flavor);
     // A key with a TTL counts as lost until that has run out.

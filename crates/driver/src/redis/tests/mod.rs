@@ -27,4 +27,5 @@ mod repairs;
 mod replies;
 mod roles;
 mod rollback;
+mod stock_servers;
 mod untrusted;

@@ -8,7 +8,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
 use crate::Driver as _;
-use crate::redis::{Credentials, Networks, Secret, Settings};
+use crate::redis::{Access, Credentials, Networks, Secret, Settings};
 
 /// Writes 26 keys to a slot: 20 strings with binary names, one key of each collection type, and one with a TTL.
 pub(super) fn fill_with_every_type(connection: &mut redis::Connection, slot: u16) {
@@ -137,3 +137,30 @@ async fn migrate_uses_resolved_target_address(flavor: Flavor) {
     assert!(log.contains("\"MIGRATE\"") && !log.contains("localhost"), "{log}");
 }
 test_on!(migrate_uses_resolved_target_address: redis7; matrix: redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn migrate_uses_the_peer_address_only_where_the_password_may_go() {
+    let (recorded, peer) = ("127.0.0.9", "127.0.0.1");
+    let cluster = Cluster::start(2, 0, 0, &["--bind", peer, recorded]);
+    let mut topology = cluster.topology();
+    topology.shards.iter_mut().for_each(|shard| shard.primary.host = Host::new(recorded).unwrap());
+    let topology = Arc::new(topology);
+    let source = &cluster.servers[0];
+    source.call(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100000"]);
+    let networks = Networks { allowed: vec![recorded.parse().unwrap()], own: Vec::new() };
+    let credentials = Some(Credentials { username: Some("default".to_owned()), password: Secret::new("any") });
+    let access = Access { servers: vec![recorded.parse().unwrap()], credentials: credentials.clone(), tls: None };
+    for (slot, settings, expected) in [
+        (100, Settings { credentials, ..Settings::default() }, peer),
+        (101, Settings { networks, ..Settings::default() }, recorded),
+        (102, Settings { overrides: vec![access], ..Settings::default() }, recorded),
+    ] {
+        cmd("SET").arg(key_in(slot, 1)).arg(1).exec(&mut source.connect().unwrap()).unwrap();
+        source.call(&["SLOWLOG", "RESET"]);
+        driver(settings).execute(&cluster.job(&topology, 0, 1, &[(slot, slot)])).await.unwrap();
+        let log: Vec<(u64, u64, u64, Vec<String>, String, String)> =
+            cmd("SLOWLOG").arg("GET").arg(-1).query(&mut source.connect().unwrap()).unwrap();
+        let migrations = log.iter().map(|entry| &entry.3).filter(|words| words[0] == "MIGRATE");
+        assert_eq!(migrations.map(|words| &words[1]).collect::<Vec<_>>(), [expected], "slot {slot}");
+    }
+}

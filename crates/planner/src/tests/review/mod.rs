@@ -428,6 +428,22 @@ fn less_durable_target_needs_an_acknowledgement() {
 }
 
 #[test]
+fn new_shard_without_a_replica_attracts_a_spare_one() {
+    let (mut cluster, mut facts) = healthy_cluster();
+    let warning = |cluster: &Cluster, facts: &Facts| {
+        let mut checks = found(cluster, &cluster.plan(BALANCE), facts).into_iter();
+        checks.find(|(_, name, ..)| name == "replica-migration").map(|(level, ..)| level)
+    };
+    let spare = cluster.shards[3].replicas.remove(0);
+    cluster.shards[0].replicas.push(spare);
+    assert_eq!(warning(&cluster, &facts), None, "replica migration is off");
+    facts.nodes.values_mut().for_each(|node| node.replica_migration = Some(true));
+    assert_eq!(warning(&cluster, &facts), Some(CheckLevel::Warn));
+    cluster.shards[0].replicas.pop();
+    assert_eq!(warning(&cluster, &facts), None, "no shard has a replica to spare");
+}
+
+#[test]
 fn replica_migration_warning_applies_only_to_emptied_sources() {
     let (mut cluster, mut facts) = healthy_cluster();
     cluster.drain(0);

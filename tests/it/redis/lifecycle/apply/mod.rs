@@ -8,6 +8,7 @@ mod maintenance;
 mod refusals;
 mod replace;
 mod roll;
+mod settings;
 mod switchover;
 
 use std::fs::File;

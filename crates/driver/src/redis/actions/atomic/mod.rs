@@ -412,7 +412,7 @@ impl AtomicMigration<'_> {
         self.check_target(observed, state).await?;
         if let Some(lag) = &state.lag {
             state.permit = None;
-            if state.lags_since.is_none_or(|since| since.elapsed() < self.pool.settings().action_timeouts.stall) {
+            if state.lags_since.is_none_or(|since| since.elapsed() < hints::stall_timeout(self.pool, self.job)) {
                 return Ok(NextPoll::Later);
             }
             let reason = self.with_context(slots, lag);

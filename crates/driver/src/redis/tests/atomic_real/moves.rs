@@ -294,6 +294,8 @@ async fn migration_succeeds_when_emptied_source_becomes_replica(flavor: Flavor) 
     let cluster = Cluster::start_with(&binary, (3, 0, 0), &extra_args);
     let topology = Arc::new(cluster.topology());
     fill(&cluster.servers[0], 700..=701);
+    // The driver would otherwise turn replica migration off.
+    cluster.servers[0].call(&["ACL", "SETUSER", "default", "-config|set"]);
     cluster.execute(&cluster.job(&topology, 0, 1, &[(0, 5460)])).await.unwrap();
     assert_keys_on(&cluster, 700..=701, 1);
 }

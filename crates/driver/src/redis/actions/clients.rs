@@ -1,0 +1,129 @@
+//! Moves the clients off a node that is being removed.
+//!
+//! Some client libraries reload their slot map only after `MOVED` or an outage. A reset server causes neither: it
+//! replies `CLUSTERDOWN` for good. The node therefore redirects before the reset, and imitates an outage after it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Node, plural};
+use tokio::time::{Instant, sleep};
+use tracing::info;
+
+use crate::redis::conn::error::ConnectionError;
+use crate::redis::conn::fence::parse_cluster_id;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{client_field, command, text};
+use crate::{DriverError, Job};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// By default, node-redis 6 reloads its slot map after it has failed to reconnect for 5 s.
+const OUTAGE_DURATION: Duration = Duration::from_secs(6);
+const HOSTS_NAMED_MAX: usize = 3;
+/// A connection whose last command was one of these belongs to a controller, a monitoring agent or another server.
+const ADMINISTRATIVE_COMMANDS: [&str; 11] = [
+    "acl",
+    "cluster",
+    "config",
+    "function",
+    "info",
+    "latency",
+    "memory",
+    "replconf",
+    "restore-asking",
+    "role",
+    "slowlog",
+];
+
+/// Whether applications are connected to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Clients {
+    Gone,
+    Remaining,
+}
+
+/// Waits until no application is connected to `node`, or until `deadline`.
+///
+/// # Errors
+/// Fails if the rollout is aborted meanwhile. The node then stays in the cluster.
+pub(super) async fn wait_for_departure(
+    pool: &ConnectionPool,
+    job: &Job,
+    node: &Node,
+    deadline: Instant,
+) -> Result<Clients, DriverError> {
+    let clients = loop {
+        let hosts = match list_application_hosts(pool, job, node).await {
+            Ok(hosts) if hosts.is_empty() => break Clients::Gone,
+            Ok(hosts) => hosts,
+            // The node is down or was already reset, so it redirects nobody.
+            Err(ConnectionError::Unreachable { .. } | ConnectionError::OtherNode { .. }) => break Clients::Gone,
+            Err(error) if error.is_transient() && !job.is_ending() && Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            // The removal reports why the node cannot be used.
+            Err(_) => break Clients::Gone,
+        };
+        let connections = describe_connections(&hosts);
+        if Instant::now() >= deadline {
+            info!(cluster = %job.cluster, %node, connections, "removing a node that still has clients");
+            break Clients::Remaining;
+        }
+        if job.is_ending() {
+            return Err(DriverError::Failed(format!("{node} was not removed: it still has {connections}").into()));
+        }
+        let limit_s = pool.settings().action_timeouts.redirect.as_secs();
+        let reason = format!("{node} redirects its clients for up to {limit_s} s before its removal: {connections}");
+        job.progress.set_waiting(job.action.id, Some(reason.into()));
+        sleep(POLL_INTERVAL).await;
+    };
+    job.progress.set_waiting(job.action.id, None);
+    Ok(clients)
+}
+
+/// Closes the connections of a server that was reset, and lets the attempts to reconnect fail for [`OUTAGE_DURATION`].
+/// The server ends the outage by itself, even if the controller stops.
+///
+/// # Errors
+/// Fails if the server is unreachable or denies a command.
+pub(super) async fn imitate_outage(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<(), ConnectionError> {
+    let conn = pool.connect(&job.cluster, node).await?;
+    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await?;
+    if text(&nodes).is_none_or(|nodes| nodes.lines().count() > 1) {
+        return Ok(());
+    }
+    let close = command(&["CLIENT", "KILL", "TYPE", "normal"]);
+    let pause = command(&["CLIENT", "PAUSE", &OUTAGE_DURATION.as_millis().to_string()]);
+    job.lease.held().await;
+    // The last command is the first that the pause delays, so it runs before any new connection gets a reply.
+    for reply in conn.pipeline(vec![close.clone(), pause, close], OUTAGE_DURATION + conn.timeout()).await? {
+        reply.map_err(|reply| conn.reply_error(reply))?;
+    }
+    Ok(())
+}
+
+/// Returns the client's host for each connection of an application.
+async fn list_application_hosts(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Vec<String>, ConnectionError> {
+    let conn = pool.shared(&job.cluster, node).await?;
+    let reply = conn.call(&command(&["CLIENT", "LIST"])).await?;
+    let clients = text(&reply).ok_or_else(|| conn.unexpected("list of clients"))?;
+    let addresses = clients.lines().filter(|line| is_application(line)).filter_map(|line| client_field(line, "addr"));
+    Ok(addresses.map(|address| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned()).collect())
+}
+
+/// Returns whether a line of `CLIENT LIST` may belong to an application.
+fn is_application(line: &str) -> bool {
+    let field = |name| client_field(line, name).unwrap_or_default();
+    let is_replication_link = field("flags").contains(['M', 'S']);
+    let is_controller = parse_cluster_id(field("name")).is_some() || field("cmd") == "client|list";
+    let last_command = field("cmd").split('|').next().unwrap_or_default();
+    !is_replication_link && !is_controller && !ADMINISTRATIVE_COMMANDS.contains(&last_command)
+}
+
+fn describe_connections(hosts: &[String]) -> String {
+    let distinct: BTreeSet<&str> = hosts.iter().map(String::as_str).collect();
+    let more = if distinct.len() > HOSTS_NAMED_MAX { " and others" } else { "" };
+    let named: Vec<&str> = distinct.into_iter().take(HOSTS_NAMED_MAX).collect();
+    format!("{} from {}{more}", plural(hosts.len(), "connection"), named.join(", "))
+}

@@ -1,0 +1,168 @@
+//! Replica migration, slow full syncs, chained replicas and connected clients, as servers have them by default.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::cmd;
+use slotkeeper_cluster_nodes::Role;
+use slotkeeper_core::domain::ActionKind;
+use slotkeeper_test_support::{Flavor, eventually, test_on};
+use tokio::time::timeout;
+
+use super::fixture::{Cluster, Server, driver, key_in};
+use crate::nodes::Depth;
+use crate::redis::{ActionTimeouts, ConnectionPool, Redis, Settings};
+use crate::{Driver as _, DriverError, Job};
+
+const SLOT: u16 = 100;
+const RECEIVER: usize = 0;
+const DRAINED: usize = 2;
+
+/// Returns a cluster with replica migration in which no full sync ends, and the move of a shard's only slot.
+async fn prepare_last_move(flavor: Flavor, replicas: usize) -> (Cluster, Job) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 1, replicas), &["--cluster-node-timeout", "15000"]);
+    cmd("SET").arg(key_in(SLOT, 1)).arg(1).exec(&mut cluster.servers[RECEIVER].connect().unwrap()).unwrap();
+    cluster.execute(&cluster.job(&Arc::new(cluster.topology()), RECEIVER, DRAINED, &[(SLOT, SLOT)])).await.unwrap();
+    cluster.assert_healthy();
+    for server in &cluster.servers {
+        server.call(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
+    }
+    delay_full_syncs(&cluster, "3600");
+    let job = cluster.job(&Arc::new(cluster.topology()), DRAINED, RECEIVER, &[(SLOT, SLOT)]);
+    (cluster, job)
+}
+
+fn delay_full_syncs(cluster: &Cluster, seconds: &str) {
+    cluster.servers[RECEIVER].call(&["CONFIG", "SET", "repl-diskless-sync-delay", seconds]);
+}
+
+fn driver_with(action_timeouts: ActionTimeouts) -> Redis {
+    Redis::new(Arc::new(ConnectionPool::new(Settings { action_timeouts, ..Settings::default() })))
+}
+
+fn replicates(replica: &Server, primary: &Server) -> bool {
+    replica.view().myself().unwrap().role == Role::ReplicaOf(primary.id())
+}
+
+async fn wait_for_reason(job: &Job, text: &str) {
+    eventually(text, || async { job.progress.first_waiting().filter(|(_, reason)| reason.contains(text)) }).await;
+}
+
+async fn emptied_shard_copies_nothing_and_keeps_its_setting(flavor: Flavor) {
+    let (cluster, job) = prepare_last_move(flavor, 1).await;
+    let driver = driver(Settings::default());
+    driver.execute(&job).await.unwrap();
+    cluster.assert_healthy();
+    driver.verify(&cluster.topology()).await.unwrap();
+    assert!(cluster.servers[DRAINED].is_primary());
+    assert!(replicates(&cluster.servers[DRAINED + 3], &cluster.servers[DRAINED]));
+    for server in &cluster.servers {
+        let setting = server.call(&["CONFIG", "GET", "cluster-allow-replica-migration"]);
+        assert!(format!("{setting:?}").contains("yes"), "{setting:?}");
+    }
+}
+test_on!(emptied_shard_copies_nothing_and_keeps_its_setting: redis7, redis8, valkey);
+
+async fn move_does_not_wait_for_a_replica_that_cannot_be_elected(flavor: Flavor) {
+    let (cluster, job) = prepare_last_move(flavor, 0).await;
+    let (receiver, drained) = (&cluster.servers[RECEIVER], &cluster.servers[DRAINED]);
+    drained.call(&["ACL", "SETUSER", "default", "-config|set"]);
+    cluster.execute(&job).await.unwrap();
+    let role = Role::ReplicaOf(receiver.id());
+    cluster.wait("the receiver lists its new replica", || receiver.view().node(&drained.id()).unwrap().role == role);
+    // A new leader repeats the action.
+    cluster.execute(&Job { resumed: true, ..job }).await.unwrap();
+    assert_eq!(receiver.keys_in(SLOT), 1);
+    assert!(drained.text(&["INFO", "replication"]).contains("master_link_status:down"));
+}
+test_on!(move_does_not_wait_for_a_replica_that_cannot_be_elected: redis7, valkey; matrix: redis8);
+
+async fn full_sync_of_the_only_replica_is_awaited_without_a_time_limit(flavor: Flavor) {
+    const STALL: Duration = Duration::from_secs(5);
+    let (cluster, job) = prepare_last_move(flavor, 1).await;
+    cluster.servers[RECEIVER].call(&["DEBUG", "CHANGE-REPL-ID"]);
+    cluster.servers[RECEIVER].call(&["CLIENT", "KILL", "TYPE", "replica"]);
+    let driver = driver_with(ActionTimeouts { stall: STALL, ..ActionTimeouts::default() });
+    let mut moving = driver.execute(&job);
+    tokio::select! {
+        result = &mut moving => panic!("{result:?}"),
+        () = wait_for_reason(&job, "is receiving a full copy") => {}
+    }
+    timeout(STALL, &mut moving).await.expect_err("the move keeps waiting");
+    delay_full_syncs(&cluster, "0");
+    moving.await.unwrap();
+    assert_eq!(cluster.servers[RECEIVER + 3].number(&["DBSIZE"]), 1);
+}
+test_on!(full_sync_of_the_only_replica_is_awaited_without_a_time_limit: redis7, valkey; matrix: redis8);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promotion_leaves_no_replica_chained_to_the_former_primary() {
+    let mut cluster = Cluster::start(3, 0, 2, &["--cluster-node-timeout", "60000"]);
+    let (former, new) = (cluster.servers[0].id(), cluster.servers[3].id());
+    let promote = ActionKind::Promote { shard: cluster.shard(0), from: former.clone(), to: new.clone() };
+    let job = cluster.job_for(&Arc::new(cluster.topology()), promote);
+    cluster.execute(&job).await.unwrap();
+    // Which message a replica gets first is a race, so restart it in the state that the unlucky order leaves.
+    let chained = &mut cluster.servers[6];
+    chained.call(&["CLUSTER", "SAVECONFIG"]);
+    chained.kill_9();
+    let path = chained.dir.join("nodes.conf");
+    let config = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, config.replace(&format!("myself,slave {new}"), &format!("myself,slave {former}"))).unwrap();
+    chained.restart();
+    assert!(replicates(&cluster.servers[6], &cluster.servers[0]));
+    cluster.execute(&Job { resumed: true, ..job }).await.unwrap();
+    assert!(replicates(&cluster.servers[6], &cluster.servers[3]));
+}
+
+/// Returns the removal of an empty primary, and an application's connection to that node.
+fn prepare_removal() -> (Cluster, Job, redis::Connection) {
+    let cluster = Cluster::start(2, 1, 0, &[]);
+    let job =
+        cluster.job_for(&Arc::new(cluster.topology()), ActionKind::Remove { node: cluster.servers[DRAINED].id() });
+    let mut client = cluster.servers[DRAINED].connect().unwrap();
+    assert_redirected(&mut client);
+    (cluster, job, client)
+}
+
+fn assert_redirected(client: &mut redis::Connection) {
+    assert_eq!(cmd("GET").arg("key").exec(client).unwrap_err().code(), Some("MOVED"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_redirects_until_its_applications_have_left() {
+    let (cluster, job, mut client) = prepare_removal();
+    let mut exporter = cluster.servers[DRAINED].connect().unwrap();
+    cmd("INFO").exec(&mut exporter).unwrap();
+    let driver = driver_with(ActionTimeouts { redirect: Duration::from_secs(120), ..ActionTimeouts::default() });
+    let leave = async {
+        wait_for_reason(&job, "1 connection from 127.0.0.1").await;
+        assert_redirected(&mut client);
+        drop(client);
+    };
+    let (result, ()) = tokio::join!(driver.execute(&job), leave);
+    assert_eq!((result, job.progress.warning()), (Ok(()), None));
+    assert_eq!(cluster.servers[DRAINED].view().nodes.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_for_clients_ends_with_an_abort_or_at_its_limit() {
+    let (cluster, job, mut client) = prepare_removal();
+    let aborted = cluster.execute(&Job { ending: true, ..job.clone() }).await;
+    assert!(matches!(aborted, Err(DriverError::Failed(_))), "{aborted:?}");
+    assert_redirected(&mut client);
+    cluster.execute(&job).await.unwrap();
+    assert_eq!(job.progress.warning(), None);
+    assert!(cmd("PING").exec(&mut client).unwrap_err().is_io_error(), "the connection is closed");
+    assert!(cluster.servers[DRAINED].text(&["INFO", "commandstats"]).contains("client|pause:calls=1,"));
+    assert_eq!(cluster.servers[DRAINED].view().nodes.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_late_reply_does_not_make_a_node_unreachable_for_a_plan() {
+    let cluster = Cluster::start(2, 0, 0, &[]);
+    let (topology, driver) = (cluster.topology(), driver(Settings::default()));
+    cluster.servers[0].call(&["CLIENT", "PAUSE", "1600"]);
+    let survey = driver.nodes().unwrap().survey(&topology, Depth::Full).await;
+    assert!(survey.unreachable().is_empty(), "{survey:?}");
+}

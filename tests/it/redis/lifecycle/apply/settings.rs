@@ -1,0 +1,65 @@
+//! New servers that need a replica to accept writes, or that the user reaches at another address than their peers do.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::thread;
+
+use slotkeeper_test_support::{Flavor, test_on};
+
+use super::{User, assert_contains, options};
+use crate::redis::resp::Reply;
+
+const LIBRARY: &str = "#!lua name=greeting\nredis.register_function('greet', function() return 'hello' end)";
+
+async fn shard_that_needs_a_replica_joins_with_it(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 0, &options(flavor));
+    for server in &user.cluster.servers {
+        server.query(&["FUNCTION", "LOAD", LIBRARY]);
+    }
+    let (primary, replica) = (user.add_server(), user.add_server());
+    let seed = user.address(0);
+    let line = format!("apply --seed {seed} --add {primary},weight=1 --add {replica},replica-of={primary} --yes");
+    user.cluster.servers[3].query(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    assert_contains(&user.run(&line, 3), "rejects writes");
+    user.cluster.servers[3].query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    user.run(&line, 0);
+    user.assert_intact();
+    assert!(user.cluster.servers[4].query(&["DBSIZE"]).number() > 0);
+    assert_eq!(user.cluster.servers[3].query(&["FCALL", "greet", "0"]).text(), "hello");
+}
+test_on!(shard_that_needs_a_replica_joins_with_it: redis7, redis8; matrix: valkey);
+
+/// Forwards a port on another IP address to the client port of `server`, but not to its cluster bus.
+fn publish(server: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.77:0").unwrap();
+    let published = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let Ok(server) = TcpStream::connect(server) else { return };
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                to.set_nodelay(true).unwrap();
+                thread::spawn(move || io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    published
+}
+
+#[test]
+fn peers_use_the_address_that_a_server_announces() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.add_server();
+    let (source, new) = (&user.cluster.servers[0], &user.cluster.servers[3]);
+    new.query(&["CONFIG", "SET", "cluster-announce-ip", &new.ip.to_string()]);
+    source.query(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "1000000"]);
+    user.run(&format!("apply --seed {} --add {},weight=1 --yes", user.address(0), publish(new.address())), 0);
+    user.assert_intact();
+    let entries = source.query(&["SLOWLOG", "GET", "-1"]).array().into_iter();
+    let commands = entries.map(|entry| entry.array().remove(3).array().into_iter().take(3).map(Reply::text));
+    let mut destinations: Vec<Vec<String>> = commands.map(Iterator::collect).collect();
+    // The probe for writes names port 0.
+    destinations.retain(|words| words[0] == "MIGRATE" && words[2] != "0");
+    destinations.dedup();
+    assert_eq!(destinations, [["MIGRATE".to_owned(), new.ip.to_string(), new.port.to_string()]]);
+}
