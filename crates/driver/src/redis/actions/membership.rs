@@ -13,6 +13,9 @@ use crate::redis::nodes::{Servers, Standing};
 use crate::redis::{probe_primary, shard};
 use crate::{DriverError, Hint, Job, Reason};
 
+/// A join that has begun blocks the rollout if it fails, which one late reply must not cause.
+const JOIN_ATTEMPTS_MAX: u32 = 3;
+
 /// Joins a new server to the cluster. A replica has joined once it has its primary's data.
 ///
 /// A failed join leaves the server outside the cluster. While other nodes know it, the action stays in flight, and an
@@ -24,7 +27,14 @@ pub(in crate::redis) async fn join(
     node: &NodeId,
     replica_of: Option<&ShardId>,
 ) -> Result<(), DriverError> {
-    let Err(error) = try_join(pool, servers, job, node, replica_of).await else { return Ok(()) };
+    let mut attempts = 1;
+    let error = loop {
+        match try_join(pool, servers, job, node, replica_of).await {
+            Ok(()) => return Ok(()),
+            Err(DriverError::Retry(_)) if attempts < JOIN_ATTEMPTS_MAX && !job.is_ending() => attempts += 1,
+            Err(error) => break error,
+        }
+    };
     let reason = error.reason().clone();
     match servers.find_standing(&job.topology, node).await {
         Standing::Unknown => Err(error),

@@ -24,7 +24,7 @@ use futures::stream;
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::client::NodeClient;
 pub(super) use self::condition::diagnose_memory;
@@ -35,15 +35,17 @@ use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::keys::rehearsal;
 use super::{MethodSetting, method};
-use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Survey};
+use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, Survey};
 
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// How much longer a full survey waits for a node that was not already unreachable. It takes several round trips more,
-/// and one late reply would refuse a request.
-const FULL_SURVEY_PATIENCE: u32 = 3;
+/// A full survey can refuse a request, so it asks a slow node again until that node has not replied for this long.
+const SLOW_NODE_GRACE: Duration = Duration::from_secs(5);
+/// Multiplies the time limits during that period.
+const SLOW_NODE_FACTOR: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The minimum time between two attempts of the leader's polls to open a new connection to every node.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of nodes queried concurrently.
@@ -62,7 +64,8 @@ pub struct Servers {
 /// What the next survey of a cluster needs to know about the last one.
 #[derive(Clone, Debug, Default)]
 struct PreviousSurvey {
-    unreachable: BTreeSet<NodeId>,
+    /// The nodes that did not reply, each with the start of the first survey that it missed.
+    unreachable: BTreeMap<NodeId, Instant>,
     /// The nodes that replied on an open connection, but refused a new one.
     refusing: BTreeSet<NodeId>,
     duplicates: BTreeMap<NodeId, Address>,
@@ -89,16 +92,17 @@ impl Servers {
             Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
             Depth::Full => true,
         };
+        let started = Instant::now();
+        let unreachable_since = |id: &NodeId| previous.unreachable.get(id).copied().unwrap_or(started);
         // Query previously unreachable nodes in a separate queue, so that their timeouts do not delay the healthy
         // nodes.
         let mut suspects = Vec::new();
         let mut others = Vec::new();
         for (id, address) in nodes_of(topology) {
-            let is_suspect = previous.unreachable.contains(id);
-            let patience = if matches!(depth, Depth::Full) && !is_suspect { FULL_SURVEY_PATIENCE } else { 1 };
+            let retry_until = matches!(depth, Depth::Full).then(|| unreachable_since(id) + SLOW_NODE_GRACE);
             let connects = connects || previous.refusing.contains(id);
-            let queue = if is_suspect { &mut suspects } else { &mut others };
-            queue.push(self.query_node(id.clone(), address, depth, connects, patience));
+            let queue = if previous.unreachable.contains_key(id) { &mut suspects } else { &mut others };
+            queue.push(self.query_node(id.clone(), address, depth, connects, retry_until));
         }
         let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
         let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
@@ -113,7 +117,7 @@ impl Servers {
         condition::complete(topology, &mut survey);
         let refusing = survey.reports().filter(|(_, report)| report.facts.outage().is_some());
         let next = PreviousSurvey {
-            unreachable: survey.unreachable().into_iter().cloned().collect(),
+            unreachable: survey.unreachable().into_iter().map(|id| (id.clone(), unreachable_since(id))).collect(),
             refusing: refusing.map(|(id, _)| id.clone()).collect(),
             duplicates,
             connected_at: previous.connected_at.filter(|_| !connects).or_else(|| Some(Instant::now())),
@@ -122,26 +126,40 @@ impl Servers {
         survey
     }
 
-    /// Queries a node on its pooled connection. If `connects` is set, also tries a new one. `patience` multiplies the
-    /// time limits.
+    /// Reads a node's state within `factor` times the usual limits.
+    async fn read_report(&self, address: &Address, depth: Depth, factor: u32) -> Result<NodeReport, NodesError> {
+        let time_limit = SURVEY_TIMEOUT * factor;
+        let server = self.client(address).with_timeout(QUERY_TIMEOUT * factor);
+        let started = Instant::now();
+        let time_limit = match timeout(time_limit, server.report(depth)).await {
+            // The limit for connecting can end first, and its error does not tell a slow server from a missing one.
+            Ok(Err(NodesError::Unavailable(_))) if started.elapsed() >= SURVEY_TIMEOUT => SURVEY_TIMEOUT,
+            Ok(report) => return report,
+            Err(_) => time_limit,
+        };
+        let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), time_limit).await;
+        let unreachable = || NodesError::Unavailable(format!("no connection within {} ms", time_limit.as_millis()));
+        Err(error.unwrap_or_else(unreachable))
+    }
+
+    /// Queries a node on its pooled connection. If `connects` is set, also tries a new one. A node that accepts
+    /// connections but replies too late is asked again until `retry_until`.
     async fn query_node(
         &self,
         id: NodeId,
         address: Address,
         depth: Depth,
         connects: bool,
-        patience: u32,
+        retry_until: Option<Instant>,
     ) -> (NodeId, NodeSurvey) {
-        let time_limit = SURVEY_TIMEOUT * patience;
-        let server = self.client(&address).with_timeout(QUERY_TIMEOUT * patience);
-        let mut report = if let Ok(report) = timeout(time_limit, server.report(depth)).await {
-            report
-        } else {
-            let error = diagnose_timeout(&self.links.settings(), (&address.host, address.port), time_limit).await;
-            Err(error.unwrap_or_else(|| {
-                NodesError::Unavailable(format!("no connection within {} ms", time_limit.as_millis()))
-            }))
-        };
+        let may_retry = || retry_until.is_some_and(|until| Instant::now() < until);
+        let factor = if may_retry() { SLOW_NODE_FACTOR } else { 1 };
+        let mut report = self.read_report(&address, depth, factor).await;
+        while matches!(report, Err(NodesError::Unresponsive(_))) && may_retry() {
+            sleep(RETRY_DELAY).await;
+            report = self.read_report(&address, depth, factor).await;
+        }
+        let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
         if let Ok(report) = &mut report
             && connects
             && let Some(refusal) = server.find_connection_refusal().await

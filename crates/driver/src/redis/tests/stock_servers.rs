@@ -162,7 +162,9 @@ async fn wait_for_clients_ends_with_an_abort_or_at_its_limit() {
 async fn one_late_reply_does_not_make_a_node_unreachable_for_a_plan() {
     let cluster = Cluster::start(2, 0, 0, &[]);
     let (topology, driver) = (cluster.topology(), driver(Settings::default()));
-    cluster.servers[0].call(&["CLIENT", "PAUSE", "1600"]);
+    cluster.servers[0].call(&["CLIENT", "PAUSE", "3500"]);
+    // A missed poll must not shorten the wait.
+    driver.nodes().unwrap().survey(&topology, Depth::Status).await;
     let survey = driver.nodes().unwrap().survey(&topology, Depth::Full).await;
     assert!(survey.unreachable().is_empty(), "{survey:?}");
 }
