@@ -94,7 +94,8 @@ async fn mutual_tls_sends_the_client_certificate() {
     assert!(code == 5 && stderr.contains("sent over TLS"), "{code}: {stderr}");
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
     let (code, stderr) = status(port, &[&ca_args[..], &identity].concat()).await;
-    assert!(code == 2 && stderr.contains("client.key") && stderr.contains("chmod 600"), "{code}: {stderr}");
+    assert!(code == 5 && stderr.contains("sent over TLS"), "{code}: {stderr}");
+    assert!(stderr.starts_with("warning: ") && stderr.contains("client.key: key file is world-readable"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
