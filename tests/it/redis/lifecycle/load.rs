@@ -105,6 +105,8 @@ async fn routine_plan_has_no_warnings_and_predicts_memory(flavor: Flavor) {
     }
     let title = format!("Add {} and drain {}", servers[2].address(), servers[0].address());
     assert!(member.cli_ok(&["plan", "list", "-o", "wide"]).contains(&title));
+    // The rollout would otherwise turn replica migration off.
+    servers[0].query(&["ACL", "SETUSER", "default", "-config|set"]);
     fixture.execute(&plan).await;
     // The drained primary now replicates another shard. Its keys must not count twice.
     eventually("the total of the shards", || async {

@@ -121,14 +121,18 @@ impl Fixture {
         .await
     }
 
-    /// Waits until the rollout at `path` succeeds. Panics if it blocks.
+    /// Waits until the rollout at `path` succeeds. Panics if it blocks or stops making progress.
     async fn wait_for_success(&self, path: &str) {
-        eventually("the rollout has succeeded", || async {
-            let rollout = self.member.get(path).await.expect(200);
-            assert_ne!(rollout["state"], "blocked", "{rollout}");
-            (rollout["state"] == "succeeded").then_some(())
-        })
-        .await;
+        let mut last = Value::Null;
+        while last["state"] != "succeeded" {
+            last = eventually("the rollout makes progress", || async {
+                let rollout = self.member.get(path).await.expect(200);
+                assert_ne!(rollout["state"], "blocked", "{rollout}");
+                let has_advanced = rollout["progress"]["slots_done"] != last["progress"]["slots_done"];
+                (has_advanced || rollout["state"] == "succeeded").then_some(rollout)
+            })
+            .await;
+        }
     }
 
     pub async fn approve(&self, plan: &Value) {
