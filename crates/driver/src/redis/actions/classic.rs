@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::loss_check::LossCheck;
+use super::step_history::StepHistory;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -231,7 +232,7 @@ impl<'a> ClassicMigration<'a> {
         let outages = [self.from, self.to].map(|shard| self.pool.outages.unreachable_since(&shard.primary));
         let mut since = outages[0].min(outages[1]);
         let mut delay = BACKOFF.0;
-        let mut previous = None;
+        let mut history = StepHistory::default();
         loop {
             remaining.retain(|slot| !self.blocked.contains_key(slot));
             if remaining.is_empty() {
@@ -249,13 +250,10 @@ impl<'a> ClassicMigration<'a> {
                     if let Some(reason) = self.precheck_keys(&pair, &steps).await {
                         return Err(Stall { reason, clean: self.unclean.is_empty() });
                     }
-                    // Progress means that the steps have changed or keys have moved.
-                    let current = (steps.clone(), self.sent.load(Ordering::Relaxed));
-                    let has_progress = previous.as_ref() != Some(&current);
+                    let has_progress = history.record(&steps, self.sent.load(Ordering::Relaxed));
                     if has_progress {
                         since = Instant::now();
                         delay = BACKOFF.0;
-                        previous = Some(current);
                         self.job.progress.set_waiting(self.job.action.id, None);
                     }
                     match self.advance(&pair, &steps).await {

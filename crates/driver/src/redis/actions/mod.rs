@@ -14,3 +14,4 @@ pub(super) mod membership;
 pub(super) mod promotion;
 pub(super) mod replica_migration;
 pub(super) mod roles;
+mod step_history;

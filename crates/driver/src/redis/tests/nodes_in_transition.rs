@@ -219,11 +219,13 @@ async fn survey_reconnects_after_silent_connection_loss() {
     let (port, generation) = start_blackhole_proxy(cluster.servers[0].port);
     topology.shards.iter_mut().find(|shard| shard.primary.id == owner).unwrap().primary.port = port;
     let driver = driver(Settings::default());
-    let is_reachable = async || driver.nodes().unwrap().survey(&topology, Depth::Full).await.report(&owner).is_some();
-    assert!(is_reachable().await);
+    let is_reachable = async |depth| driver.nodes().unwrap().survey(&topology, depth).await.report(&owner).is_some();
+    assert!(is_reachable(Depth::Full).await);
     generation.fetch_add(1, Ordering::Relaxed);
-    assert!(!is_reachable().await);
-    assert!(is_reachable().await);
+    assert!(!is_reachable(Depth::Status).await);
+    assert!(is_reachable(Depth::Status).await);
+    generation.fetch_add(1, Ordering::Relaxed);
+    assert!(is_reachable(Depth::Full).await, "a full survey asks again");
 }
 
 /// The leader of a large cluster reads the views only when this hash changes.
