@@ -250,7 +250,8 @@ impl<'a> ClassicMigration<'a> {
                     if let Some(reason) = self.precheck_keys(&pair, &steps).await {
                         return Err(Stall { reason, clean: self.unclean.is_empty() });
                     }
-                    let has_progress = history.record(&steps, self.sent.load(Ordering::Relaxed));
+                    let sent = self.sent.load(Ordering::Relaxed);
+                    let has_progress = history.record(&steps, sent);
                     if has_progress {
                         since = Instant::now();
                         delay = BACKOFF.0;
@@ -258,7 +259,7 @@ impl<'a> ClassicMigration<'a> {
                     }
                     match self.advance(&pair, &steps).await {
                         // The migration made progress, so restart the stall timer and probe again without a delay.
-                        Ok(()) if has_progress && !steps.is_empty() => {
+                        Ok(()) if has_progress && !steps.is_empty() || self.sent.load(Ordering::Relaxed) != sent => {
                             since = Instant::now();
                             continue;
                         }
