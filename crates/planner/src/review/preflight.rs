@@ -358,6 +358,11 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
         ids.iter().filter_map(|id| facts.nodes.get(id)).filter(|node| !node.lost)
     };
     let has_replica = |id: &ShardId| replicas(id).any(|node| node.outage().is_none());
+    // A server that has yet to join does not protect the source's keys today.
+    let joining = joining_nodes(body);
+    let has_joined_replica = |id: &ShardId| {
+        participants.shards.get(id).is_some_and(|shard| shard.replicas.iter().any(|node| !joining.contains(node)))
+    };
     let gains_replica = |id: &ShardId| {
         body.actions.iter().any(|action| matches!(&action.kind, ActionKind::SetReplicaOf { shard, .. } if shard == id))
     };
@@ -373,7 +378,7 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
         if !has_replica(&to) && !gains_replica(&to) {
             if replicas(&to).next().is_some() {
                 add("has no reachable replica", String::new());
-            } else if has_replica(&from) {
+            } else if has_replica(&from) && has_joined_replica(&from) {
                 add("has no replica", unlike_source());
             }
         }
