@@ -257,6 +257,13 @@ fn sees_as_replica_of(observer: &NodeProbe, replica: &NodeId, primary: &NodeId) 
     observer.view.node(replica).is_some_and(|entry| matches!(&entry.role, Role::ReplicaOf(of) if of == primary))
 }
 
+/// Returns whether each node has a cluster bus link to the other. The messages of an election are not sent again, and
+/// since Redis 7 a `CLUSTER MEET` between nodes that know each other closes their link for up to 100 ms.
+fn are_linked(one: &NodeProbe, other: &NodeProbe) -> bool {
+    let reaches = |from: &NodeProbe, to: &NodeProbe| from.view.node(&to.id).is_some_and(|entry| entry.connected);
+    reaches(one, other) && reaches(other, one)
+}
+
 /// Returns why `replica` would lose an election. See `clusterSendFailoverAuthIfNeeded` in Redis 7.0. `others` has the
 /// reachable primaries of the other shards.
 fn find_missing_votes(replica: &NodeProbe, primary: &NodeProbe, others: &[NodeProbe]) -> Option<String> {
@@ -266,8 +273,14 @@ fn find_missing_votes(replica: &NodeProbe, primary: &NodeProbe, others: &[NodePr
     if claim(replica) != claim(primary) {
         return Some(format!("the replica has not learned which slots {} owns", primary.node));
     }
-    let would_vote =
-        |voter: &&NodeProbe| voter.owned().next().is_some() && sees_as_replica_of(voter, &replica.id, &primary.id);
+    let would_vote = |voter: &&NodeProbe| {
+        voter.owned().next().is_some()
+            && sees_as_replica_of(voter, &replica.id, &primary.id)
+            && are_linked(voter, replica)
+    };
+    if !are_linked(primary, replica) {
+        return Some(format!("the cluster bus link between the replica and {} is down", primary.node));
+    }
     if !sees_as_replica_of(primary, &replica.id, &primary.id) {
         return Some(format!("{} has not learned of its replica", primary.node));
     }

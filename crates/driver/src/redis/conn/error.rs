@@ -30,6 +30,8 @@ impl ErrorReply {
     pub fn is_transient(&self) -> bool {
         matches!(self.code.as_str(), "LOADING" | "CLUSTERDOWN" | "MASTERDOWN" | "TRYAGAIN" | "BUSY" | "NOREPLICAS")
             || self.condition() == Condition::RefusingConnections
+            // `CLUSTER FAILOVER` also gives this reply while a replica reconnects to a healthy primary.
+            || self.text.starts_with("ERR Master is down or failed")
     }
 
     /// Returns the condition of a server that sends this reply.

@@ -97,6 +97,7 @@ impl Servers {
         (address, view): (&Address, &View),
     ) {
         let Some(me) = view.myself() else { return };
+        let mut has_announced = false;
         for (id, peer) in members(topology, survey) {
             let is_outdated = peer.view.node(&me.id).is_some_and(|entry| entry.role != me.role);
             let Some(link) = view.node(id).filter(|link| is_outdated && link.connected) else { continue };
@@ -108,8 +109,13 @@ impl Servers {
             let mut args = vec!["CLUSTER", "MEET", &ip, &port];
             args.extend(bus.as_deref());
             if self.client(address).execute(guard, &args, "before-meet").await.is_err() {
-                return;
+                break;
             }
+            has_announced = true;
+        }
+        // A late handshake would close a link during an election, or meet a server that has been reset since.
+        if has_announced {
+            drop(self.client(address).status_after_handshakes().await);
         }
     }
 
