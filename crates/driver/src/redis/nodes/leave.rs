@@ -93,24 +93,20 @@ async fn wait_until_removable(
     }
 }
 
-/// Surveys the nodes before a removal of `id` is planned or started. Waits while the only obstacle may be that some
-/// node has not heard of a change of roles.
-pub(super) async fn survey_after_gossip(servers: &Servers, topology: &Topology, id: &NodeId) -> Survey {
-    let deadline = Instant::now() + GOSSIP_TIMEOUT;
-    loop {
-        let survey = servers.survey_cluster(topology, Depth::Full).await;
-        if Instant::now() >= deadline || check(topology, &survey, id).is_ok() || !has_outdated_role(&survey) {
-            return survey;
+/// Returns `survey` as it will be once every node has heard of the latest changes of roles.
+///
+/// A removal is planned on this basis. Gossip has no time limit, and only a removal that runs may speed it up.
+pub(super) fn anticipate_gossip(survey: &Survey) -> Survey {
+    let mut settled = survey.clone();
+    let reports = settled.nodes.values_mut().filter_map(|node| node.report.as_mut().ok());
+    for entry in reports.flat_map(|report| &mut report.view.nodes) {
+        let own = survey.report(&entry.id).and_then(|report| report.view.myself());
+        if let Some(own) = own.filter(|own| own.id == entry.id && own.role != entry.role) {
+            entry.role = own.role.clone();
+            entry.ranges.clone_from(&own.ranges);
         }
-        sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Returns whether one node sees another in a role other than the one that it reports itself.
-fn has_outdated_role(survey: &Survey) -> bool {
-    let own_role = |id: &NodeId| Some(&survey.report(id)?.view.myself().filter(|me| me.id == *id)?.role);
-    let mut entries = survey.reports().flat_map(|(_, report)| &report.view.nodes);
-    entries.any(|entry| own_role(&entry.id).is_some_and(|role| *role != entry.role))
+    settled
 }
 
 impl Servers {

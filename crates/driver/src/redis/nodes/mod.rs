@@ -260,10 +260,8 @@ impl NodeAdmin for Servers {
         actions: &'a [ActionKind],
     ) -> BoxFuture<'a, Vec<NodesError>> {
         Box::pin(async move {
-            let survey = match actions.first() {
-                Some(ActionKind::Remove { node }) => leave::survey_after_gossip(self, topology, node).await,
-                _ => self.survey_cluster(topology, Depth::Full).await,
-            };
+            let survey = self.survey_cluster(topology, Depth::Full).await;
+            let settled = leave::anticipate_gossip(&survey);
             let mut joins = Vec::new();
             let mut removed = Vec::new();
             let mut errors = Vec::new();
@@ -273,7 +271,7 @@ impl NodeAdmin for Servers {
                     ActionKind::Join { node, .. } => joins.push(join::check(self, topology, planned, &survey, node)),
                     ActionKind::Remove { node } => {
                         let check = if changes_roles_or_slots { leave::check_others } else { leave::check_after };
-                        errors.extend(check(topology, &survey, node, &removed).err());
+                        errors.extend(check(topology, &settled, node, &removed).err());
                         removed.push(node);
                     }
                     _ => changes_roles_or_slots = true,

@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::leave::check;
+use super::leave::{anticipate_gossip, check};
 use super::members::{check_last_copy, members};
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, UNREACHABLE_CONCURRENCY, nodes_of};
 use crate::nodes::{Depth, NodeReport, NodeSurvey, NodesError, Survey};
@@ -135,6 +135,22 @@ fn failed_unknown_replica_does_not_block_removal() {
     }
     let refused = may_leave(EMPTY, &replica("127.0.0.1:9@10 slave"), ("", ""));
     assert!(matches!(&refused, Err(NodesError::Refused(reason)) if reason.contains("still replicates")), "{refused:?}");
+}
+
+#[test]
+fn removal_is_planned_by_the_role_that_a_replica_reports_itself() {
+    let (topology, id) = (topology(), NodeId::new(EMPTY).unwrap());
+    let current = text("");
+    let line = current.lines().find(|line| line.starts_with(REPLICA)).unwrap();
+    let primary = line.split(' ').nth(3).unwrap();
+    let chained = current.replace(line, &line.replace(primary, EMPTY));
+
+    let has_left = survey(&topology, &chained, (REPLICA, &printed_by(REPLICA, &current)));
+    assert!(check(&topology, &has_left, &id).is_err(), "the removal itself waits for the other nodes");
+    assert_eq!(check(&topology, &anticipate_gossip(&has_left), &id), Ok(()));
+
+    let has_arrived = survey(&topology, &current, (REPLICA, &printed_by(REPLICA, &chained)));
+    assert!(check(&topology, &anticipate_gossip(&has_arrived), &id).is_err());
 }
 
 /// Valkey 8 leaves stale `MIGRATING` flags on replicas. They must not block a removal, because a repair clears such
