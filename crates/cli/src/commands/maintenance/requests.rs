@@ -79,13 +79,15 @@ impl<'a> Requests<'a> {
         timeout: Duration,
         send: impl AsyncFn() -> Result<T, ClientError>,
     ) -> Result<T, CliError> {
-        let Session { api, settings, .. } = self.0;
+        let Session { api, settings, local, .. } = self.0;
         let started = Instant::now();
         let mut answered_at = started;
         let mut report = Report { due_at: started + SILENT_PERIOD, last: String::new() };
         let mut plan: Option<PlanHandle> = None;
+        // The last reply, while its plan awaits a reviewer. A request that crossed a rejection would propose it again.
+        let mut under_review = None;
         loop {
-            let error = match api.wait(send()) {
+            let error = match under_review.take().map_or_else(|| api.wait(send()), Err) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -117,6 +119,8 @@ impl<'a> Requests<'a> {
             // An unreadable plan is no reason to stop: the next request tells whether the controller is back.
             if let Some((handle, Ok(view))) = plan.as_ref().map(|handle| (handle, api.wait(handle.show()))) {
                 self.attend(handle, &view, policy, &reason)?;
+                let awaits_reviewer = local.is_none() && view.state == PlanState::Proposed && view.freshness.fresh;
+                under_review = Some(error).filter(|error| awaits_reviewer && !is_transient(error));
             }
         }
     }
