@@ -428,6 +428,19 @@ fn less_durable_target_needs_an_acknowledgement() {
 }
 
 #[test]
+fn joining_replica_does_not_make_a_source_more_durable() {
+    let (mut cluster, facts) = healthy_cluster();
+    cluster.shards[3].replicas.clear();
+    let mut body = cluster.plan(BALANCE);
+    let warns = |body: &PlanBody| found(&cluster, body, &facts).iter().any(|(_, name, ..)| name == "less-durable");
+    assert!(warns(&body));
+    let source = &cluster.shards[0];
+    let kind = ActionKind::Join { node: source.replicas[0].clone(), replica_of: Some(source.id.clone()) };
+    body.actions.insert(0, Action { id: body.actions[0].id, kind });
+    assert!(!warns(&body));
+}
+
+#[test]
 fn new_shard_without_a_replica_attracts_a_spare_one() {
     let (mut cluster, mut facts) = healthy_cluster();
     let warning = |cluster: &Cluster, facts: &Facts| {
