@@ -25,17 +25,21 @@ pub struct AtomicCrashPoint {
     pub phase: Option<Phase>,
     /// Total number of keys in the cluster.
     pub keys: u32,
+    /// How long a slowed Redis takes to send [`SLOTS`] slots.
+    pub transfer_us: u32,
 }
 
 /// Number of slots that a rollout moves.
 pub const SLOTS: u32 = 400;
-/// How long a slowed Redis takes to send those slots.
-const SLOW_TRANSFER_US: u32 = 3_000_000;
+/// The duration of a transfer that the test must sit out. The forked sender keeps its delay to the end.
+pub const SLOW_TRANSFER_US: u32 = 9_000_000;
+/// The duration of a transfer that the crash ends.
+pub const STALLED_TRANSFER_US: u32 = 300_000_000;
 
 impl AtomicCrashPoint {
     fn command(&self, phase: Phase, on: bool) -> [String; 4] {
         let switch = if phase == Phase::Replicating { "PREVENT-PAUSE" } else { "PREVENT-FAILOVER" };
-        let delay_per_key = if on { SLOW_TRANSFER_US / (self.keys * SLOTS / 16_384).max(1) } else { 0 };
+        let delay_per_key = if on { self.transfer_us / (self.keys * SLOTS / 16_384).max(1) } else { 0 };
         match self.flavor {
             Flavor::Valkey => ["DEBUG", "SLOTMIGRATION", switch, if on { "1" } else { "0" }].map(str::to_owned),
             _ => ["CONFIG", "SET", "rdb-key-save-delay", &delay_per_key.to_string()].map(str::to_owned),
@@ -83,7 +87,9 @@ fn crash_points(flavor: Flavor, keys: u32) -> Vec<AtomicCrashPoint> {
         ("after-task", None),
     ];
     let supported = points.into_iter().filter(|(_, phase)| flavor == Flavor::Valkey || *phase != Some(Phase::Granted));
-    supported.map(|(failpoint, phase)| AtomicCrashPoint { flavor, failpoint, phase, keys }).collect()
+    supported
+        .map(|(failpoint, phase)| AtomicCrashPoint { flavor, failpoint, phase, keys, transfer_us: SLOW_TRANSFER_US })
+        .collect()
 }
 
 /// Returns the fields of each migration task that the server lists.

@@ -3,7 +3,9 @@
 use serde_json::json;
 use slotkeeper_test_support::{Flavor, test_on};
 
-use super::atomic::{AtomicCrashPoint, Phase, SLOTS, assert_migrated_atomically, debug_options};
+use super::atomic::{
+    AtomicCrashPoint, Phase, SLOTS, SLOW_TRANSFER_US, STALLED_TRANSFER_US, assert_migrated_atomically, debug_options,
+};
 use super::classic::ClassicCrashPoint;
 use super::fixture::{CrashFixture, Victim};
 use super::load::DataSize;
@@ -36,9 +38,9 @@ async fn crash_classic(victim: Victim, failpoint: &'static str) {
 }
 
 async fn crash_atomic(flavor: Flavor, victim: Victim, failpoint: &'static str, phase: Option<Phase>) {
-    let fixture =
-        run_with_crash(&debug_options(flavor), victim, AtomicCrashPoint { flavor, failpoint, phase, keys: SIZE.keys })
-            .await;
+    let transfer_us = if victim == Victim::Target { STALLED_TRANSFER_US } else { SLOW_TRANSFER_US };
+    let point = AtomicCrashPoint { flavor, failpoint, phase, keys: SIZE.keys, transfer_us };
+    let fixture = run_with_crash(&debug_options(flavor), victim, point).await;
     assert_migrated_atomically(&fixture.cluster, flavor);
     fixture.finish().await;
 }
