@@ -1,6 +1,7 @@
 //! Derives the changes that bring a cluster to a desired state. Performs no I/O.
 //!
-//! The result does not depend on which node of a shard is its primary, so a failover makes no difference.
+//! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The
+//! exception is a shard to drain, which only its primary names.
 //!
 //! No action moves a primary to another shard, or lets a replica start one. Such a node *rejoins*: this plan drains and
 //! removes it, and the next comparison finds it as a new server. See decision 0055.
@@ -25,7 +26,7 @@ pub struct Desired {
     pub prune: bool,
     /// Nodes to drain. One that is also in a [`DesiredShard`] only names the shard that the other servers join.
     pub drain: Vec<Address>,
-    /// Shards to drain, by the address of one of their nodes.
+    /// Shards to drain, by the addresses of their primaries.
     pub drain_shards: Vec<Address>,
     /// Whether to mark the drained nodes as lost.
     pub lost: bool,
@@ -339,7 +340,10 @@ impl<'a> Comparison<'a> {
         let single = desired.drain.iter().map(|address| (address, false));
         for (address, with_shard) in single.chain(desired.drain_shards.iter().map(|address| (address, true))) {
             match self.shard_at(address) {
-                Some(shard) if with_shard => unwanted.extend(shard.nodes()),
+                Some(shard) if with_shard => {
+                    self.check_shard_is_meant(shard, address)?;
+                    unwanted.extend(shard.nodes());
+                }
                 Some(_) => _ = unwanted.insert(&self.ids[address]),
                 None => result.notes.push(format!("{address} is not in the cluster")),
             }
@@ -377,6 +381,26 @@ impl<'a> Comparison<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Refuses to start the drain of a shard with slots if the request names only replicas of it.
+    ///
+    /// By default, the servers of an emptied shard become replicas of another shard, and nothing on them records that.
+    /// A repeated request would then drain a shard that nobody named.
+    fn check_shard_is_meant(&self, shard: &Shard, address: &Address) -> Result<(), Rejection> {
+        let Self { cluster, desired, .. } = *self;
+        let names_primary = desired.drain_shards.iter().any(|named| self.ids[named] == shard.primary);
+        let is_draining = shard.nodes().all(|id| cluster.nodes[id].value.state != NodeState::Active);
+        let is_empty = cluster.table.count_of(&shard.id) == 0;
+        if names_primary || is_draining || is_empty || !cluster.driver.capabilities().changes_membership {
+            return Ok(());
+        }
+        let primary = &cluster.nodes[&shard.primary].value;
+        Err(Rejection::conflict(format!(
+            "cannot drain the shard of {address}: it is a replica of {primary}, and an earlier drain may have made it \
+             one. To finish that drain, use `--drain {address}` and also name its former replicas. To drain the shard \
+             that it is in now, use `--drain-shard {primary}`"
+        )))
     }
 
     /// Refuses to take the last wanted nodes out of a shard, which would still own its slots then.

@@ -136,6 +136,21 @@ fn drain_of_a_shard_covers_its_replicas_and_ignores_other_servers() {
 }
 
 #[test]
+fn replica_names_a_shard_with_slots_only_once_that_is_draining() {
+    let cluster = cluster(&["a1 b1", "c1 d1"]);
+    let drain = |names| Desired { drain_shards: addresses(names), ..shards(&[]) };
+    let error = compare(&cluster, &drain("b1")).unwrap_err().to_string();
+    assert!(error.contains("`--drain b:1`") && error.contains("`--drain-shard a:1`"), "{error}");
+    assert_eq!(difference(&cluster, &drain("b1 a1")), "drain b1, drain a1, remove b1, remove a1");
+
+    let after = |desired| cluster.with_changes(&compare(&cluster, &desired).unwrap().changes).unwrap();
+    assert_eq!(difference(&after(drain("a1")), &drain("b1")), "remove b1, remove a1");
+    for one in ["a1", "b1"] {
+        assert!(compare(&after(draining(one, shards(&[]))), &drain("b1")).is_err(), "{one}");
+    }
+}
+
+#[test]
 fn layouts_that_no_plan_reaches_are_refused() {
     let cluster = cluster(&["a1 b1", "c1 d1"]);
     for (desired, expected) in [

@@ -19,7 +19,7 @@ pub struct ApplyArgs {
     /// Drain and remove a node; a replica takes over if its shard has one
     #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
     drain: Vec<Address>,
-    /// Drain and remove the entire shard of a node
+    /// Drain and remove a primary and its replicas
     #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
     drain_shard: Vec<Address>,
     /// The drained nodes are gone for good: give up the keys that only they have

@@ -115,11 +115,31 @@ fn drain_continues_after_a_failover_and_a_crash_during_the_removal() {
     user.cluster.wait_for_agreement();
 
     user.run_until_killed(&drain, "before-forget:2");
-    assert_contains(&user.run(&format!("{drain} --rollback"), 3), "has begun to reset the drained nodes");
+    assert_contains(&user.run(&format!("{drain} --rollback"), 3), "has begun to remove the drained nodes");
     user.run(&drain, 0);
     assert_eq!(user.layout(0), [(8192, 1); 2]);
     assert_removed(&user.cluster.servers[2]);
     assert_removed(&user.cluster.servers[5]);
+    user.assert_intact();
+}
+
+#[test]
+fn drain_that_is_repeated_without_its_state_removes_no_other_shard() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    // The documented ACL user cannot keep an emptied primary from becoming a replica either.
+    user.cluster.servers[2].query(&["ACL", "SETUSER", "default", "-config|set"]);
+    let (apply, drained) = (format!("apply --seed {} --yes", user.address(0)), user.address(2));
+    let drain = format!("{apply} --drain-shard {drained}");
+    user.run_until_killed(&drain, "before-reset");
+    until("the emptied primary is a replica", || {
+        (0..3).all(|index| user.layout(index) == [(8192, 0), (8192, 1)]).then_some(())
+    });
+    std::fs::remove_dir_all(user.state_dir()).unwrap();
+
+    assert_contains(&user.run(&drain, 3), &format!("To finish that drain, use `--drain {drained}`"));
+    user.run(&format!("{apply} --drain {drained}"), 0);
+    assert_eq!(user.layout(0), [(8192, 0); 2]);
+    assert_removed(&user.cluster.servers[2]);
     user.assert_intact();
 }
 
