@@ -243,8 +243,24 @@ impl<'a> Comparison<'a> {
         let mut taken: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
         for Group { shard, existing } in groups.iter_mut().filter(|group| group.existing.is_none()) {
             *existing = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
+            if existing.is_none() {
+                self.check_new_shard_is_meant(shard)?;
+            }
         }
         Ok(groups)
+    }
+
+    /// Refuses a new shard whose entry begins with a replica, unless the request describes the entire cluster.
+    /// `--add NEW,replica-of=REPLICA` has that form, and does not ask for a shard.
+    fn check_new_shard_is_meant(&self, shard: &DesiredShard) -> Result<(), Rejection> {
+        let first = &shard.nodes[0];
+        let new = shard.nodes.iter().find(|address| self.shard_at(address).is_none());
+        let (Some(current), Some(new), false) = (self.shard_at(first), new, self.desired.prune) else { return Ok(()) };
+        let primary = &self.cluster.nodes[&current.primary].value;
+        Err(Rejection::conflict(format!(
+            "cannot place {new}: the request names the shard of {first} twice. To add replicas to that shard, use \
+             `replica-of={primary}` for each. To start a new shard, list {new} first"
+        )))
     }
 
     /// Returns the nodes that cannot move to `group` as replicas. `kept` has the shards that any group describes.

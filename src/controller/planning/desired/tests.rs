@@ -151,6 +151,18 @@ fn replica_names_a_shard_with_slots_only_once_that_is_draining() {
 }
 
 #[test]
+fn two_names_for_one_shard_start_no_other_shard() {
+    let cluster = cluster(&["a1 b1 c1"]);
+    for entries in [["a1 x1", "b1 y1"], ["b1 y1", "a1 x1"], ["c1 x1", "b1 y1"]] {
+        let error = compare(&cluster, &shards(&entries)).unwrap_err().to_string();
+        assert!(error.contains("`replica-of=a:1`"), "{error}");
+    }
+    assert_eq!(difference(&cluster, &shards(&["b1 y1"])), "add y1 to s0");
+    assert_eq!(difference(&cluster, &shards(&["a1", "y1 b1"])), "add y1, move b1 to y1");
+    assert_eq!(difference(&cluster, &pruned(shards(&["a1 c1", "b1 y1"]))), "add y1, move b1 to y1");
+}
+
+#[test]
 fn layouts_that_no_plan_reaches_are_refused() {
     let cluster = cluster(&["a1 b1", "c1 d1"]);
     for (desired, expected) in [
