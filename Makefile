@@ -54,6 +54,7 @@ test: servers ## Also end-to-end tests, and a move, an abort and a crash per mig
 
 .PHONY: test-redis
 test-redis: servers ## The other Redis and Valkey scenarios, each on the servers that differ in it
+	-@scripts/install-tools $(TOOLS) redis6
 	scripts/run-tests remaining
 
 .PHONY: test-matrix
@@ -77,7 +78,7 @@ test-field: JOBS ?= 5
 test-field: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
 	@scripts/install-deps field
-	@scripts/install-tools $(TOOLS) field
+	@scripts/install-tools $(TOOLS) redis6 field
 	cargo run $(CARGO_FLAGS) -p slotkeeper-field-test -- --tools $(TOOLS) --jobs $(JOBS) \
 	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/debug/slotkeeper)" $(ONLY)
 

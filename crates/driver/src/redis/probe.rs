@@ -217,6 +217,11 @@ impl NodeProbe {
         self.version.is_empty() || self.version >= vec![8, 4]
     }
 
+    /// Returns whether the server keeps writes paused for 10 s after it was demoted. See redis/redis#10985.
+    pub(crate) fn stays_paused_after_switchover(&self) -> bool {
+        matches!(self.version[..], [6, 2, 0..=7])
+    }
+
     /// Returns whether the server has never been promoted from replica to primary since its process started.
     pub(crate) fn was_never_promoted(&self) -> bool {
         self.history.ends_with(" -1")

@@ -221,13 +221,20 @@ impl Promotion<'_> {
             return Ok(Step::Done);
         };
         let conn = pool.shared(&job.cluster, former).await?;
-        if !sees_as_replica_of(&NodeProbe::fetch(&conn, former, &[]).await?, &former.id, &to.id) {
+        let demoted = NodeProbe::fetch(&conn, former, &[]).await?;
+        if !sees_as_replica_of(&demoted, &former.id, &to.id) {
             return Ok(Step::Wait(format!("{former} does not replicate the new primary yet").into()));
         }
         let others = members(shard).filter(|node| node.id != to.id && node.id != former.id);
         for replica in others.filter(|replica| new.sees_as_running(&replica.id)) {
             if let Some(reason) = self.redirect_replica(replica, former).await? {
                 return Ok(Step::Wait(reason));
+            }
+        }
+        if demoted.stays_paused_after_switchover() {
+            job.lease.held().await;
+            if let Err(error) = conn.call(&command(&["CLIENT", "UNPAUSE"])).await {
+                job.warn(&format!("writes that reached {former} during the switchover wait for 10 s: {error}"));
             }
         }
         Ok(Step::Done)

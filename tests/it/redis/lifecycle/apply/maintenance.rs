@@ -218,3 +218,25 @@ fn plan_cannot_remove_the_replica_that_a_grant_relies_on() {
     user.run(&format!("apply {seed} --drain {} --yes", replicas[0]), 0);
     assert_contains(&user.run(&format!("maintenance list {seed}"), 0), "No node is in maintenance");
 }
+
+#[test]
+#[ignore = "needs Redis 6.2"]
+fn switchover_leaves_no_client_paused_on_redis6() {
+    let binary = std::env::var_os("SLOTKEEPER_TEST_REDIS6").expect("SLOTKEEPER_TEST_REDIS6 is set").into();
+    let user = User::with_empty_servers(6, &Options { binary, default_bus_port: true, ..options(Flavor::Redis7) });
+    let nodes: Vec<String> = (0..6).map(|index| user.address(index)).collect();
+    user.write_file(&format!("nodes = {nodes:?}\nreplicas = 1\n"));
+    user.run("apply -f cluster.toml --yes", 0);
+    user.write_keys();
+    assert!(user.primaries().contains(&0));
+    user.run(&format!("maintenance begin --seed {} --node {}", user.address(1), user.address(0)), 0);
+    let former = &user.cluster.servers[0];
+    std::thread::scope(|scope| {
+        // A pause of writes also holds up `PUBLISH`, which a replica does not redirect.
+        let publisher = scope.spawn(|| former.query(&["PUBLISH", "channel", "message"]));
+        while !publisher.is_finished() {
+            assert_contains(&former.query(&["INFO", "clients"]).text(), "blocked_clients:0");
+        }
+    });
+    user.assert_intact();
+}
