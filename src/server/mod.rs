@@ -38,6 +38,8 @@ pub struct ServerConfig {
     /// Treat requests without a token as coming from an admin named `dev`. A server with this setting must listen only
     /// on loopback.
     pub insecure_dev: bool,
+    /// Whether the controller runs inside a command, such as `apply --seed`, and not in a group.
+    pub is_local: bool,
     /// The origin at which users open the console, such as `https://slots.example.org`.
     pub public_url: Option<String>,
     /// Maximum number of concurrent long polls and event streams.
@@ -50,7 +52,14 @@ pub struct ServerConfig {
 
 impl Default for ServerConfig {
     fn default() -> Self {
-        Self { insecure_dev: false, public_url: None, waiters_max: 10_000, api_tls: None, peer_tls: None }
+        Self {
+            insecure_dev: false,
+            is_local: false,
+            public_url: None,
+            waiters_max: 10_000,
+            api_tls: None,
+            peer_tls: None,
+        }
     }
 }
 

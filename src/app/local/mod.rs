@@ -86,7 +86,8 @@ pub fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalEr
         (controller, token)
     });
     let token = token.map_err(|error| failed(&format!("cannot use {}", state_dir.path().display()), &error))?;
-    let router = runtimes.serving.block_on(async { server::router(controller.clone(), ServerConfig::default()) });
+    let config = ServerConfig { is_local: true, ..ServerConfig::default() };
+    let router = runtimes.serving.block_on(async { server::router(controller.clone(), config) });
     let client = Client::builder(["http://localhost"])
         .token(token.expose_secret())
         .timeout(REQUEST_TIMEOUT)

@@ -109,7 +109,7 @@ async fn requested_changes(
     Ok(changes)
 }
 
-fn convert_desired(desired: &DesiredState) -> Desired {
+fn convert_desired(desired: &DesiredState, has_history: bool) -> Desired {
     let members = if desired.nodes.is_empty() {
         let shards =
             desired.shards.iter().map(|shard| DesiredShard { nodes: shard.nodes.clone(), weight: shard.weight });
@@ -125,6 +125,7 @@ fn convert_desired(desired: &DesiredState) -> Desired {
         drain: desired.drain.clone(),
         drain_shards: desired.drain_shards.clone(),
         lost: desired.lost,
+        has_history,
     }
 }
 
@@ -265,7 +266,8 @@ pub async fn propose_plan(
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
     let mut reconciled = Reconciliation::default();
     let requested = if let Some(desired) = &request.desired {
-        let result = app.controller.reconcile(&caller, &name, &convert_desired(desired)).await;
+        let desired = convert_desired(desired, !app.config.is_local);
+        let result = app.controller.reconcile(&caller, &name, &desired).await;
         reconciled = result.map_err(|error| app.cluster_error(&name, error))?;
         propose.node_actions = Some(reconciled.node_actions.clone());
         reconciled.changes.clone()

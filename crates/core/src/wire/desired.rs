@@ -47,7 +47,7 @@ pub struct DesiredState {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
     pub drain: Vec<Address>,
-    /// Shards to drain, each as the `HOST:PORT` of its primary.
+    /// Shards to drain, each as the `HOST:PORT` of one of its nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
     pub drain_shards: Vec<Address>,

@@ -1,7 +1,7 @@
 //! Derives the changes that bring a cluster to a desired state. Performs no I/O.
 //!
 //! The result does not depend on which node of a shard is its primary, so a failover makes no difference. The
-//! exception is a shard to drain, which only its primary names.
+//! exception is a shard to drain, which a replica cannot always name.
 //!
 //! No action moves a primary to another shard, or lets a replica start one. Such a node *rejoins*: this plan drains and
 //! removes it, and the next comparison finds it as a new server. See decision 0055.
@@ -26,10 +26,12 @@ pub struct Desired {
     pub prune: bool,
     /// Nodes to drain. One that is also in a [`DesiredShard`] only names the shard that the other servers join.
     pub drain: Vec<Address>,
-    /// Shards to drain, by the addresses of their primaries.
+    /// Shards to drain, by the address of one of their nodes.
     pub drain_shards: Vec<Address>,
     /// Whether to mark the drained nodes as lost.
     pub lost: bool,
+    /// Whether the controller would know of an earlier attempt. One that runs inside a command may have no state.
+    pub has_history: bool,
 }
 
 /// The servers that a cluster should have.
@@ -243,24 +245,8 @@ impl<'a> Comparison<'a> {
         let mut taken: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
         for Group { shard, existing } in groups.iter_mut().filter(|group| group.existing.is_none()) {
             *existing = shard.nodes.iter().filter_map(|at| self.shard_at(at)).find(|shard| taken.insert(&shard.id));
-            if existing.is_none() {
-                self.check_new_shard_is_meant(shard)?;
-            }
         }
         Ok(groups)
-    }
-
-    /// Refuses a new shard whose entry begins with a replica, unless the request describes the entire cluster.
-    /// `--add NEW,replica-of=REPLICA` has that form, and does not ask for a shard.
-    fn check_new_shard_is_meant(&self, shard: &DesiredShard) -> Result<(), Rejection> {
-        let first = &shard.nodes[0];
-        let new = shard.nodes.iter().find(|address| self.shard_at(address).is_none());
-        let (Some(current), Some(new), false) = (self.shard_at(first), new, self.desired.prune) else { return Ok(()) };
-        let primary = &self.cluster.nodes[&current.primary].value;
-        Err(Rejection::conflict(format!(
-            "cannot place {new}: the request names the shard of {first} twice. To add replicas to that shard, use \
-             `replica-of={primary}` for each. To start a new shard, list {new} first"
-        )))
     }
 
     /// Returns the nodes that cannot move to `group` as replicas. `kept` has the shards that any group describes.
@@ -399,16 +385,16 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Refuses to start the drain of a shard with slots if the request names only replicas of it.
+    /// Refuses to start the drain of a shard that is named only by a replica, if that may have been drained before.
     ///
     /// By default, the servers of an emptied shard become replicas of another shard, and nothing on them records that.
-    /// A repeated request would then drain a shard that nobody named.
+    /// A repeated request would then drain a shard that nobody named. A group keeps them on record in their own shard.
     fn check_shard_is_meant(&self, shard: &Shard, address: &Address) -> Result<(), Rejection> {
         let Self { cluster, desired, .. } = *self;
         let names_primary = desired.drain_shards.iter().any(|named| self.ids[named] == shard.primary);
         let is_draining = shard.nodes().all(|id| cluster.nodes[id].value.state != NodeState::Active);
         let is_empty = cluster.table.count_of(&shard.id) == 0;
-        if names_primary || is_draining || is_empty || !cluster.driver.capabilities().changes_membership {
+        if desired.has_history || names_primary || is_draining || is_empty {
             return Ok(());
         }
         let primary = &cluster.nodes[&shard.primary].value;

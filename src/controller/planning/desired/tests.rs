@@ -41,7 +41,15 @@ fn cluster(layout: &[&str]) -> Cluster {
 }
 
 fn desired(members: Members) -> Desired {
-    Desired { members, zones: BTreeMap::new(), prune: false, drain: vec![], drain_shards: vec![], lost: false }
+    Desired {
+        members,
+        zones: BTreeMap::new(),
+        prune: false,
+        drain: vec![],
+        drain_shards: vec![],
+        lost: false,
+        has_history: false,
+    }
 }
 
 fn shards(layout: &[&str]) -> Desired {
@@ -136,7 +144,7 @@ fn drain_of_a_shard_covers_its_replicas_and_ignores_other_servers() {
 }
 
 #[test]
-fn replica_names_a_shard_with_slots_only_once_that_is_draining() {
+fn replica_that_may_have_been_drained_names_no_shard() {
     let cluster = cluster(&["a1 b1", "c1 d1"]);
     let drain = |names| Desired { drain_shards: addresses(names), ..shards(&[]) };
     let error = compare(&cluster, &drain("b1")).unwrap_err().to_string();
@@ -148,18 +156,9 @@ fn replica_names_a_shard_with_slots_only_once_that_is_draining() {
     for one in ["a1", "b1"] {
         assert!(compare(&after(draining(one, shards(&[]))), &drain("b1")).is_err(), "{one}");
     }
-}
 
-#[test]
-fn two_names_for_one_shard_start_no_other_shard() {
-    let cluster = cluster(&["a1 b1 c1"]);
-    for entries in [["a1 x1", "b1 y1"], ["b1 y1", "a1 x1"], ["c1 x1", "b1 y1"]] {
-        let error = compare(&cluster, &shards(&entries)).unwrap_err().to_string();
-        assert!(error.contains("`replica-of=a:1`"), "{error}");
-    }
-    assert_eq!(difference(&cluster, &shards(&["b1 y1"])), "add y1 to s0");
-    assert_eq!(difference(&cluster, &shards(&["a1", "y1 b1"])), "add y1, move b1 to y1");
-    assert_eq!(difference(&cluster, &pruned(shards(&["a1 c1", "b1 y1"]))), "add y1, move b1 to y1");
+    let in_group = Desired { has_history: true, ..drain("b1") };
+    assert_eq!(difference(&cluster, &in_group), "drain b1, drain a1, remove b1, remove a1");
 }
 
 #[test]

@@ -10,11 +10,12 @@ mod unfinished;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::net::ToSocketAddrs as _;
 
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::{Address, Goal};
-use slotkeeper_core::wire::{DesiredState, NodeView, PlanRequest, PlanView, RolloutView};
+use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeView, PlanRequest, PlanView, RolloutView};
 
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
@@ -90,6 +91,30 @@ fn omit_drained(desired: &mut DesiredState, removed: &BTreeSet<Address>) {
     desired.drain_shards.retain(|address| !removed.contains(address));
 }
 
+/// Merges the entries that `--add` has named after different nodes of one shard. Two entries ask for two shards.
+fn merge_entries(desired: &mut DesiredState, nodes: &[NodeView]) {
+    let mut merged: Vec<(_, DesiredShard)> = Vec::new();
+    for entry in desired.shards.drain(..) {
+        let shard = entry.nodes.first().and_then(|address| find_node(nodes, address)).map(|node| &node.shard);
+        if let Some((_, earlier)) = merged.iter_mut().find(|(other, _)| shard.is_some() && *other == shard) {
+            earlier.nodes.extend(entry.nodes);
+            earlier.weight = entry.weight.or(earlier.weight);
+        } else {
+            merged.push((shard, entry));
+        }
+    }
+    desired.shards.extend(merged.into_iter().map(|(_, entry)| entry));
+}
+
+/// Returns the node that has or announces `address`, or one of its IP addresses.
+fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
+    let find = |at: &Address| nodes.iter().find(|node| node.address() == *at || node.announced.as_ref() == Some(at));
+    find(address).or_else(|| {
+        let mut resolved = address.to_string().to_socket_addrs().ok()?;
+        resolved.find_map(|socket| find(&socket.to_string().parse().ok()?))
+    })
+}
+
 impl Apply<'_> {
     fn run(&self, mut request: PlanRequest) -> Result<(), CliError> {
         let Self { api, args, .. } = *self;
@@ -107,6 +132,11 @@ impl Apply<'_> {
                 return Err(CliError::Exit(Exit::NotFound, message));
             }
             None => self.read_cluster(&request)?,
+        }
+        if let Some(desired) =
+            request.desired.as_mut().filter(|desired| args.file.is_none() && desired.shards.len() > 1)
+        {
+            merge_entries(desired, &api.call(api.cluster.nodes())?);
         }
         let mut no_plan_reason = match self.apply(&request) {
             // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.

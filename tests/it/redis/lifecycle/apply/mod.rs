@@ -311,3 +311,12 @@ async fn removed_server_keeps_no_keys_on_disk(flavor: Flavor) {
     }
 }
 test_on!(removed_server_keeps_no_keys_on_disk: redis7, valkey; matrix: redis8);
+
+#[test]
+fn replicas_of_two_nodes_of_one_shard_join_that_shard() {
+    let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let (primary, replica) = (user.address(0), user.address(3).replace("127.0.0.1", "localhost"));
+    let add = format!("{},replica-of={primary} {},replica-of={replica}", user.add_server(), user.add_server());
+    user.run(&format!("apply --seed {primary} --add {add} --yes"), 0);
+    assert_eq!(user.layout(0), [(5461, 1), (5461, 1), (5462, 3)]);
+}
