@@ -150,7 +150,10 @@ impl Redis {
             }
             ActionKind::Promote { shard: id, from, to } => {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
-                promotion::promote(&self.pool, job, find_shard(id)?, from, to).await
+                let shard = find_shard(id)?;
+                promotion::promote(&self.pool, job, shard, from, to).await?;
+                self.servers.announce_replicas(&membership::guard(job), &job.topology, shard).await;
+                Ok(())
             }
             ActionKind::SetReplicaOf { node, shard: id } => {
                 let destination = if is_rollback { job.came_from.as_ref() } else { Some(id) };

@@ -7,13 +7,14 @@ use futures::StreamExt as _;
 use futures::stream;
 use redis::Value;
 use slotkeeper_cluster_nodes::View;
-use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology};
+use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use super::{CONCURRENCY, Servers};
 use crate::drift::{has_expected_id, members, misaddressed};
 use crate::nodes::{Depth, LeaseGuard, NodesError, Survey};
 use crate::redis::conn::reply::{fields, text};
+use crate::redis::probe::member_ids;
 
 /// How long the peers may take to learn a node's address.
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
@@ -83,6 +84,28 @@ impl Servers {
                 )));
             }
             sleep(MEET_INTERVAL).await;
+        }
+    }
+
+    /// Spreads the new roles in `shard` after a promotion, if another shard has a spare replica.
+    ///
+    /// The new primary tells every node of itself, but its replicas do not. A spare replica that sees it without any
+    /// for 5 s migrates to it. See `clusterHandleSlaveMigration` in Redis 7.0.
+    pub(in crate::redis) async fn announce_replicas(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        shard: &TopologyShard,
+    ) {
+        if !topology.shards.iter().any(|other| other.id != shard.id && other.replicas.len() > 1) {
+            return;
+        }
+        let survey = self.survey_cluster(topology, Depth::Views).await;
+        let ids = member_ids(shard);
+        for (id, report) in members(topology, &survey) {
+            if ids.contains(id) {
+                self.announce_role(guard, (topology, &survey), (&survey.nodes[id].address, &report.view)).await;
+            }
         }
     }
 

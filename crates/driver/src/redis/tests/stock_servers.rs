@@ -168,3 +168,17 @@ async fn one_late_reply_does_not_make_a_node_unreachable_for_a_plan() {
     let survey = driver.nodes().unwrap().survey(&topology, Depth::Full).await;
     assert!(survey.unreachable().is_empty(), "{survey:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_spare_replica_takes_a_promoted_primary_for_orphaned() {
+    let cluster = Cluster::start(3, 0, 2, &["--cluster-node-timeout", "15000"]);
+    let topology = Arc::new(cluster.topology());
+    let shard = &topology.shards[0];
+    let (from, to) = (&shard.primary.id, &shard.replicas[0].id);
+    let promote = ActionKind::Promote { shard: shard.id.clone(), from: from.clone(), to: to.clone() };
+    cluster.execute(&cluster.job_for(&topology, promote)).await.unwrap();
+    for server in &cluster.servers {
+        let nodes = server.text(&["CLUSTER", "NODES"]);
+        assert!(nodes.contains(&format!("slave {to}")), "{nodes}");
+    }
+}
