@@ -11,6 +11,8 @@ case $1 in
     pid=$(cat "$2/pid")
     kill "$pid"
     while [ -e "/proc/$pid/exe" ]; do sleep 0.1; done
+    # The last thread closes the files, and the next server needs this lock.
+    flock "$2/nodes.conf" true
     ;;
   restart)
     file=$(grep -l "^$2 .*myself" -- */nodes.conf)
