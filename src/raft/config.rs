@@ -77,7 +77,7 @@ pub struct Join {
 /// Raft timeouts, snapshot frequency and log retention. `docs/decisions` explains the default values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Heartbeat interval. A follower must be able to complete an fsync within three quarters of this interval.
+    /// Heartbeat interval. A follower must reply to a heartbeat within 2.25 intervals.
     pub heartbeat_ms: u64,
     /// Minimum election timeout.
     pub election_min_ms: u64,

@@ -305,8 +305,8 @@ impl From<PeerError> for RPCError<Types> {
     }
 }
 
-/// Returns the timeout for an `AppendEntries` request. `budget`, the timeout that openraft suggests, is sized for a
-/// heartbeat. It is extended for requests with entries, or a large batch would time out on every retry.
+/// Returns the timeout for an `AppendEntries` request. `budget` is sized for a heartbeat. It is extended for
+/// requests with entries, or a large batch would time out on every retry.
 pub(crate) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
     if batch.entries.is_empty() { budget } else { budget.max(replication_timeout(bytes)) }
 }

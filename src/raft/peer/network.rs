@@ -24,6 +24,9 @@ use crate::raft::types::{Types, Vote};
 /// Timeout of a vote request. It is long enough for a voter with a slow disk to sync its vote. A vote that arrives
 /// after its term has ended is harmless.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// openraft would discard a heartbeat's reply after 75 ms, although a later one still renews the lease of 600 ms.
+/// Heartbeats are sent one at a time, so the timeout must leave time to repeat a lost one within the lease.
+const HEARTBEAT_TIMEOUT_FACTOR: u32 = 3;
 
 impl RaftNetworkFactory<Types> for PeerClient {
     type Network = Peer;
@@ -51,7 +54,10 @@ impl RaftNetworkV2<Types> for Peer {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let attempt = self.before_append(&request)?;
         let body = encode(&protocol::AppendRequest::from(&request))?;
-        let time_limit = append_timeout(&request, body.len(), option.soft_ttl());
+        let time_limit = append_timeout(&request, body.len(), HEARTBEAT_TIMEOUT_FACTOR * option.soft_ttl());
+        if self.lane == Lane::Heartbeats {
+            extend_timeout(time_limit);
+        }
         let response = self.send("append", body, time_limit).await?;
         self.after_append(&attempt, response).await?;
         Ok(response.into())

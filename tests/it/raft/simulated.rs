@@ -31,6 +31,8 @@ pub struct Network {
     down: Mutex<BTreeSet<String>>,
     /// Extra replication latency for one member.
     slow: Mutex<Option<(String, Duration)>>,
+    /// Extra latency of every response.
+    response_delay: Mutex<Duration>,
     /// The text of the next message to stall.
     stall_trigger: Mutex<Option<&'static str>>,
     healed: Notify,
@@ -56,6 +58,10 @@ impl Network {
         *self.slow.lock().unwrap() = Some((member.address.clone(), delay));
     }
 
+    pub fn delay_responses(&self, delay: Duration) {
+        *self.response_delay.lock().unwrap() = delay;
+    }
+
     /// Holds back the next request or response that contains `text` until the network heals.
     pub fn stall_next(&self, text: &'static str) {
         *self.stall_trigger.lock().unwrap() = Some(text);
@@ -69,6 +75,7 @@ impl Network {
     pub fn heal(&self) {
         self.down.lock().unwrap().clear();
         *self.slow.lock().unwrap() = None;
+        self.delay_responses(Duration::ZERO);
         self.healed.notify_waiters();
     }
 
@@ -143,7 +150,8 @@ impl Transport for Endpoint {
             if body.starts_with(br#"{"installed""#) {
                 self.network.installed.fetch_add(1, Ordering::Relaxed);
             }
-            sleep(LATENCY).await;
+            let delay = *self.network.response_delay.lock().unwrap();
+            sleep(LATENCY + delay).await;
             if self.is_cut(&to) {
                 return pending().await;
             }

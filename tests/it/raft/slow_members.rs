@@ -78,6 +78,23 @@ async fn failover_on_fast_disks_follows_lease_expiry() {
     }
 }
 
+/// The group is idle between the writes, so only heartbeats renew the leader's lease.
+#[tokio::test(start_paused = true)]
+async fn round_trips_longer_than_the_heartbeat_interval_cause_no_election() {
+    for round_trip_ms in [50, 80, 120, 200] {
+        let group = Group::start(3, round_trip_ms, Tuning::default()).await;
+        let leader = group.leading().unwrap();
+        let term = leader.raft.status().term;
+        group.network.delay_responses(Duration::from_millis(round_trip_ms));
+        for number in 0..4 {
+            sleep(Duration::from_secs(5)).await;
+            assert_eq!(leader.raft.status().term, term, "{round_trip_ms} ms");
+            must_write(&leader.raft, number).await;
+        }
+        group.stop().await;
+    }
+}
+
 /// Replication to the follower never fails, so openraft alone would retain its entries forever.
 #[tokio::test(start_paused = true)]
 async fn slow_follower_does_not_block_log_purge() {
