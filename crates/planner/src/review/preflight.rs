@@ -660,9 +660,12 @@ fn orphaned_primaries(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Optio
     let may_migrate = |node: &&NodeFacts| node.replica_migration != Some(false);
     members.values().find(|nodes| nodes.len() > 2 && nodes.iter().any(may_migrate))?;
     let had_replicas = |id: &ShardId| shards.iter().any(|shard| shard.id == *id && !shard.replicas.is_empty());
+    // A new replica cannot tell whether a primary has ever had one.
+    let adds_replica =
+        body.actions.iter().any(|action| matches!(action.kind, ActionKind::Join { replica_of: Some(_), .. }));
     let owners = body.shards.iter().filter(|change| change.after > 0);
     let orphans = owners.filter_map(|change| match members.get(&change.id)?.as_slice() {
-        [only] if change.before == 0 || had_replicas(&change.id) => Some(only.address.as_str()),
+        [only] if adds_replica || change.before == 0 || had_replicas(&change.id) => Some(only.address.as_str()),
         _ => None,
     });
     let orphans: Vec<&str> = orphans.collect();

@@ -10,6 +10,7 @@ use slotkeeper_core::domain::{CheckName, Node, NodeId, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use super::election;
+use super::replica_migration::recall_replicas;
 use super::roles::{POLL_INTERVAL, owns_for, replicates, replication};
 use crate::nodes::missed_s;
 use crate::redis::conn::pool::ConnectionPool;
@@ -50,6 +51,12 @@ pub(crate) async fn promote(
         let reason = match promotion.advance().await {
             Ok(Step::Done) => return Ok(()),
             Ok(Step::Requested) => continue,
+            Ok(Step::Detached(reason)) => {
+                if recall_replicas(pool, job, shard).await? {
+                    promotion.stalled_since = Instant::now();
+                }
+                reason
+            }
             Ok(Step::Cooldown(reason)) if job.is_ending() => return Err(DriverError::Failed(reason)),
             Ok(Step::Cooldown(reason)) => {
                 promotion.wait_for_cooldown(reason).await;
@@ -85,6 +92,8 @@ enum Step {
     Done,
     Requested,
     Wait(Reason),
+    /// The node does not replicate the shard's running primary.
+    Detached(Reason),
     /// An earlier election is too recent.
     Cooldown(Reason),
 }
@@ -152,7 +161,7 @@ impl Promotion<'_> {
         let Self { pool, job, shard, to, .. } = *self;
         let wait = |reason: String| Ok(Some(Step::Wait(reason.into())));
         if !sees_as_replica_of(replica, &to.id, &primary.id) {
-            return wait(format!("the node is not a replica of {}", primary.node));
+            return Ok(Some(Step::Detached(format!("the node is not a replica of {}", primary.node).into())));
         }
         let state = replication(pool, job, to).await?;
         let lag = replication(pool, job, &primary.node).await?.offset.saturating_sub(state.offset);

@@ -1,25 +1,58 @@
-//! Keeps the nodes of an emptied shard from copying another shard.
-//!
-//! With the default `cluster-allow-replica-migration yes`, they all become replicas of the primary that takes the last
-//! slot. That primary then forks and sends its whole data set to servers that are about to leave. The servers decide
-//! only at that moment, so the setting needs to be off only then.
+//! Keeps replica migration, which servers have on by default, from changing the result of a plan.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ClusterId, Node, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{ActionKind, ClusterId, Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
 use tracing::{info, warn};
 
-use crate::Job;
+use super::roles::{replicates, set_replica_of};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::keys::listing::config_value;
-use crate::redis::probe::{NodeError, members};
+use crate::redis::probe::{NodeError, NodeProbe, members};
+use crate::{DriverError, Job};
 
 const SETTING: &str = "cluster-allow-replica-migration";
 
+/// Brings back the replicas of `shard` that have migrated to a shard without replicas, and waits for their sync. Returns
+/// whether there were any.
+///
+/// While a node is being replaced, its shard has a spare replica, which can migrate after 5 s. A replica that has left a
+/// primary without replicas does not migrate there again. See `clusterNodeRemoveSlave` in Redis 7.0.
+///
+/// # Errors
+/// Fails if a replica that has migrated does not return.
+pub(super) async fn recall_replicas(
+    pool: &ConnectionPool,
+    job: &Job,
+    shard: &TopologyShard,
+) -> Result<bool, DriverError> {
+    let orphans: Vec<_> = job.topology.shards.iter().filter(|other| other.replicas.is_empty()).collect();
+    if orphans.is_empty() || job.topology.table.count_of(&shard.id) == 0 {
+        return Ok(false);
+    }
+    let mut has_recalled = false;
+    let is_leaving = |id: &NodeId| matches!(&job.action.kind, ActionKind::Remove { node } if node == id);
+    for replica in shard.replicas.iter().filter(|node| node.state == NodeState::Active && !is_leaving(&node.id)) {
+        // A replica that is down must not hold up the action. Drift detection covers it.
+        let Ok(conn) = pool.shared(&job.cluster, replica).await else { continue };
+        let Ok(probe) = NodeProbe::fetch(&conn, replica, &[]).await else { continue };
+        if probe.sees_as_running(&shard.primary.id) && orphans.iter().any(|orphan| replicates(&probe, orphan)) {
+            info!(cluster = %job.cluster, node = %replica, shard = %shard.id, "recalling a replica that has migrated");
+            set_replica_of(pool, job, &replica.id, shard).await?;
+            has_recalled = true;
+        }
+    }
+    Ok(has_recalled)
+}
+
 /// The nodes on which this process has turned replica migration off.
+///
+/// With it on, all nodes of an emptied shard become replicas of the primary that takes the last slot. That primary then
+/// forks and sends its whole data set to servers that are about to leave. The servers decide only at that moment, so
+/// the setting needs to be off only then.
 #[derive(Debug, Default)]
 pub(in crate::redis) struct Suspensions(Mutex<BTreeMap<ClusterId, Vec<Node>>>);
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::cmd;
 use slotkeeper_cluster_nodes::Role;
-use slotkeeper_core::domain::ActionKind;
+use slotkeeper_core::domain::{ActionKind, Topology};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 use tokio::time::timeout;
 
@@ -182,3 +182,51 @@ async fn no_spare_replica_takes_a_promoted_primary_for_orphaned() {
         assert!(nodes.contains(&format!("slave {to}")), "{nodes}");
     }
 }
+
+/// Returns a cluster in which only shard 0 has replicas, its topology, and then lets one of the two migrate. Also
+/// returns the indexes of the replica that has migrated and of the one that has stayed.
+fn let_spare_migrate(flavor: Flavor) -> (Cluster, Arc<Topology>, [usize; 2]) {
+    let mut cluster = Cluster::start_with(&flavor.binary(), (2, 2, 0), &["--cluster-node-timeout", "5000"]);
+    let mut replicas = [2, 3];
+    replicas.sort_by_key(|index| cluster.servers[*index].id());
+    let primary = cluster.servers[0].id();
+    for index in replicas {
+        cluster.servers[index].call(&["CLUSTER", "REPLICATE", primary.as_str()]);
+    }
+    let knows_both = |server: &Server| server.text(&["CLUSTER", "NODES"]).matches("slave").count() == 2;
+    cluster.wait("every node knows both replicas", || cluster.servers.iter().all(knows_both));
+    let topology = Arc::new(cluster.topology());
+    // A new node takes a primary for orphaned if it learns of its slots after it has learned of any replica. Gossip
+    // decides that order, so restart the spare from a file that lists the replicas first.
+    let spare = &mut cluster.servers[replicas[0]];
+    spare.call(&["CLUSTER", "SAVECONFIG"]);
+    spare.kill_9();
+    let path = spare.dir.join("nodes.conf");
+    let config = std::fs::read_to_string(&path).unwrap();
+    let (first, rest): (Vec<&str>, Vec<&str>) = config.lines().partition(|line| line.contains(primary.as_str()));
+    std::fs::write(&path, [first, rest].concat().join("\n") + "\n").unwrap();
+    spare.restart();
+    spare.call(&["CONFIG", "SET", "cluster-allow-replica-migration", "yes"]);
+    cluster.wait("the spare migrates", || replicates(&cluster.servers[replicas[0]], &cluster.servers[1]));
+    (cluster, topology, replicas)
+}
+
+async fn removal_recalls_the_replica_that_has_migrated(flavor: Flavor) {
+    let (cluster, topology, [new, old]) = let_spare_migrate(flavor);
+    let job = cluster.job_for(&topology, ActionKind::Remove { node: cluster.servers[old].id() });
+    cluster.execute(&job).await.unwrap();
+    assert!(replicates(&cluster.servers[new], &cluster.servers[0]));
+    assert!(cluster.servers[new].text(&["INFO", "replication"]).contains("master_link_status:up"));
+    assert_eq!(cluster.servers[old].view().nodes.len(), 1);
+}
+test_on!(removal_recalls_the_replica_that_has_migrated: redis7, valkey; matrix: redis8);
+
+async fn promotion_recalls_the_replica_that_has_migrated(flavor: Flavor) {
+    let (cluster, topology, [new, _]) = let_spare_migrate(flavor);
+    let (from, to) = (cluster.servers[0].id(), cluster.servers[new].id());
+    let promote = ActionKind::Promote { shard: cluster.shard(0), from, to };
+    cluster.execute(&cluster.job_for(&topology, promote)).await.unwrap();
+    assert!(replicates(&cluster.servers[0], &cluster.servers[new]));
+    assert!(cluster.servers[1].is_primary());
+}
+test_on!(promotion_recalls_the_replica_that_has_migrated: redis7, redis8; matrix: valkey);

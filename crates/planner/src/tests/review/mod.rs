@@ -457,6 +457,20 @@ fn new_shard_without_a_replica_attracts_a_spare_one() {
 }
 
 #[test]
+fn old_shard_without_a_replica_attracts_only_a_new_spare_one() {
+    let (mut cluster, mut facts) = healthy_cluster();
+    facts.nodes.values_mut().for_each(|node| node.replica_migration = Some(true));
+    let spare = cluster.shards[0].replicas.remove(0);
+    cluster.shards[3].replicas.push(spare.clone());
+    let warns = |body: &PlanBody| found(&cluster, body, &facts).iter().any(|(_, name, ..)| name == "replica-migration");
+    let mut body = cluster.plan(BALANCE);
+    assert!(!warns(&body));
+    let kind = ActionKind::Join { node: spare, replica_of: Some(cluster.shards[3].id.clone()) };
+    body.actions.insert(0, Action { id: body.actions[0].id, kind });
+    assert!(warns(&body));
+}
+
+#[test]
 fn replica_migration_warning_applies_only_to_emptied_sources() {
     let (mut cluster, mut facts) = healthy_cluster();
     cluster.drain(0);
