@@ -11,7 +11,7 @@ use super::roles;
 use crate::nodes::{LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::nodes::{Servers, Standing};
-use crate::redis::{member_ids, probe_primary, shard};
+use crate::redis::{probe_primary, shard};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// A join that has begun blocks the rollout if it fails, which one late reply must not cause.
@@ -107,10 +107,7 @@ pub(in crate::redis) async fn remove(
         Some(server) => clients::wait_for_departure(pool, job, server, deadline).await?,
         None => Clients::Gone,
     };
-    let shard = topology.shards.iter().find(|shard| member_ids(shard).contains(node));
-    if let Some(shard) = shard {
-        recall_replicas(pool, job, shard).await?;
-    }
+    recall_replicas(pool, job, node).await?;
     for warning in servers.forget(&guard(job), &topology, node).await? {
         job.warn(&warning);
     }
@@ -120,10 +117,8 @@ pub(in crate::redis) async fn remove(
         job.warn(&format!("cannot make the clients of {server} reload their slot maps: {error}; stop that server"));
     }
     // A replica counts as a spare until it has forgotten the node. The removal itself is final.
-    if let Some(shard) = shard
-        && let Err(error) = recall_replicas(pool, job, shard).await
-    {
-        job.warn(&format!("a replica has left shard {}: {error}; run `slotkeeper check`", shard.id));
+    if let Err(error) = recall_replicas(pool, job, node).await {
+        job.warn(&format!("a replica has migrated to another shard: {error}; run `slotkeeper check`"));
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use slotkeeper_core::domain::{CheckName, Node, NodeId, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use super::election;
-use super::replica_migration::recall_replicas;
-use super::roles::{POLL_INTERVAL, owns_for, replicates, replication};
+use super::replica_migration::has_migrated;
+use super::roles::{POLL_INTERVAL, owns_for, replicates, replication, set_replica_of};
 use crate::nodes::missed_s;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
@@ -51,11 +51,10 @@ pub(crate) async fn promote(
         let reason = match promotion.advance().await {
             Ok(Step::Done) => return Ok(()),
             Ok(Step::Requested) => continue,
-            Ok(Step::Detached(reason)) => {
-                if recall_replicas(pool, job, shard).await? {
-                    promotion.stalled_since = Instant::now();
-                }
-                reason
+            Ok(Step::Migrated) => {
+                set_replica_of(pool, job, &to.id, shard).await?;
+                promotion.stalled_since = Instant::now();
+                continue;
             }
             Ok(Step::Cooldown(reason)) if job.is_ending() => return Err(DriverError::Failed(reason)),
             Ok(Step::Cooldown(reason)) => {
@@ -92,8 +91,8 @@ enum Step {
     Done,
     Requested,
     Wait(Reason),
-    /// The node does not replicate the shard's running primary.
-    Detached(Reason),
+    /// Replica migration has moved the node to another shard.
+    Migrated,
     /// An earlier election is too recent.
     Cooldown(Reason),
 }
@@ -161,7 +160,10 @@ impl Promotion<'_> {
         let Self { pool, job, shard, to, .. } = *self;
         let wait = |reason: String| Ok(Some(Step::Wait(reason.into())));
         if !sees_as_replica_of(replica, &to.id, &primary.id) {
-            return Ok(Some(Step::Detached(format!("the node is not a replica of {}", primary.node).into())));
+            if has_migrated(pool, job, shard, to).await {
+                return Ok(Some(Step::Migrated));
+            }
+            return wait(format!("the node is not a replica of {}", primary.node));
         }
         let state = replication(pool, job, to).await?;
         let lag = replication(pool, job, &primary.node).await?.offset.saturating_sub(state.offset);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ActionKind, ClusterId, Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{ClusterId, Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
 use tracing::{info, warn};
 
 use super::roles::{replicates, set_replica_of};
@@ -16,36 +16,40 @@ use crate::{DriverError, Job};
 
 const SETTING: &str = "cluster-allow-replica-migration";
 
-/// Brings back the replicas of `shard` that have migrated to a shard without replicas, and waits for their sync. Returns
-/// whether there were any.
+/// Brings back the replicas of each shard that has lost them all to replica migration, and waits for their sync.
 ///
-/// While a node is being replaced, its shard has a spare replica, which can migrate after 5 s. A replica that has left a
-/// primary without replicas does not migrate there again. See `clusterNodeRemoveSlave` in Redis 7.0.
+/// A node that is `leaving` counts as a replica of its own shard, or of the one that took its last slot. The servers
+/// can therefore take a replica that should stay there for a spare.
 ///
 /// # Errors
-/// Fails if a replica that has migrated does not return.
-pub(super) async fn recall_replicas(
-    pool: &ConnectionPool,
-    job: &Job,
-    shard: &TopologyShard,
-) -> Result<bool, DriverError> {
-    let orphans: Vec<_> = job.topology.shards.iter().filter(|other| other.replicas.is_empty()).collect();
-    if orphans.is_empty() || job.topology.table.count_of(&shard.id) == 0 {
-        return Ok(false);
-    }
-    let mut has_recalled = false;
-    let is_leaving = |id: &NodeId| matches!(&job.action.kind, ActionKind::Remove { node } if node == id);
-    for replica in shard.replicas.iter().filter(|node| node.state == NodeState::Active && !is_leaving(&node.id)) {
-        // A replica that is down must not hold up the action. Drift detection covers it.
-        let Ok(conn) = pool.shared(&job.cluster, replica).await else { continue };
-        let Ok(probe) = NodeProbe::fetch(&conn, replica, &[]).await else { continue };
-        if probe.sees_as_running(&shard.primary.id) && orphans.iter().any(|orphan| replicates(&probe, orphan)) {
+/// Fails if a replica does not return.
+pub(super) async fn recall_replicas(pool: &ConnectionPool, job: &Job, leaving: &NodeId) -> Result<(), DriverError> {
+    for shard in job.topology.shards.iter().filter(|shard| job.topology.table.count_of(&shard.id) > 0) {
+        let staying = || shard.replicas.iter().filter(|node| node.state == NodeState::Active && node.id != *leaving);
+        let migrations = join_all(staying().map(|replica| has_migrated(pool, job, shard, replica))).await;
+        if migrations.contains(&false) {
+            continue;
+        }
+        for replica in staying() {
             info!(cluster = %job.cluster, node = %replica, shard = %shard.id, "recalling a replica that has migrated");
             set_replica_of(pool, job, &replica.id, shard).await?;
-            has_recalled = true;
         }
     }
-    Ok(has_recalled)
+    Ok(())
+}
+
+/// Returns whether `replica` has left the running primary of `shard` for a shard without replicas. Once it is recalled,
+/// it does not migrate there again. See `clusterNodeRemoveSlave` in Redis 7.0.
+pub(super) async fn has_migrated(pool: &ConnectionPool, job: &Job, shard: &TopologyShard, replica: &Node) -> bool {
+    let orphans: Vec<_> = job.topology.shards.iter().filter(|other| other.replicas.is_empty()).collect();
+    if orphans.is_empty() {
+        return false;
+    }
+    // A replica that is down must not hold up the action. Drift detection covers it.
+    let Ok(conn) = pool.shared(&job.cluster, replica).await else { return false };
+    let Ok(probe) = NodeProbe::fetch(&conn, replica, &[]).await else { return false };
+    let is_running = |shard: &TopologyShard| probe.sees_as_running(&shard.primary.id);
+    is_running(shard) && orphans.iter().any(|orphan| replicates(&probe, orphan) && is_running(orphan))
 }
 
 /// The nodes on which this process has turned replica migration off.

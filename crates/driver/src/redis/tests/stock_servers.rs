@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::cmd;
 use slotkeeper_cluster_nodes::Role;
-use slotkeeper_core::domain::{ActionKind, Topology};
+use slotkeeper_core::domain::{ActionKind, Topology, TopologyShard};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 use tokio::time::timeout;
 
@@ -220,6 +220,20 @@ async fn removal_recalls_the_replica_that_has_migrated(flavor: Flavor) {
     assert_eq!(cluster.servers[old].view().nodes.len(), 1);
 }
 test_on!(removal_recalls_the_replica_that_has_migrated: redis7, valkey; matrix: redis8);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_recalls_the_replica_that_an_emptied_primary_has_displaced() {
+    let (cluster, topology, [replica, emptied]) = let_spare_migrate(Flavor::Redis7);
+    let node = cluster.servers[emptied].id();
+    // The topology keeps an emptied primary in its own shard.
+    let mut topology = Topology::clone(&topology);
+    let receiver = topology.shards.iter_mut().find(|shard| !shard.replicas.is_empty()).unwrap();
+    let primary = receiver.replicas.extract_if(.., |other| other.id == node).next().unwrap();
+    let drained = TopologyShard { id: "drained".parse().unwrap(), primary, replicas: Vec::new(), ..receiver.clone() };
+    topology.shards.push(drained);
+    cluster.execute(&cluster.job_for(&Arc::new(topology), ActionKind::Remove { node })).await.unwrap();
+    assert!(replicates(&cluster.servers[replica], &cluster.servers[0]));
+}
 
 async fn promotion_recalls_the_replica_that_has_migrated(flavor: Flavor) {
     let (cluster, topology, [new, _]) = let_spare_migrate(flavor);
