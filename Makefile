@@ -79,6 +79,7 @@ test-field: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
 	@scripts/install-deps field
 	@scripts/install-tools $(TOOLS) redis6 field
+	cargo test $(CARGO_FLAGS) -p slotkeeper-field-test
 	cargo run $(CARGO_FLAGS) -p slotkeeper-field-test -- --tools $(TOOLS) --jobs $(JOBS) \
 	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/debug/slotkeeper)" $(ONLY)
 

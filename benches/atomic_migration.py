@@ -78,8 +78,9 @@ def prepare_slotkeeper(stack, args, servers):
     listen = f"127.0.0.1:{args.port}"
     process = stack.spawn("serve", args.slotkeeper, "serve", "--insecure-dev", "--data-dir", "data", "--listen", listen)
     eventually(lambda: socket.create_connection(("127.0.0.1", args.port))).close()
-    eventually(lambda: b"default" in cli("cluster", "list"))
+    eventually(lambda: cli("cluster", "list"))
     assert process.child.poll() is None, "the controller exited"
+    cli("cluster", "create", "bench", "--driver=redis")
     cli("cluster", "import", "--seed", servers[0].address)
 
     def approve(*command):

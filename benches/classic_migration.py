@@ -46,7 +46,8 @@ def prepare_slotkeeper(binary, stack, args, primaries):
     (stack.directory / "config.toml").write_text(f'[redis]\nmigration_method = "{args.method}"\n{settings}')
     options = ["--insecure-dev", "--data-dir", "data", "--listen", listen, "--config", "config.toml"]
     stack.spawn("serve", binary, "serve", *options)
-    processes.eventually(lambda: b"default" in cli("cluster", "list"), ignore=subprocess.CalledProcessError)
+    processes.eventually(lambda: cli("cluster", "list"), ignore=subprocess.CalledProcessError)
+    cli("cluster", "create", "bench", "--driver=redis")
     cli("cluster", "import", "--seed", primaries[0].address)
     plan = json.loads(cli("plan", "create"))["plan"]["id"]
     details = json.loads(cli("plan", "show", plan))

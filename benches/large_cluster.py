@@ -98,7 +98,7 @@ def execute(member, name, request):
 def run(members, args):
     """Returns the number of elections."""
     for member in members:
-        eventually(lambda: member.call("/v1/clusters/default"))
+        eventually(lambda: member.call("/v1/clusters"))
     follower, lagging, leader = sorted(members, key=lambda member: member.call("/v1/status")["role"] == "leader")
     term = leader.call("/v1/status")["term"]
     policy = {"author_may_approve": True, "limits": {"slots_per_second": 1_000_000, "overlap": "0s"}}

@@ -52,7 +52,7 @@ throughput() {
 }
 median() { awk "{ print $1 }" samples | sort -g | sed -n "$(((rounds + 1) / 2))p"; }
 
-get "$slotkeeper/v1/clusters/default" >/dev/null
+get "$slotkeeper/v1/clusters" >/dev/null
 echo '| Shards | Bytes | slotkeeper, requests/s | nginx, requests/s | Median ratio (target 0.8) |'
 echo '|--:|--:|--:|--:|--:|'
 for shards in 3 100; do

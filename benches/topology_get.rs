@@ -46,7 +46,7 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     std::mem::forget(background);
     let policy = Policy::default_for(DriverKind::Cache);
     controller
-        .bootstrap(&BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy }, |_| {})
+        .bootstrap(&BootstrapConfig { cluster: Some((DriverKind::Cache, policy)), admin_token: None }, |_| {})
         .await
         .expect("bootstrap");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));

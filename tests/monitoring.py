@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import ssl
 import subprocess
 import tempfile
@@ -53,7 +54,7 @@ def start_controller():
     os.environ.update(
         SLOTKEEPER_ENDPOINT=f"https://{address}", SLOTKEEPER_CACERT="ca.pem", SLOTKEEPER_TOKEN_FILE="admin.token"
     )
-    eventually(lambda: cli("cluster", "show"), "the controller")
+    eventually(lambda: cli("whoami"), "the controller")
     return address
 
 
@@ -189,7 +190,9 @@ def start_waiting_rollout():
     os.environ["SLOTKEEPER_CLUSTER"] = "waiting"
     cli("cluster", "create", "waiting", "--driver=cache", "--author-may-approve=true", "--overlap=1h", "--probe=tcp")
     for host in ("127.0.0.1", "127.0.0.2"):
-        plan = cli("plan", "create", f"--add={host}:{free_port()}")["plan"]
+        # A new server must pass the probe.
+        with socket.create_server((host, port := free_port())):
+            plan = cli("plan", "create", f"--add={host}:{port}")["plan"]
         acks = [f"--ack={check['name']}" for check in plan["checks"] if check.get("needs_ack")]
         cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
         run(BINARY, "plan", "start", plan["id"], "--yes", *(["--watch"] if host == "127.0.0.1" else []))
@@ -231,7 +234,7 @@ def main():
         check_rules(prometheus)
         check_dashboard(prometheus)
         start_waiting_rollout()
-        check_metric_list(check_exposition(address, token, {"default", "maintained", "waiting", *SERVERS}))
+        check_metric_list(check_exposition(address, token, {"maintained", "waiting", *SERVERS}))
         check_exposition(address, create_token("team", "--clusters=classic"), {"classic"})
     print("monitoring: ok")
 

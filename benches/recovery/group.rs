@@ -57,9 +57,9 @@ impl Group {
         let group = Self { processes, addresses, token, http };
         let leader = group.leader().await;
         // With the `redis` driver, the leader would poll the fictitious nodes.
-        eventually("driver", async || {
-            let request = group.request(leader, Method::PATCH, "/v1/clusters/default").header("if-match", "*");
-            succeeded(request.json(&json!({"driver": "cache"}))).await
+        eventually("cluster", async || {
+            let request = group.request(leader, Method::POST, "/v1/clusters").header("idempotency-key", "create");
+            succeeded(request.json(&json!({"name": "default", "driver": "cache"}))).await
         })
         .await;
         eventually("import", async || {

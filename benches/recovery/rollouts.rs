@@ -89,7 +89,7 @@ async fn begin(client: &Sdk) -> PlanHandle {
     let patch = ClusterPatch { policy, ..ClusterPatch::default() };
     cluster.configure(details.revision, &patch).await.expect("the newest revision");
     let (shards, heavy) = (cluster.shards().await.expect("shards"), Weight::new(100).expect("a weight"));
-    let reweight = shards.into_iter().step_by(2).map(|shard| (shard.id, heavy)).collect();
+    let reweight = shards.into_iter().step_by(2).map(|shard| (shard.id.into(), heavy)).collect();
     let request = PlanRequest { reweight, ..PlanRequest::default() };
     let plan = cluster.propose(&request, false).await.expect("feasible goal").plan.expect("slots to move");
     let needed = plan.checks.iter().filter(|check| check.needs_ack);

@@ -35,7 +35,8 @@ pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, throttle: Throttle)
         .spawn()
         .expect("start the controller");
     let mut prepared = Prepared { child, endpoint: format!("http://{listen}"), plan: String::new() };
-    until("the controller is ready", || prepared.call(&["cluster", "show", "default"]).map(drop));
+    until("the controller is ready", || prepared.call(&["cluster", "list"]).map(drop));
+    prepared.call_ok(&["cluster", "create", "default", "--driver", "redis"]);
     let seed = cluster.servers[0].address().to_string();
     prepared.call_ok(&["cluster", "import", "--seed", &seed]);
     let moves = throttle.moves_per_target.to_string();

@@ -118,7 +118,7 @@ services:
     entrypoint: [bash, -ec]
     command:
       - |
-        slotkeeper cluster set --author-may-approve true
+        slotkeeper cluster show default || slotkeeper cluster create default --driver redis --author-may-approve true
         for _ in {1..60}; do
           slotkeeper node list -o json | grep -q 6379 && exit
           slotkeeper cluster import --seed valkey-1:6379 || sleep 1

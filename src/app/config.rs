@@ -20,6 +20,7 @@ const DEFAULT_LISTEN: &str = "127.0.0.1:7373";
 
 /// Validated controller configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Config {
     /// The member's data directory.
     pub data_dir: PathBuf,
@@ -55,6 +56,8 @@ pub struct Config {
     pub log_level: LogLevel,
     /// Format of the log.
     pub log_format: LogFormat,
+    /// Whether a new group starts with the cluster `default`, as that of `dev` does.
+    pub has_default_cluster: bool,
     /// Driver that `dev` selects for the `default` cluster.
     pub driver: Option<DriverKind>,
     /// Redis node whose cluster `dev` imports as `default`.
@@ -134,6 +137,7 @@ impl Config {
             admin_token_file: args.admin_token_file,
             log_level: args.log_level,
             log_format: args.log_format,
+            has_default_cluster: false,
             driver: None,
             seed: None,
             sample: false,
@@ -154,7 +158,7 @@ impl Config {
             insecure_dev: true,
             ..ServeArgs::default()
         })
-        .map(|config| Self { driver, sample: args.sample, ..config })
+        .map(|config| Self { has_default_cluster: true, driver, sample: args.sample, ..config })
     }
 }
 

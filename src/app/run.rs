@@ -283,7 +283,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
     }))
 }
 
-/// Creates the default cluster and first admin token of a new group.
+/// Creates the first admin token of a new group, and the cluster of `dev`.
 async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr) {
     if let InitialToken::Missing(path) = &config.initial_admin_token {
         // The initial admin token file is missing. Do not bootstrap, because that would generate and log a token that
@@ -306,7 +306,7 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
     // success on a Redis cluster without moving a key.
     let driver = config.driver.unwrap_or(DriverKind::Redis);
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
-    let first = BootstrapConfig { driver, policy, admin_token };
+    let first = BootstrapConfig { cluster: config.has_default_cluster.then_some((driver, policy)), admin_token };
     if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
     }

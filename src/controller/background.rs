@@ -39,10 +39,8 @@ const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The initial configuration of a new group.
 #[derive(Clone, Debug)]
 pub struct BootstrapConfig {
-    /// Driver of the cluster `default`.
-    pub driver: DriverKind,
-    /// Policy of the cluster `default`.
-    pub policy: Policy,
+    /// The driver and policy of a first cluster, named `default`. `None` creates no cluster.
+    pub cluster: Option<(DriverKind, Policy)>,
     /// The first admin token, from [`Bearer::read_initial`]. `None` generates one.
     pub admin_token: Option<Bearer>,
 }
@@ -61,17 +59,18 @@ impl Controller {
                 () = events::leader_drift_loop(controller.group(), &controller.inner.leader_drift) => {}
                 () = clock::sync_loop(&controller) => {}
                 () = expiry_loop(&controller) => {}
+                () = super::request::start::start_loop(&controller) => {}
                 () = takeover::takeover_loop(&controller) => {}
                 () = members::finish_member_changes(&controller) => {}
             }
         })
     }
 
-    /// Waits until the group is bootstrapped. On the leader of a new group, creates the first admin token, passes it
-    /// to `announce` unless `config` supplied it, and creates the cluster `default`.
+    /// Waits until the group is bootstrapped. The leader of a new group creates the first admin token, and the cluster
+    /// of `config` if there is one. All members may call this concurrently.
     ///
-    /// All members may call this concurrently. If an earlier bootstrap was interrupted after it created the admin
-    /// token, that token is revoked and created again.
+    /// A generated token is passed to `announce` before it is committed, so a crash cannot leave the group with a token
+    /// that nobody knows. If the commit fails, the next leader announces its own token.
     ///
     /// # Errors
     /// Returns any [`ControlError`] except `Unavailable` and `Timeout`, which are retried.
@@ -82,6 +81,9 @@ impl Controller {
     ) -> Result<(), ControlError> {
         let mut applied = self.applied();
         let mut leading = self.leading();
+        let is_done = || if config.cluster.is_some() { self.has_had_cluster() } else { self.is_bootstrapped() };
+        // Every attempt submits the same token, because an attempt that has timed out may still commit.
+        let mut token = None;
         loop {
             // A leader does a linearizable read before it bootstraps. Otherwise, a deposed leader with stale, empty
             // state could conclude that the group is new.
@@ -90,16 +92,18 @@ impl Controller {
             if let Some(term) = leader_term
                 && self.linearize().await.is_ok()
             {
-                if self.is_bootstrapped() {
+                if is_done() {
                     return Ok(());
                 }
-                match initialize(self, term, config, &mut announce).await {
+                let token = (!self.is_bootstrapped())
+                    .then(|| token.get_or_insert_with(|| prepare_first_token(self, config, &mut announce)).clone());
+                match initialize(self, term, config, token).await {
                     Ok(()) => return Ok(()),
                     Err(ControlError::Unavailable(reason)) => warn!(reason, "bootstrap failed; retrying"),
                     Err(ControlError::Timeout) => warn!("bootstrap timed out; retrying"),
                     Err(error) => return Err(error),
                 }
-            } else if self.is_bootstrapped() {
+            } else if is_done() {
                 return Ok(());
             }
             let changed = async {
@@ -112,47 +116,52 @@ impl Controller {
         }
     }
 
-    /// Returns whether a cluster was ever created.
+    /// Returns whether the group has a token or has ever had a cluster.
     pub(crate) fn is_bootstrapped(&self) -> bool {
+        self.has_had_cluster() || self.read(|state| !state.tokens.is_empty())
+    }
+
+    fn has_had_cluster(&self) -> bool {
         self.read(|state| state.generation_high.0 > 0)
     }
 }
 
-/// Creates the first admin token and the cluster `default`, provided that this member is still the leader in
-/// `term`. If leadership changes, the next leader starts over with a new token.
+/// Returns the operation that creates the first admin token. Announces the token unless `config` supplies it.
+fn prepare_first_token(controller: &Controller, config: &BootstrapConfig, announce: &mut impl FnMut(&str)) -> Op {
+    let id = TokenId::new(FIRST_TOKEN).expect("`FIRST_TOKEN` is a valid token ID");
+    let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
+    let clusters = ClusterScope::ALL;
+    if let Some(supplied) = &config.admin_token {
+        info!("creating a new group with the supplied admin token");
+        let secret_sha256 = supplied.secret_sha256.clone();
+        return Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
+    }
+    let (token, bearer) = tokens::new_token(&controller.random(), id, name, Role::Admin, clusters, None);
+    announce(&bearer);
+    token
+}
+
+/// Creates `token` and the cluster of `config`, provided that this member is still the leader in `term`.
 async fn initialize(
     controller: &Controller,
     term: u64,
     config: &BootstrapConfig,
-    announce: &mut (impl FnMut(&str) + Send),
+    token: Option<Op>,
 ) -> Result<(), ControlError> {
     let caller = Caller::system("first-start");
-    let id = TokenId::new(FIRST_TOKEN).expect("`FIRST_TOKEN` is a valid token ID");
-    if controller.read(|state| state.tokens.contains_key(&id)) {
-        controller.submit_in(term, &caller, Op::RevokeToken { id: id.clone(), may_be_last: true }).await?;
-    }
-    let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
-    if let Some(supplied) = &config.admin_token {
-        let clusters = ClusterScope::ALL;
-        let secret_sha256 = supplied.secret_sha256.clone();
-        let token = Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
-        controller.submit_in(term, &caller, token).await?;
-        info!("new group created with the supplied admin token");
-    } else {
-        let (token, bearer) = tokens::new_token(&controller.random(), id, name, Role::Admin, ClusterScope::ALL, None);
-        controller.submit_in(term, &caller, token).await?;
-        announce(&bearer);
-    }
-    let cluster = Op::CreateCluster {
+    let cluster = config.cluster.clone().map(|(driver, policy)| Op::CreateCluster {
         name: ClusterName::new("default").expect("`default` is a valid cluster name"),
         id: controller.fresh_cluster_id(),
-        driver: config.driver,
-        policy: config.policy.clone(),
-    };
-    match controller.submit_in(term, &caller, cluster).await {
-        Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => Ok(()),
-        Err(error) => Err(error),
+        driver,
+        policy,
+    });
+    for op in token.into_iter().chain(cluster) {
+        match controller.submit_in(term, &caller, op).await {
+            Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => {}
+            Err(error) => return Err(error),
+        }
     }
+    Ok(())
 }
 
 /// Waits until this member has caught up, then publishes new topology versions, coalescing rapid changes.

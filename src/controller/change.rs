@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, RolloutState, Tolerance,
+    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, RolloutState,
 };
 use slotkeeper_planner as planner;
 
@@ -16,10 +16,20 @@ use super::{
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
 
+/// What a change assumes about the work that waits in its cluster.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Basis<'a> {
+    /// The state from which the change was derived. It fails as stale if other work waits by now.
+    pub seen: Option<&'a Arc<Cluster>>,
+    /// The changes that undo the pending ones. They are committed first, and are no part of the plan's intent.
+    pub discards: &'a [Change],
+}
+
 /// The arguments of [`Controller::change`], completed with what the nodes reported.
 #[derive(Clone, Copy)]
 struct ChangeRequest<'a> {
     controller: &'a Controller,
+    basis: Basis<'a>,
     caller: &'a Caller,
     cluster: &'a ClusterName,
     changes: &'a [Change],
@@ -53,8 +63,7 @@ impl PreparedChange {
         let before = &self.before;
         let new = self.draft.plan.as_ref()?;
         let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
-        let has_no_effect = self.after.shards.values().map(|shard| &shard.value).eq(&shards)
-            && self.after.nodes.values().map(|node| &node.value).eq(before.nodes.values().map(|node| &node.value));
+        let has_no_effect = self.after.has_same_members(before);
         // Any other request without changes asks for a fresh plan.
         let states_desired_state = propose.node_actions.is_some() && propose.supersedes.is_none();
         let is_repeatable = !self.changes.is_empty() || new.body.is_removal() || states_desired_state;
@@ -87,20 +96,23 @@ pub(super) fn is_concurrent_change(error: &ControlError) -> bool {
     }
 }
 
-/// Returns whether `propose` asks to balance the slot counts with zero tolerance. If such a request yields no plan, the
+/// Returns whether `propose` asks for all moves that the pending changes need. If such a request yields no plan, the
 /// cluster's pending changes need no slot moves and can be made permanent without a review. A more lenient goal can
 /// yield no plan even though the changes do call for moves.
 fn is_exact(propose: &Propose) -> bool {
-    propose.goal == Goal::Balance { tolerance: Tolerance(0) }
+    propose.goal.is_none_or(|goal| goal == Goal::EXACT_BALANCE)
         && propose.reverts.is_none()
         && !propose.repair
         && propose.remove.is_empty()
         && propose.switchover.is_none()
 }
 
-/// Returns whether the old plan was created under a stricter approval policy.
+/// Returns whether the old plan has a stricter approval policy, or asks to acknowledge a risk that has gone.
 fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
-    old.approvals_required > new.approvals_required || new.author_may_approve && !old.author_may_approve
+    let remains = |name| new.checks.iter().any(|check| check.name == name && check.needs_ack);
+    old.checks.iter().any(|check| check.needs_ack && !remains(check.name))
+        || old.approvals_required > new.approvals_required
+        || new.author_may_approve && !old.author_may_approve
 }
 
 /// Returns whether two plans for the same cluster state are interchangeable.
@@ -116,6 +128,7 @@ fn are_equivalent(one: &Plan, other: &Plan) -> bool {
     let actions = &one.body.actions;
     let others = &other.body.actions;
     (intent.goal, intent.placement) == (other_intent.goal, other_intent.placement)
+        && intent.remove == other_intent.remove
         && (&one.reverts, &one.limits) == (&other.reverts, &other.limits)
         && actions.len() == others.len()
         && actions.iter().zip(others).all(same_action)
@@ -124,12 +137,24 @@ fn are_equivalent(one: &Plan, other: &Plan) -> bool {
 impl Controller {
     /// Commits `changes`, such as adding or draining nodes. If `propose` is set, the same commit proposes a plan for
     /// them. Recomputes the plan if another request changes the cluster first. With `dry_run`, computes the result
-    /// without committing it.
+    /// without committing it. Users go through [`Self::request`], which respects the plans of others.
     ///
     /// # Errors
     /// Fails if a change is invalid, the goal is infeasible, or the group is unavailable.
     pub async fn change(
         &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        changes: Vec<Change>,
+        propose: Option<Propose>,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        Box::pin(self.change_on(Basis::default(), caller, cluster, changes, propose, dry_run)).await
+    }
+
+    pub(super) async fn change_on(
+        &self,
+        basis: Basis<'_>,
         caller: &Caller,
         cluster: &ClusterName,
         mut changes: Vec<Change>,
@@ -143,7 +168,11 @@ impl Controller {
             // Do not plan on stale local state.
             self.linearize_for(&caller.principal).await?;
         }
-        if let (Ok(before), None) = (self.cluster(cluster), self.previous_receipt(caller, cluster)?) {
+        let read_base = || match basis.seen {
+            Some(seen) => Ok(Arc::new(seen.with_changes(basis.discards)?)),
+            None => self.cluster(cluster),
+        };
+        if let (Ok(before), None) = (read_base(), self.previous_receipt(caller, cluster)?) {
             membership::check_request(self, &before, &changes, propose.as_ref()).await?;
         }
         let propose = match (propose, self.previous_receipt(caller, cluster)?) {
@@ -151,11 +180,12 @@ impl Controller {
             (propose, _) => propose,
         };
         let observations = match (&propose, self.previous_receipt(caller, cluster)?) {
-            (Some(propose), None) => self.observe_for_plan(caller, &*self.cluster(cluster)?, &changes, propose).await,
+            (Some(propose), None) => self.observe_for_plan(caller, &*read_base()?, &changes, propose).await,
             _ => None,
         };
         let request = ChangeRequest {
             controller: self,
+            basis,
             caller,
             cluster,
             changes: &changes,
@@ -283,7 +313,12 @@ impl ChangeRequest<'_> {
         if let Some(precondition) = &caller.precondition {
             precondition.check(&before)?;
         }
-        let mut changes = self.changes.to_vec();
+        let Basis { seen, discards } = self.basis;
+        if propose.is_some() && seen.is_some_and(|seen| !seen.has_same_work(&before)) {
+            let changes = vec!["another request changed the cluster".to_owned()];
+            return Err(Rejection::PlanStale { epoch: before.epoch.0, changes }.into());
+        }
+        let mut changes = [discards, self.changes].concat();
         if let Some(propose) = propose {
             changes.extend(draft::implied_changes(&before, propose)?);
         }
@@ -293,10 +328,10 @@ impl ChangeRequest<'_> {
             // actual epoch.
             after.epoch = before.epoch;
         }
-        let draft = match propose {
+        let mut draft = match propose {
             Some(propose) => draft::draft(
                 &after,
-                &changes,
+                &changes[discards.len()..],
                 propose,
                 caller,
                 controller.now(),
@@ -305,6 +340,10 @@ impl ChangeRequest<'_> {
             )?,
             None => Draft::default(),
         };
+        if let Some((plan, propose)) = draft.plan.as_mut().zip(propose).filter(|_| !discards.is_empty()) {
+            // The reason of the replaced plan is for other changes.
+            plan.intent.reason.clone_from(&propose.reason);
+        }
         if draft.plan.is_none() && propose.is_some_and(|propose| propose.reverts.is_some()) {
             changes.truncate(self.changes.len());
             after = before.with_changes(&changes)?;

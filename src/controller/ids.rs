@@ -36,7 +36,9 @@ pub fn secret(bits: &Bits) -> String {
 pub fn names(cluster: &Cluster, count: usize, taken: &[&str]) -> Vec<(NodeId, ShardId)> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);
-    let used: BTreeSet<&str> = nodes.chain(shards).chain(taken.iter().copied()).collect();
+    // A repeated drain of a removed node must not hit a new one.
+    let departed = cluster.list_departed().map(|(_, node)| node.id.as_str());
+    let used: BTreeSet<&str> = nodes.chain(shards).chain(departed).chain(taken.iter().copied()).collect();
     (1..=used.len() + count)
         .map(|n| (format!("node-{n}"), format!("shard-{n}")))
         .filter(|(node, shard)| !used.contains(node.as_str()) && !used.contains(shard.as_str()))
@@ -46,6 +48,12 @@ pub fn names(cluster: &Cluster, count: usize, taken: &[&str]) -> Vec<(NodeId, Sh
         })
         .take(count)
         .collect()
+}
+
+/// Returns the id of a shard that `node` starts: `shard-N` for `node-N`, and otherwise the node's own id.
+pub fn name_shard(node: &NodeId) -> ShardId {
+    let name = node.as_str().strip_prefix("node-").and_then(|number| ShardId::new(&format!("shard-{number}")).ok());
+    name.unwrap_or_else(|| ShardId::new(node.as_str()).expect("a valid node ID is also a valid shard ID"))
 }
 
 fn letters(bits: &Bits, count: usize) -> String {

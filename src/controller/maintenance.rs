@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    CheckLevel, ClusterName, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget, NodeId, Permission,
-    Plan, PlanState, Rejection, Rollout, RolloutState,
+    Check, CheckLevel, CheckName, ClusterName, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget,
+    NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState, plural,
 };
 use slotkeeper_planner::{Refusal, Roles};
 use tokio::time::{Instant, timeout_at};
@@ -44,6 +44,8 @@ pub struct EndOptions {
     pub force: bool,
     /// The run IDs of the servers that must restart first.
     pub run_ids: Vec<String>,
+    /// The roll that the maintenance belongs to.
+    pub roll: Option<String>,
 }
 
 /// One request.
@@ -52,11 +54,13 @@ struct Request<'a> {
     caller: Caller,
     name: &'a ClusterName,
     key: MaintenanceKey,
+    roll: Option<&'a str>,
 }
 
 impl Controller {
     /// Moves the primaries away from the nodes of `target`, and grants the maintenance once they may be stopped. A
-    /// repeated request checks the nodes again. After `duration_ms`, the maintenance is overdue.
+    /// repeated request checks the nodes again. After `duration_ms`, the maintenance is overdue. Requests with the same
+    /// `roll` share one approval.
     ///
     /// # Errors
     /// Returns [`Rejection::MaintenancePending`] while the switchovers await approval or run,
@@ -68,8 +72,9 @@ impl Controller {
         cluster: &ClusterName,
         target: &MaintenanceTarget,
         duration_ms: Option<u64>,
+        roll: Option<&str>,
     ) -> Result<Grant, ControlError> {
-        let request = Request::new(self, caller, cluster, target);
+        let request = Request::new(self, caller, cluster, target, roll);
         for _ in 0..STEPS_MAX {
             match request.step_to_begin(duration_ms).await {
                 Ok(Some(grant)) => return Ok(grant),
@@ -93,8 +98,10 @@ impl Controller {
         target: &MaintenanceTarget,
         options: &EndOptions,
     ) -> Result<bool, ControlError> {
-        let mut request = Request::new(self, caller, cluster, target);
+        let mut request = Request::new(self, caller, cluster, target, options.roll.as_deref());
         let current = request.read_cluster().await?;
+        // A roll begins its next maintenance right after this one.
+        let _hold = self.prolong_hold(&current);
         // A mistyped target must not look like a maintenance that has ended.
         let other = current.maintenance.iter().find(|maintenance| maintenance.key.target == *target);
         if other.is_none() {
@@ -120,9 +127,15 @@ impl Controller {
 
 impl<'a> Request<'a> {
     /// Drops the idempotency key: a request commits several commands, and is safe to repeat without one.
-    fn new(controller: &'a Controller, caller: &Caller, name: &'a ClusterName, target: &MaintenanceTarget) -> Self {
+    fn new(
+        controller: &'a Controller,
+        caller: &Caller,
+        name: &'a ClusterName,
+        target: &MaintenanceTarget,
+        roll: Option<&'a str>,
+    ) -> Self {
         let key = MaintenanceKey { target: target.clone(), by: caller.principal.name.clone() };
-        Self { controller, caller: Caller { idempotency: None, ..caller.clone() }, name, key }
+        Self { controller, caller: Caller { idempotency: None, ..caller.clone() }, name, key, roll }
     }
 
     async fn read_cluster(&self) -> Result<Arc<Cluster>, ControlError> {
@@ -148,6 +161,8 @@ impl<'a> Request<'a> {
             return self.advance_plan(&cluster, record).await.map(|()| None);
         }
         cluster.ensure_no_rollout()?;
+        let hold = self.controller.take_hold(&cluster, None).await;
+        let _hold = hold.map_err(|holder| refuse(Refusal { shard: None, reason: holder.to_string() }))?;
         let observations = self.controller.observe_nodes(&cluster).await?;
         let reserved = &cluster.reserved_nodes() | &nodes;
         let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
@@ -219,19 +234,18 @@ impl<'a> Request<'a> {
         let reason = format!("{verb} maintenance of {subject}{reason}");
         let propose = Propose { reason, switchover: Some(switchover), ..Propose::default() };
         let random = &*controller.inner.random;
-        let Some(plan) = draft(cluster, &[], &propose, caller, controller.now(), random, Some(observations))?.plan
+        let Some(mut plan) = draft(cluster, &[], &propose, caller, controller.now(), random, Some(observations))?.plan
         else {
             return Ok(None);
         };
         cluster.ensure_no_rollout()?;
-        let own = controller.cluster(self.name)?.maintenance_plan(key).map(|record| record.plan.id.clone());
-        if let Some(open) = plan.supersedes.as_ref().filter(|open| own.as_ref() != Some(open)) {
-            let reason = format!("no switchover can be planned while plan {open} is open: run or withdraw it first");
-            return Err(refuse(Refusal { shard: None, reason }));
-        }
         if let Some(check) = plan.checks.iter().find(|check| check.level == CheckLevel::Fail) {
             let reason = format!("the switchover fails the check {}: {}", check.name, check.text);
             return Err(refuse(Refusal { shard: None, reason }));
+        }
+        if let Some(roll) = self.roll.filter(|_| plan.approvals_required > 0) {
+            plan.intent.roll = Some(roll.to_owned());
+            plan.checks.push(describe_roll(&plan));
         }
         Ok(Some(Arc::new(Plan { supersedes: None, ..plan })))
     }
@@ -243,7 +257,8 @@ impl<'a> Request<'a> {
         match record.state {
             PlanState::Proposed => return pending(format!("the switchover plan {id} awaits approval")),
             PlanState::Approved => {
-                self.controller.repeat_preflight(cluster, record).await?;
+                cluster.ensure_no_rollout()?;
+                let _hold = self.controller.repeat_preflight(cluster, record).await?;
                 self.submit(MaintenanceStep::Start).await?;
             }
             _ => {}
@@ -264,6 +279,17 @@ impl<'a> Request<'a> {
             }
         }
     }
+}
+
+/// Tells the reviewers what else their approval of `plan` allows.
+fn describe_roll(plan: &Plan) -> Check {
+    let text = format!(
+        "an approval covers the whole roll: until this plan expires, {} may switch each shard over and back once, \
+         among the present {}",
+        plan.author.name,
+        plural(plan.nodes.values().flatten().count(), "node")
+    );
+    Check::warn(CheckName::Roll, text)
 }
 
 fn is_restoring(maintenance: &Maintenance) -> bool {

@@ -13,19 +13,22 @@ mod maintenance;
 mod members;
 mod nodes;
 mod planning;
+mod request;
 mod telemetry;
 #[cfg(feature = "test-util")]
 mod testing;
 mod tokens;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use slotkeeper_core::domain::{
-    ActionKind, ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId,
-    Principal, Rejection, ShardId, Slot, Statistics, TokenId, Tolerance, Version,
+    ActionKind, ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, Plan,
+    PlanId, Principal, Rejection, ShardId, Slot, Statistics, TokenId, Version,
 };
 use slotkeeper_driver::Lease;
+use slotkeeper_driver::nodes::Resize;
 use tokio::sync::watch;
 
 pub use self::background::BootstrapConfig;
@@ -42,6 +45,7 @@ pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::desired::{Desired, DesiredShard, Members, Reconciliation};
 pub use self::planning::explain::Subject;
+pub use self::request::{Request, Target};
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
@@ -71,6 +75,7 @@ struct Inner {
     /// This member's copy of the leader's drift counts, for subscriptions.
     leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
+    prober: OnceLock<Arc<slotkeeper_driver::health::Prober>>,
     counters: Counters,
     observed: Observed,
 }
@@ -89,10 +94,10 @@ pub struct Caller {
 }
 
 /// The parameters of a new plan.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Propose {
-    /// The balancing goal.
-    pub goal: Goal,
+    /// The goal of a rebalance. If `None`, the plan moves only the slots that the pending changes need.
+    pub goal: Option<Goal>,
     /// The operator's reason for the plan.
     pub reason: String,
     /// Rollout limits for this plan. If `None`, the limits in the cluster's policy apply.
@@ -108,31 +113,14 @@ pub struct Propose {
     pub placement: Option<PlacementGoal>,
     /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
     pub repair: bool,
+    /// Whether to limit the repair to what an interrupted rollout leaves behind.
+    pub clean_up: bool,
     /// Nodes to remove. If there are any, the plan does nothing else, and the goal is ignored.
     pub remove: Vec<NodeId>,
-    /// What the plan does besides reaching its goal. It is set for a request that states a desired state.
+    /// What the plan does besides reaching its goal. If it is set, an equivalent open plan is reused.
     pub node_actions: Option<NodeActions>,
     /// The primaries to change. If set, the plan does nothing else, and the goal is ignored.
     pub switchover: Option<Switchover>,
-}
-
-/// The default is an exact rebalance.
-impl Default for Propose {
-    fn default() -> Self {
-        Self {
-            goal: Goal::Balance { tolerance: Tolerance(0) },
-            reason: String::new(),
-            limits: None,
-            choice: Choice::default(),
-            supersedes: None,
-            reverts: None,
-            placement: None,
-            repair: false,
-            remove: Vec::new(),
-            node_actions: None,
-            switchover: None,
-        }
-    }
 }
 
 /// The primaries that a plan changes.
@@ -158,10 +146,36 @@ impl Switchover {
 /// The actions on nodes that follow from a desired state, but not from the cluster's pending changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeActions {
+    /// The shards that an unrecorded attempt was resizing. The plan continues with those that lack their share.
+    pub resumed: BTreeMap<ShardId, Resize>,
+    /// The nodes that the request is about. Empty if it is about the whole cluster.
+    pub named: BTreeSet<NodeId>,
     /// Replicas to move before any slot does, each with its new shard.
     pub replica_moves: Vec<(NodeId, ShardId)>,
     /// Drained nodes to remove last.
     pub removals: Vec<NodeId>,
+}
+
+impl NodeActions {
+    /// Returns what was requested of `plan`.
+    #[must_use]
+    pub fn of(plan: &Plan) -> Self {
+        // A placement goal or a revert derives its replica moves again.
+        let requested = plan.body.actions.iter().filter(|_| plan.intent.placement.is_none() && plan.reverts.is_none());
+        let replica_moves = requested.filter_map(|action| match &action.kind {
+            ActionKind::SetReplicaOf { node, shard } => Some((node.clone(), shard.clone())),
+            _ => None,
+        });
+        let resized = plan.body.shards.iter().filter(|shard| shard.before != shard.after);
+        let resized = resized.filter_map(|shard| plan.nodes.get(&shard.id)).flatten().map(|node| &node.id);
+        let changed = plan.body.actions.iter().flat_map(|action| action.kind.nodes());
+        Self {
+            named: resized.chain(changed).cloned().collect(),
+            replica_moves: replica_moves.collect(),
+            removals: plan.list_removals().cloned().collect(),
+            ..Self::default()
+        }
+    }
 }
 
 /// How a plan selects slots, after the goal has determined how many move.
@@ -236,6 +250,7 @@ impl Controller {
                 tokens,
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
+                prober: OnceLock::new(),
                 counters: Counters::default(),
                 observed: Observed::default(),
             }),
@@ -397,7 +412,20 @@ impl Controller {
     /// Fails if the operation is rejected, the group is unavailable, or the commit times out.
     pub async fn submit(&self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
         self.inner.clock.wait_until_confirmed().await?;
-        Ok(self.inner.group.submit(self.stamp(caller, op)).await?.applied.outcome?)
+        // Only the leader knows the feature level, so its refusal selects the older form.
+        let older = op.to_version_1();
+        let is_independent = op.proposed_plan().is_some_and(|plan| plan.intent.independent);
+        let submit = |op| self.inner.group.submit(self.stamp(caller, op));
+        let committed = match (submit(op).await, older) {
+            (Err(RaftError::UnsupportedLevel { .. }), Some(older)) => {
+                if is_independent && let Some((name, plan)) = older.cluster().zip(older.proposed_plan()) {
+                    planning::independent::check_mixed_group(&*self.cluster(name)?, plan)?;
+                }
+                submit(older).await
+            }
+            (result, _) => result,
+        };
+        Ok(committed?.applied.outcome?)
     }
 
     /// Commits an operation only if this member is still the leader in `term`.
@@ -406,7 +434,13 @@ impl Controller {
     /// Fails like [`Self::submit`], and if the term has ended.
     pub async fn submit_in(&self, term: u64, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
         self.inner.clock.wait_until_confirmed().await?;
-        Ok(self.inner.group.submit_in(term, self.stamp(caller, op)).await?.applied.outcome?)
+        let older = op.to_version_1();
+        let submit = |op| self.inner.group.submit_in(term, self.stamp(caller, op));
+        let committed = match (submit(op).await, older) {
+            (Err(RaftError::UnsupportedLevel { .. }), Some(older)) => submit(older).await,
+            (result, _) => result,
+        };
+        Ok(committed?.applied.outcome?)
     }
 
     /// Applies an operation to a copy of the local state and returns the outcome.

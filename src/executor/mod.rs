@@ -5,11 +5,13 @@
 
 mod admission;
 mod backoff;
+mod claims;
 mod health;
 mod in_flight;
 mod leadership;
 mod observer;
 mod rate_limit;
+mod resizes;
 mod runner;
 mod scheduler;
 mod shards;
@@ -44,13 +46,16 @@ pub fn drivers(drivers: impl IntoIterator<Item = Arc<dyn Driver>>) -> Drivers {
     drivers.into_iter().map(|driver| (driver.kind(), driver)).collect()
 }
 
-/// Executes rollouts while this member is the leader, until `stop` becomes true or its sender is dropped.
+/// Holds the busy clusters, and executes their rollouts while this member is the leader.
+///
+/// Runs until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
 pub fn spawn(controller: Controller, drivers: Drivers, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
     tokio::spawn(async move {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => {}
-            () = run(controller, Arc::new(drivers)) => {}
+            () = controller.keep_holds() => {}
+            () = run(controller.clone(), Arc::new(drivers)) => {}
         }
     })
 }

@@ -1,25 +1,27 @@
 //! Runs one cluster's rollout during one leader term: performs the steps that the scheduler chooses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, ClusterName, PlanId, Rejection,
-    Rollout, RolloutState, SlotSet,
+    Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, ClusterName, DriftKind, NodeId,
+    PlanId, Rejection, Rollout, RolloutState, Slot, SlotSet,
 };
+use slotkeeper_driver::hold::HoldState;
 use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-use super::Drivers;
 use super::admission::admit;
 use super::backoff::RecoveryWait;
+use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
 use super::shards::RolloutShards;
+use super::{Drivers, resizes};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
 
 /// Base and maximum of the exponential backoff after a failed commit.
@@ -75,6 +77,8 @@ pub struct RolloutRunner {
     verifications: u32,
     /// The plan that is being executed.
     plan: Option<PlanId>,
+    /// The plan whose resizes are marked on the servers.
+    marked: Option<PlanId>,
     /// The plan and rollout state to which the attempt count in `verifications` applies.
     verifying: Option<(PlanId, RolloutState)>,
     /// Wait reasons, warnings and data loss reports from the driver.
@@ -105,6 +109,7 @@ impl RolloutRunner {
             commit_failures: 0,
             verifications: 0,
             plan: None,
+            marked: None,
             verifying: None,
             progress: ProgressReporter::default(),
             fenced: false,
@@ -116,8 +121,20 @@ impl RolloutRunner {
         }
     }
 
-    /// Runs until the cluster has no active rollout or the term ends.
+    /// Runs until the cluster has no active rollout, the term ends or the hold changes hands. That cancels the driver
+    /// calls, and the next runner reads the nodes afresh.
     pub async fn run(mut self) {
+        let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
+        let Some(mut hold) = self.controller.hold_if_busy(&cluster) else { return self.run_steps(None).await };
+        let state = hold.wait_for_answer().await;
+        tokio::select! {
+            biased;
+            () = hold.wait_for_change() => {}
+            () = self.run_steps(Some(&state)) => {}
+        }
+    }
+
+    async fn run_steps(&mut self, hold: Option<&HoldState>) {
         let mut applied = self.controller.applied();
         let mut local = LocalProgress::new(0);
         let mut calls = InFlightCalls::new();
@@ -130,24 +147,22 @@ impl RolloutRunner {
                 self.plan = Some(record.plan.id.clone());
                 local = LocalProgress::new(self.now_ms());
                 calls = InFlightCalls::new();
-                let migrated = record.rollout.as_ref().map(|rollout| rollout.migrated).unwrap_or_default();
-                self.progress = ProgressReporter::new(self.controller.counters().migration(&self.cluster), migrated);
+                self.progress = self.create_reporter(record);
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;
             };
             self.update_addresses(&cluster, driver.as_ref(), &mut local);
             if driver.is_executor_driven() && !self.fenced && needs_fence(record) {
-                match driver.fence(&self.cluster, &cluster.topology(), &self.controller.lease(self.term)).await {
-                    Ok(()) => self.fenced = true,
-                    Err(error) => {
-                        self.handle_fence_error(record, &error).await;
-                        if !self.is_leader() {
-                            return;
-                        }
-                        continue;
-                    }
+                // A restored rollout has no hold until it is resumed.
+                if hold.is_none() && self.controller.hold_if_busy(&cluster).is_some() {
+                    return;
                 }
+                self.fence(hold, &cluster, record, driver.as_ref()).await;
+                if !self.is_leader() {
+                    return;
+                }
+                continue;
             }
             if let Some(rollout) = &record.rollout {
                 local.observe(rollout, self.now_ms(), self.controller.now());
@@ -164,6 +179,7 @@ impl RolloutRunner {
             self.progress.set_acks(&record.acks);
             self.read_driver_reports(&mut local);
             local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
+            local.followed_primaries = list_followed_primaries(&cluster, record);
             let step = self.choose_step(&cluster, record, driver.as_ref(), &mut local);
             if !matches!(step, Step::Wait(_)) {
                 debug!(cluster = %self.cluster, ?step, "scheduled step");
@@ -198,6 +214,48 @@ impl RolloutRunner {
                 () = self.wait(wait_for, &cluster, &mut applied) => {}
             }
         }
+    }
+
+    fn create_reporter(&self, record: &PlanRecord) -> ProgressReporter {
+        let migrated = record.rollout.as_ref().map(|rollout| rollout.migrated).unwrap_or_default();
+        let claims = ReplicatedClaims {
+            controller: self.controller.clone(),
+            cluster: self.cluster.clone(),
+            plan: record.plan.id.clone(),
+            term: self.term,
+        };
+        ProgressReporter::new(self.controller.counters().migration(&self.cluster), migrated, Box::new(claims))
+    }
+
+    /// Makes one attempt to become the only one who changes the nodes, and sets `fenced` if it succeeds.
+    async fn fence(&mut self, hold: Option<&HoldState>, cluster: &Cluster, record: &PlanRecord, driver: &dyn Driver) {
+        if let Some(cause) = self.find_interference(hold, record).await {
+            for step in list_interference_steps(record, cause) {
+                self.try_report(record, step).await;
+            }
+            return sleep(Duration::from_millis(FENCE_RETRY_MS_MAX)).await;
+        }
+        match driver.fence(&self.cluster, &cluster.topology(), &self.controller.lease(self.term)).await {
+            Ok(()) => self.fenced = true,
+            Err(error) => self.handle_fence_error(record, &error).await,
+        }
+    }
+
+    /// Returns a cause if another slotkeeper has the hold, or has moved slots while this one did not have it.
+    async fn find_interference(&self, hold: Option<&HoldState>, record: &PlanRecord) -> Option<Cause> {
+        let (message, hint) = match hold? {
+            HoldState::Refused(holder) => (holder.to_string(), "wait until it has finished, or stop it"),
+            HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
+                let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
+                let mut drift = self.controller.drift(&self.cluster).await.ok()?.drift.into_iter();
+                let change =
+                    drift.find(|drift| drift.kind == DriftKind::ForeignClaim && !drift.slots.iter().all(is_planned))?;
+                let message = format!("the cluster changed while this rollout did not hold it: {}", change.message);
+                (message, "run `rollout abort`, and plan again")
+            }
+            _ => return None,
+        };
+        Some(Cause::new(CauseCode::FencingFailed, message).with_hint(hint))
     }
 
     /// Returns the scheduler's next step. In place of a wait or of the end, commits the number of migrated keys.
@@ -418,6 +476,7 @@ impl RolloutRunner {
                 checkpoint: checkpoint_at_start(record, *id),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
+                checks: record.plan.checks.as_slice().into(),
                 ending,
                 lease: self.controller.lease(self.term),
                 progress: self.progress.clone(),
@@ -486,6 +545,10 @@ impl RolloutRunner {
         local: &mut LocalProgress,
     ) -> WaitFor {
         if let Step::Begin(ids) = step {
+            if self.marked.as_ref() != Some(&record.plan.id) && slot_count(record, &ids) > 0 {
+                self.marked = Some(record.plan.id.clone());
+                resizes::mark(cluster, &record.plan, driver).await;
+            }
             let Some(prepared) = self.prepare_begin(ids, cluster, record, driver, local).await else {
                 return WaitFor::Nothing;
             };
@@ -497,7 +560,8 @@ impl RolloutRunner {
         }
         if step == Step::Complete {
             match self.verify(cluster, record, driver).await {
-                Verification::Passed => {}
+                Verification::Passed if is_aborting(record) => {}
+                Verification::Passed => resizes::clear(cluster, &record.plan, driver).await,
                 Verification::RetryAfter(delay_ms) => return WaitFor::Delay(delay_ms),
                 Verification::Failed(cause) if local.reported.as_ref() == Some(&cause) => {
                     return WaitFor::Delay(RETRY_MS_MAX);
@@ -749,6 +813,42 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> 
         return None;
     }
     let cause = error.reason().to_cause(CauseCode::FencingFailed).context("cannot fence former leaders");
+    report_step(rollout, cause)
+}
+
+/// Returns the steps that report another slotkeeper, unless that is already reported.
+fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<Step> {
+    let Some(rollout) = &record.rollout else { return Vec::new() };
+    let can_retry = rollout.state == RolloutState::Blocked && rollout.data_loss.unacknowledged().is_empty();
+    match &rollout.cause {
+        // The state keeps only the start of a long message.
+        Some(reported) if cause.message.starts_with(&reported.message) => Vec::new(),
+        // Only a running rollout accepts a new cause. Those that end by themselves need not be kept.
+        Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
+            if can_retry =>
+        {
+            vec![Step::Retry, Step::Block(cause)]
+        }
+        _ => Vec::from_iter(report_step(rollout, cause)),
+    }
+}
+
+fn list_followed_primaries(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeId> {
+    let has_replicas = |node: &&NodeId| {
+        cluster.shard_of(node).is_some_and(|shard| shard.value.primary == **node && !shard.value.replicas.is_empty())
+    };
+    record.plan.body.removed_nodes().filter(has_replicas).cloned().collect()
+}
+
+fn is_aborting(record: &PlanRecord) -> bool {
+    record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Aborting)
+}
+
+fn is_repair_of(action: &Action, slot: Slot) -> bool {
+    matches!(action.kind, ActionKind::RepairSlot { slot: repaired, .. } if repaired == slot)
+}
+
+fn report_step(rollout: &Rollout, cause: Cause) -> Option<Step> {
     match rollout.state {
         RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
         // Report the failure even for a paused rollout, because its actions in flight still affect clients.

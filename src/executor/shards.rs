@@ -29,6 +29,7 @@ impl RolloutShards<'_> {
             topology: &self.topology,
             evidence: &self.rollout.evidence,
             finished: self.finished_slots(),
+            reported: self.rollout.data_loss.reports.iter().flat_map(|report| report.slots.iter()).collect(),
             sources,
             targets,
             progress: self.progress,

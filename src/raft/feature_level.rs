@@ -5,7 +5,7 @@
 //! diverge.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::HeaderMap;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -15,7 +15,7 @@ use slotkeeper_core::domain::MemberId;
 
 use super::protocol::AppendRequest;
 use super::request::parse_message;
-use super::state_machine::Core;
+use super::state_machine::{AppliedState, Core};
 use super::store::codec::{BASE_LEVEL, required_level};
 use super::types::Types;
 
@@ -26,11 +26,12 @@ pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";
 pub(crate) struct FeatureLevels {
     own: u16,
     peers: Mutex<BTreeMap<MemberId, u16>>,
+    state: Arc<AppliedState>,
 }
 
 impl FeatureLevels {
-    pub(crate) fn new(own: u16) -> Self {
-        Self { own, peers: Mutex::default() }
+    pub(crate) fn new(own: u16, state: Arc<AppliedState>) -> Self {
+        Self { own, peers: Mutex::default(), state }
     }
 
     pub(crate) const fn own(&self) -> u16 {
@@ -44,15 +45,15 @@ impl FeatureLevels {
     }
 
     /// Returns the highest command version that all voters and learners support. A member that has not responded yet is
-    /// assumed to support only `BASE_LEVEL`.
+    /// assumed to support only the versions that the state already uses, without which it cannot catch up.
     pub(crate) fn group_level(&self, core: &Core) -> u16 {
+        let in_use = self.state.read(|state, _| state.version.0);
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let own_id = metrics.id;
         let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
-        let levels =
-            members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(BASE_LEVEL) });
+        let levels = members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(in_use) });
         levels.min().unwrap_or(self.own)
     }
 }

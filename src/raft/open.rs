@@ -191,7 +191,7 @@ impl Raft {
         let at_start = last_index(&store, snapshot.as_ref()).await;
         let auth = PeerAuthenticator::new(identity, &boots, at_start, store.clone(), peers, on_fatal);
         let auth = Arc::new(auth.with_secret(config.peer_secret.as_deref()));
-        let levels = Arc::new(FeatureLevels::new(config.level));
+        let levels = Arc::new(FeatureLevels::new(config.level, Arc::clone(&applied_state)));
         let network = PeerClient::new(Arc::clone(&auth), levels, transport);
         let machine = StateMachine::new(Arc::clone(&applied_state), store.clone(), snapshot, config.on_fatal.clone());
         let core = Core::new(id, core_config, network.clone(), store.clone(), machine)

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Address, Condition, DriftKind, Exposure, HealthStatus, Instant, Maintenance, MaintenanceKey, MaintenanceState,
-    Moving, Node, NodeId, NodeState, NodeStatus, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange, Version,
-    opens_at,
+    Moving, Node, NodeId, NodeState, NodeStatus, Rollout, RolloutState, Shard, ShardId, ShardState, Slot, SlotRange,
+    Version, Weight, opens_at,
 };
 use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -128,6 +128,33 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     })
 }
 
+/// Describes a node that a plan has removed, as far as that plan has recorded it.
+pub fn departed_node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
+    let (shard, node) = cluster.list_departed().find(|(_, node)| node.id == *id)?;
+    Some(NodeView {
+        id: id.clone(),
+        host: node.address.host.clone(),
+        port: node.address.port,
+        announced: None,
+        zone: None,
+        state: NodeState::Draining,
+        unjoined: false,
+        maintenance: false,
+        shard: shard.clone(),
+        role: if cluster.shards.contains_key(shard) { NodeRole::Replica } else { NodeRole::Primary },
+        revision: Revision(0),
+        health: None,
+        status: None,
+    })
+}
+
+/// Describes a shard that a plan has removed.
+pub fn departed_shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
+    let (_, node) = cluster.list_departed().find(|(shard, _)| *shard == id)?;
+    let shard = Shard { state: ShardState::Draining, ..Shard::new(id.clone(), node.id.clone(), Weight::ONE) };
+    Some(ShardView::new(&shard, 0, &cluster.table))
+}
+
 /// Like [`node`], with what the leader's polls have found.
 pub fn node_with_status(cluster: &Cluster, id: &NodeId, status: Option<&ClusterStatus>) -> Option<NodeView> {
     let status = status.filter(|_| cluster.has_joined(id));
@@ -201,7 +228,11 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
     };
-    PlanView::new(&record.plan, status)
+    PlanView {
+        starts_on_approval: record.starts_on_approval(),
+        start_failure: record.start_failure.clone().filter(|_| is_pending),
+        ..PlanView::new(&record.plan, status)
+    }
 }
 
 /// Builds a plan's list entry. Its title names shards by the address that their primary had at planning time.
@@ -227,6 +258,7 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
         base_epoch: plan.base.version.epoch.0,
         approvals: count(record.approvals.len()),
         approvals_required: plan.approvals_required,
+        independent: plan.intent.independent,
         author: plan.author.name.clone(),
         created_at: plan.created_at.into(),
         expires_at: plan.expires_at.into(),
@@ -247,6 +279,7 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
         driver: plan.driver,
         migrates_keys: plan.migrates_keys(),
         state: record.state,
+        starts_on_approval: record.starts_on_approval(),
         supersedes: plan.supersedes.clone(),
         summary: (&plan.body).into(),
         checks: plan.checks.iter().map(Into::into).collect(),

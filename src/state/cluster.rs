@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, ActionKind, ActionState, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch,
-    Generation, HealthStatus, Instant, Maintenance, Moving, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState,
-    Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
+    Ack, ActionId, ActionKind, ActionState, Address, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch,
+    Generation, HealthStatus, Instant, Maintenance, Moving, NodeId, NodeState, Plan, PlanBody, PlanId, PlanNode,
+    PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 use super::{
@@ -101,7 +101,7 @@ pub struct Cluster {
     /// The ownership numbers of a cache cluster.
     #[serde(default, skip_serializing_if = "Ownership::is_unused")]
     pub ownership: Ownership,
-    /// Plans by id, including finished ones. At most one plan is proposed, approved or running.
+    /// Plans by id, including finished ones. At most one is running, and at most one unfinished plan is not independent.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
@@ -124,6 +124,25 @@ pub struct Cluster {
     /// Each maintenance that has not ended, oldest first. No two have the same key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maintenance: Vec<Maintenance>,
+    /// The last nodes that a drain has removed without a plan, each with its former shard, latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub departed: Vec<(ShardId, PlanNode)>,
+    /// The latest approved roll of each principal.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub rolls: SharedMap<PrincipalName, ApprovedRoll>,
+}
+
+/// The approval of a roll, and how much of it is used. A long roll outlasts the record of its first plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApprovedRoll {
+    /// The plan that the reviewers saw.
+    pub reviewed: Arc<Plan>,
+    /// Their approvals.
+    pub approvals: Vec<Approval>,
+    /// The last plan that has started under these approvals.
+    pub latest: PlanId,
+    /// The number of switchovers that have started in each shard.
+    pub switchovers: BTreeMap<ShardId, u8>,
 }
 
 /// The replicated health of one node.
@@ -170,6 +189,12 @@ pub struct PlanRecord {
     pub ended: Option<PlanClosure>,
     /// The plan that replaced this one, if any.
     pub superseded_by: Option<PlanId>,
+    /// The principal in whose name the leader starts the plan once it is approved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_by: Option<Principal>,
+    /// Why that start was refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_failure: Option<String>,
     /// The rollout, once started.
     pub rollout: Option<Rollout>,
 }
@@ -229,10 +254,15 @@ impl Cluster {
         self.plans.get(self.active.as_ref()?)
     }
 
-    /// The plan that is proposed or approved.
+    /// The open plan that is not independent. Only this plan can own the pending changes.
     #[must_use]
     pub fn open_plan(&self) -> Option<&Arc<PlanRecord>> {
-        self.plans.values().find(|record| matches!(record.state, PlanState::Proposed | PlanState::Approved))
+        self.open_plans().find(|record| !record.plan.intent.independent)
+    }
+
+    /// The plans that are proposed or approved, including independent repairs and switchovers.
+    pub fn open_plans(&self) -> impl Iterator<Item = &Arc<PlanRecord>> {
+        self.plans.values().filter(|record| matches!(record.state, PlanState::Proposed | PlanState::Approved))
     }
 
     /// The shard a node belongs to.
@@ -245,6 +275,54 @@ impl Cluster {
     #[must_use]
     pub fn has_joined(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node) && !self.unjoined.contains_key(node)
+    }
+
+    /// Returns the node that has this address or announces it.
+    #[must_use]
+    pub fn find_at(&self, address: &Address) -> Option<&NodeId> {
+        let announcing = || self.nodes.values().find(|node| node.value.announced.as_ref() == Some(address));
+        self.nodes.at(&address.host, address.port).or_else(|| Some(&announcing()?.value.id))
+    }
+
+    /// Whether the node exists and is draining or lost.
+    #[must_use]
+    pub fn is_drained(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.value.state != NodeState::Active)
+    }
+
+    /// Whether the node is the primary of a shard.
+    #[must_use]
+    pub fn is_primary(&self, node: &NodeId) -> bool {
+        self.shard_of(node).is_some_and(|shard| shard.value.primary == *node)
+    }
+
+    /// Returns the nodes that drains and the retained plans have removed, each with its former shard, latest plan first.
+    pub fn list_departed(&self) -> impl Iterator<Item = (&ShardId, &PlanNode)> {
+        let has_removals = |record: &&Arc<PlanRecord>| record.plan.list_removals().next().is_some();
+        let mut records: Vec<_> =
+            self.plans.values().filter(|record| record.rollout.is_some()).filter(has_removals).collect();
+        records.sort_by_key(|record| std::cmp::Reverse(record.sequence));
+        let unplanned = self.departed.iter().filter(|(_, node)| !self.nodes.contains_key(&node.id));
+        let planned = records.into_iter().flat_map(|record| {
+            let removed: BTreeSet<_> = record.plan.list_removals().filter(|id| !self.nodes.contains_key(*id)).collect();
+            let nodes = record.plan.nodes.iter().flat_map(|(shard, nodes)| nodes.iter().map(move |node| (shard, node)));
+            nodes.filter(move |(_, node)| removed.contains(&node.id))
+        });
+        planned.chain(unplanned.map(|(shard, node)| (shard, node)))
+    }
+
+    /// Whether both states have the same nodes and shards, apart from their revisions.
+    #[must_use]
+    pub fn has_same_members(&self, other: &Self) -> bool {
+        self.shards.values().map(|shard| &shard.value).eq(other.shards.values().map(|shard| &shard.value))
+            && self.nodes.values().map(|node| &node.value).eq(other.nodes.values().map(|node| &node.value))
+    }
+
+    /// Whether both states have the same open plan and the same pending changes.
+    #[must_use]
+    pub fn has_same_work(&self, other: &Self) -> bool {
+        let [open, other_open] = [self, other].map(|cluster| cluster.open_plan().map(|record| record.sequence));
+        open == other_open && self.undo == other.undo
     }
 
     /// Whether the node may have a copy of its shard's keys: it has joined and is not lost.
@@ -315,8 +393,16 @@ impl PlanRecord {
             acks: BTreeSet::new(),
             ended: None,
             superseded_by: None,
+            start_by: None,
+            start_failure: None,
             rollout: None,
         }
+    }
+
+    /// Whether the plan is open, and the leader starts it once it is approved.
+    #[must_use]
+    pub const fn starts_on_approval(&self) -> bool {
+        self.start_by.is_some() && matches!(self.state, PlanState::Proposed | PlanState::Approved)
     }
 
     /// Returns when the last overlap of the cache moves in flight ends.

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest,
-    DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission, Plan,
-    PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight,
-    Zone, double_option,
+    Ack, ActionId, Address, Arrival, Cause, CheckName, Checkpoint, ClusterId, ClusterName, ClusterScope,
+    DataLossReport, Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId,
+    Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId,
+    Version, Weight, Zone, double_option,
 };
 
 use super::Precondition;
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
-pub const COMMAND_VERSION: u16 = 1;
+pub const COMMAND_VERSION: u16 = 2;
 
 /// The highest command version that a state has applied. A build can read the state only if it supports that version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -161,6 +161,22 @@ pub enum Op {
         /// The plan id.
         plan: PlanId,
     },
+    /// Have the leader start a plan in the submitter's name once it is approved, or record why that failed.
+    ScheduleStart {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// Why the start was refused. The leader then makes no further attempt.
+        failure: Option<String>,
+    },
+    /// Remove drained nodes that need no plan, and remember them for a repetition of the request.
+    RemoveDrained {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes, replicas first.
+        nodes: Vec<NodeId>,
+    },
     /// Start an approved plan.
     Start {
         /// The cluster name.
@@ -269,6 +285,17 @@ pub enum Op {
         plan: PlanId,
         /// One checkpoint per shard.
         checkpoints: Vec<(ShardId, Checkpoint)>,
+    },
+    /// Record which slots the target of a move in flight claims.
+    SetClaim {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The move.
+        action: ActionId,
+        /// The claim, or `None` if the slots return to the source.
+        claim: Option<Arrival>,
     },
     /// Record how much data a rollout has sent.
     SetMigrated {
@@ -651,6 +678,18 @@ pub enum Place {
     },
 }
 
+pub(super) fn list_removals(nodes: &[NodeId]) -> Vec<Change> {
+    nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect()
+}
+
+fn needs_version_2(plan: &Plan) -> bool {
+    plan.intent.scope.is_some()
+        || !plan.intent.remove.is_empty()
+        || plan.intent.independent
+        || plan.intent.roll.is_some()
+        || plan.checks.iter().any(|check| !check.risks.is_empty())
+}
+
 impl Op {
     /// Returns the first command version that has this operation and every field that it sets.
     ///
@@ -660,8 +699,59 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
+            Self::SetClaim { .. } | Self::ScheduleStart { .. } | Self::RemoveDrained { .. } => 2,
+            _ if self.proposed_plan().is_some_and(needs_version_2) => 2,
             _ => 1,
         }
+    }
+
+    /// Returns the plan that the operation proposes.
+    #[must_use]
+    pub fn proposed_plan(&self) -> Option<&Plan> {
+        let (Self::Change { plan: Some(plan), .. }
+        | Self::Eject { plan: Some(plan), .. }
+        | Self::Readmit { plan, .. }
+        | Self::Maintain {
+            step: MaintenanceStep::Begin { plan: Some(plan), .. } | MaintenanceStep::End { plan: Some(plan), .. },
+            ..
+        }) = self
+        else {
+            return None;
+        };
+        Some(plan)
+    }
+
+    /// Returns the operation as command version 1 states it, or `None` if its plan needs no later version.
+    /// The digest is equal, except in a roll, where each switchover then needs its own approval.
+    #[must_use]
+    pub fn to_version_1(&self) -> Option<Self> {
+        if let Self::InTerm { term, what } = self {
+            return Some(Self::InTerm { term: *term, what: Box::new(what.to_version_1()?) });
+        }
+        if let Self::RemoveDrained { cluster, nodes } = self {
+            return Some(Self::Change { cluster: cluster.clone(), changes: list_removals(nodes), plan: None });
+        }
+        let mut op = self.proposed_plan().is_some_and(needs_version_2).then(|| self.clone())?;
+        let (Self::Change { plan: Some(plan), .. }
+        | Self::Eject { plan: Some(plan), .. }
+        | Self::Readmit { plan, .. }
+        | Self::Maintain {
+            step: MaintenanceStep::Begin { plan: Some(plan), .. } | MaintenanceStep::End { plan: Some(plan), .. },
+            ..
+        }) = &mut op
+        else {
+            return None;
+        };
+        let plan = Arc::make_mut(plan);
+        plan.intent.remove.clear();
+        plan.intent.scope = None;
+        plan.intent.independent = false;
+        plan.intent.roll = None;
+        plan.checks.retain(|check| check.name != CheckName::Roll);
+        for check in &mut plan.checks {
+            check.risks.clear();
+        }
+        Some(op)
     }
 
     /// Returns the name used in audit records and rejections, such as `plan.approve`.
@@ -680,6 +770,8 @@ impl Op {
             Self::Approve { .. } => "plan.approve",
             Self::Reject { .. } => "plan.reject",
             Self::Withdraw { .. } => "plan.withdraw",
+            Self::ScheduleStart { .. } => "plan.schedule",
+            Self::RemoveDrained { .. } => "node.remove",
             Self::Start { .. } | Self::Maintain { step: MaintenanceStep::Start, .. } => "rollout.start",
             Self::Steer { verb, .. } => match verb {
                 SteerVerb::Pause => "rollout.pause",
@@ -696,6 +788,7 @@ impl Op {
             Self::Warn { .. } => "rollout.warn",
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::AddCheckpoints { .. } => "rollout.checkpoint",
+            Self::SetClaim { .. } => "rollout.claim",
             Self::SetMigrated { .. } => "rollout.progress",
             Self::Retry { .. } => "rollout.resume",
             Self::Complete { .. } => "rollout.complete",
@@ -742,6 +835,8 @@ impl Op {
             | Self::Approve { cluster, .. }
             | Self::Reject { cluster, .. }
             | Self::Withdraw { cluster, .. }
+            | Self::ScheduleStart { cluster, .. }
+            | Self::RemoveDrained { cluster, .. }
             | Self::Start { cluster, .. }
             | Self::Steer { cluster, .. }
             | Self::Throttle { cluster, .. }
@@ -753,6 +848,7 @@ impl Op {
             | Self::Warn { cluster, .. }
             | Self::ReportDataLoss { cluster, .. }
             | Self::AddCheckpoints { cluster, .. }
+            | Self::SetClaim { cluster, .. }
             | Self::SetMigrated { cluster, .. }
             | Self::Retry { cluster, .. }
             | Self::Block { cluster, .. }
@@ -792,6 +888,8 @@ impl Op {
             | Self::Settle { .. }
             | Self::Authenticate { .. }
             | Self::Withdraw { .. }
+            | Self::ScheduleStart { .. }
+            | Self::RemoveDrained { .. }
             | Self::Start { .. }
             | Self::Steer { .. }
             | Self::Throttle { .. } => Some(Permission::Operate),
@@ -809,6 +907,7 @@ impl Op {
             | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }
             | Self::AddCheckpoints { .. }
+            | Self::SetClaim { .. }
             | Self::SetMigrated { .. }
             | Self::Retry { .. }
             | Self::Complete { .. }

@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{
     ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 
-use super::{COMMAND_VERSION, Change, Cluster, Command, Op};
+use super::{Change, Cluster, Command, Op};
 
 /// Parses an id of any type.
 pub(crate) fn id<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
@@ -22,7 +22,7 @@ pub(crate) fn principal(name: &str, role: Role) -> Principal {
 pub(crate) fn command(seconds: u64, op: Op) -> Command {
     let at = Instant(1_767_225_600_000 + seconds * 1000);
     let by = principal("root", Role::Admin);
-    Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, precondition: None, op }
+    Command { version: op.version(), at, by, reason: None, idempotency: None, precondition: None, op }
 }
 
 /// Returns the default policy without an overlap, so that a cache move finishes when it begins.
@@ -95,10 +95,14 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         nodes: cluster.plan_nodes(),
         reverts: None,
         intent: Intent {
+            scope: None,
             switchover: false,
+            independent: false,
+            roll: None,
             goal,
             add: Vec::new(),
             drain: Vec::new(),
+            remove: Vec::new(),
             reweight: Vec::new(),
             reason: String::new(),
             placement: None,

@@ -23,8 +23,8 @@ pub use audit::{
     ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, ProposedPlan, RestoreSource, SettingChange,
 };
 pub use cluster::{
-    Approval, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS, NODES_MAX,
-    NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+    Approval, ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS,
+    NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
     AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MaintenanceStep, MemberChange,

@@ -37,7 +37,10 @@ impl Precondition {
     pub fn check(&self, cluster: &Cluster) -> Result<(), Rejection> {
         let (what, id, actual) = match &self.resource {
             Resource::Cluster => ("cluster", cluster.name.as_str(), Some(cluster.revision)),
-            Resource::Node(id) => ("node", id.as_str(), cluster.nodes.get(id).map(|node| node.revision)),
+            Resource::Node(id) => {
+                let departed = || cluster.departed.iter().any(|(_, node)| node.id == *id).then_some(0);
+                ("node", id.as_str(), cluster.nodes.get(id).map(|node| node.revision).or_else(departed))
+            }
             Resource::Shard(id) => ("shard", id.as_str(), cluster.shards.get(id).map(|shard| shard.revision)),
             Resource::Plan(id) => ("plan", id.as_str(), cluster.plans.get(id).map(|record| record.revision)),
         };

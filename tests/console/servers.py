@@ -73,7 +73,7 @@ class Servers(Processes):
         for member in range(1, size + 1):
             self.wait_for_output(member, "serving")
         self.admin = eventually(self.read_admin_token, "the admin token")
-        eventually(lambda: self.api("/clusters")["items"], "the default cluster")
+        self.api("/clusters", {"name": "default", "driver": "redis"})
 
     def read_admin_token(self):
         """Returns the token once it is valid. If the first leader fails to commit it, the next replaces the file."""

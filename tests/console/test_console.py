@@ -70,17 +70,17 @@ class ThreeMembers(Case):
         servers = self.servers
         servers.start_group(3, "[redis]\nbig_key_bytes = 1048576\n")
         old, (new, _) = servers.redis_cluster("shop"), servers.start_redis()
+        alice, bob = servers.token("alice", "admin"), servers.token("bob", "approver")
         for shard in self.api("/clusters/shop/shards")["items"]:
-            self.api(f"/clusters/shop/shards/{shard['id']}", {"weight": 63, "propose": False}, "PATCH")
+            self.api(f"/clusters/shop/shards/{shard['id']}", {"weight": 63, "propose": False}, "PATCH", alice)
         redis_cli(old[0], stdin="".join(f"set key:{n} {n}\n" for n in range(1000)))
         # A large key in a slot that will move causes a warning that needs an acknowledgement.
         add = {"add": [{"host": "127.0.0.1", "port": new, "weight": 2}]}
-        moved = moved_slots(self.api("/clusters/shop/plans?dry_run=true", add)["document"])
+        moved = moved_slots(self.api("/clusters/shop/plans?dry_run=true", add, token=alice)["document"])
         slots = redis_cli(old[0], stdin="".join(f"cluster keyslot key:{n}\n" for n in range(1000))).split()
         big = next(f"key:{n}" for n, slot in enumerate(slots) if int(slot) in moved)
         redis_cli(old[0], "setrange", big, 2_000_000, "x")
         self.api("/clusters/shop", {"policy": {"limits": {"slots_per_move": 4}}}, "PATCH")
-        alice, bob = servers.token("alice", "admin"), servers.token("bob", "approver")
 
         browser.sign_in(self.url("/clusters/shop"), alice)
         browser.expect("#state", "Healthy")
@@ -348,6 +348,7 @@ class OneMember(Case):
         self.assertFalse(browser.find("#remove").is_enabled())
         self.assertEqual(browser.accessibility_findings(), [])
         browser.submit("#drain")
+        browser.find("#field-drained").send_keys("keep")
         browser.submit("#propose")
         browser.expect("#shards", "Memory after")
         roll_out()
@@ -412,8 +413,9 @@ class OneMember(Case):
             ("weight", "10001"),
             ("reweight", "nowhere:1=2"),
         ):
+            # Adding an existing node is an error only with other settings, such as this weight.
             browser.submit(
-                "#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "", "reason": "a\nb", field: value}
+                "#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "7", "reason": "a\nb", field: value}
             )
             self.assertTrue(browser.text(f"#group-{field} .error"), browser.text("#error"))
             self.assertEqual(browser.find(f"#field-{field}").get_attribute("value"), value)
@@ -630,9 +632,9 @@ class OtherSetups(Case):
     def test_every_view_shows_a_changed_address_and_old_plans_keep_theirs(self):
         self.servers.start_sample()
         plans, flags = "/clusters/default/plans", ("--endpoint", self.servers.url)
-        old = self.api(plans, {"limits": {"slots_per_second": 10, "windows": ["sat 02:00-04:00"]}})["plan"]["id"]
+        old = self.api(plans, {})["plan"]["id"]
         self.api("/clusters/default/nodes/10.0.1.5:6379", {"host": "203.0.113.66"}, "PATCH")
-        new = self.api(plans, {})["plan"]["id"]
+        new = self.api(plans, {"limits": {"slots_per_second": 10, "windows": ["sat 02:00-04:00"]}})["plan"]["id"]
         browser.get(self.url(f"{plans}/{old}/diff/{new}"))
         self.assertEqual(browser.accessibility_findings(), [])
         api_diff = str(self.api(f"{plans}/{old}/diff/{new}")["fields"])

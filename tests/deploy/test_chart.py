@@ -110,12 +110,13 @@ class Chart(unittest.TestCase):
               --set 'extraEnv[0].name=A,extraEnv[0].value=b,imagePullSecrets[0].name=a,persistence.storageClass=a'""")
         self.assertNotIn("kind: Secret", self.sh("helm get manifest slotkeeper"))
         self.assertEqual(self.voters(), [1, 2, 3])
+        self.sh("slotkeeper cluster create default --driver cache")
         curl = "curl -so /dev/null -w %{http_code} --cacert $SLOTKEEPER_CACERT $SLOTKEEPER_ENDPOINT"
         topology = curl + "/v1/clusters/default/topology --oauth2-bearer ${SLOTKEEPER_TOKEN}"
-        self.assertEqual((self.sh(topology), self.sh(topology + "8")), ("200", "401"))
+        eventually(lambda: self.sh(topology) == "200")
+        self.assertEqual(self.sh(topology + "8"), "401")
 
         self.assertNotIn("/hidden", self.sh("kubectl get configmaps,statefulsets -o yaml"))
-        self.sh("slotkeeper cluster set default --driver cache --yes")
         with socket.create_server(("127.0.0.1", 8099)) as receiver:
             receiver.settimeout(120)
             self.sh("slotkeeper node add cache:1")

@@ -145,7 +145,7 @@ async fn rollout_continues_after_the_leader_stops() {
     let (_dirs, mut members) = start_three_members().await;
     let limits = Limits { slots_per_second: Some(1024), overlap_ms: 0, ..DriverKind::Cache.default_limits() };
     let policy = Policy { approvals: 0, limits, ..Policy::default_for(DriverKind::Cache) };
-    let first = BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy };
+    let first = BootstrapConfig { cluster: Some((DriverKind::Cache, policy)), admin_token: None };
     let tokens = Arc::new(Mutex::new(Vec::new()));
     let starts = members.iter().map(|member| {
         let (controller, first, tokens) = (member.controller.clone(), first.clone(), Arc::clone(&tokens));

@@ -55,17 +55,23 @@ class Member:
         def is_ready():
             status = self.process.child.poll()
             assert status is None, f"the member exited with code {status}:\n{self.process.log.read_text()[-2000:]}"
-            return self.open("/readyz").read() and self.call("/v1/clusters/default")
+            return self.open("/readyz").read() and self.call("/v1/clusters")
 
         eventually(is_ready, f"the member at {self.address}", ignore=OSError)
 
 
 def start_group(processes, binary, *options):
-    """Starts three members and waits until they are ready."""
+    """Starts three members with the cluster `default`, and waits until they are ready."""
     addresses = processes.spawn_group(binary, 3, *options)
     members = [Member(processes.processes[name], address, processes.token_file) for name, address in addresses.items()]
     for member in members:
         member.wait_until_ready()
+    try:
+        members[0].call("/v1/clusters", {"name": "default", "driver": "redis"})
+    except ApiError as error:
+        # Version 0.1.0 creates this cluster itself.
+        if error.status != 409:
+            raise
     return members
 
 

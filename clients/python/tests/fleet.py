@@ -38,8 +38,9 @@ class Fleet(Processes):
         for member, address in self.spawn_group(BINARY, count, *options).items():
             self.members.append(self.processes[member])
             self.urls.append(f"{scheme}://{address}")
-        eventually(lambda: self.cli("cluster", "show", "default"))
-        self.configure("--driver=cache", "--approvals=1", "--author-may-approve=true", "--overlap=0s")
+        eventually(lambda: self.cli("whoami"))
+        self.cli("cluster", "create", "default", "--driver=cache")
+        self.configure("--approvals=1", "--author-may-approve=true", "--overlap=0s")
         self.client_token = self.cli("token", "create", "application", "--role=client")["secret"]
 
     def start_server(self, kind):

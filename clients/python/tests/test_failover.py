@@ -68,6 +68,8 @@ def start(fleet, *options, kind="memcached", members=1):
     fleet.assign(*nodes)
     eventually(lambda: fleet.configure(f"--probe={kind}", "--failover=automatic", *PROBES, *options) is None)
     cache = fleet.cache()
+    # The first document can predate the options, which decide under which names clients store their keys.
+    fleet.catch_up(cache)
     eventually(lambda: set(owners(cache)) == set(nodes) and health(fleet, nodes[0]))
     wait_for_status(fleet, "healthy", *nodes)
     return nodes, cache
@@ -91,7 +93,7 @@ def test_plan_with_a_lost_node_still_paces_its_moves(fleet):
     fleet.configure("--slots-per-second=1")
     cache = fleet.cache()
     eventually(lambda: lost in owners(cache))
-    fleet.cli("node", "drain", lost, "--lost", "--no-propose")
+    fleet.cli("node", "drain", lost, "--lost")
     plan = fleet.roll_out("node", "add", "127.0.0.1:3", "--weight=3")
     eventually(lambda: lost not in owners(cache))
     assert owners(cache).count(kept) > 7000

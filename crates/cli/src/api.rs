@@ -7,7 +7,7 @@ use std::time::Duration;
 use secrecy::ExposeSecret as _;
 use slotkeeper_client::{Client, ClientError, Cluster};
 use slotkeeper_core::domain::{Address, ClusterName, NodeId, ShardId};
-use slotkeeper_core::wire::Problem;
+use slotkeeper_core::wire::{ClusterView, Problem};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::has_redis_id;
 use tokio::runtime::Runtime;
@@ -22,6 +22,8 @@ use crate::term::prefix::resolve_prefix;
 const DETAIL_MAX: usize = 200;
 /// Maximum number of entries printed from an API error's `changes` list.
 const CHANGES_MAX: usize = 5;
+/// Maximum number of cluster names in an error.
+const CLUSTERS_MAX: usize = 10;
 /// How long to wait for the addresses of the nodes. Without them, messages show IDs.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The activity of a request that has no description of its own.
@@ -29,12 +31,65 @@ pub const CONTROLLER_WAIT: &str = "waiting for the controller";
 /// The activity of a request that may propose a plan.
 pub const PLANNING: &str = "checking the nodes and planning";
 
+/// Returns the settings for a command that works on one cluster. Unless the user has named it, this is `default` if
+/// that exists, and otherwise the only cluster that the token may access.
+pub fn select_cluster(settings: &Settings) -> Result<Settings, CliError> {
+    if settings.is_cluster_selected {
+        return Ok(settings.clone());
+    }
+    let mut silent = settings.clone();
+    silent.verbose = false;
+    let api = Api::open(&silent)?;
+    let list_names = |clusters: Vec<ClusterView>| clusters.into_iter().map(|cluster| cluster.name).collect::<Vec<_>>();
+    // A local read works without a leader, as some commands must. It can miss a cluster that has just been created.
+    match api.call(api.client.clusters_local()) {
+        Ok(clusters) => choose_cluster(&list_names(clusters), settings)
+            .or_else(|_| choose_cluster(&list_names(api.call(api.client.clusters())?), settings)),
+        Err(CliError::Exit(Exit::Unavailable, message)) => {
+            let mut settings = settings.clone();
+            settings.connection_error = Some(message);
+            Ok(settings)
+        }
+        // Not every role may list the clusters.
+        Err(CliError::Exit(Exit::Denied, _)) => match api.call(api.client.whoami())?.clusters.names() {
+            Some(names) => choose_cluster(&names.iter().cloned().collect::<Vec<_>>(), settings),
+            None => Ok(settings.clone()),
+        },
+        Err(error) => Err(error),
+    }
+}
+
+fn choose_cluster(names: &[ClusterName], settings: &Settings) -> Result<Settings, CliError> {
+    let default = names.iter().find(|name| name.as_str() == settings.cluster);
+    match (default, names) {
+        (Some(name), _) | (None, [name]) => Ok(settings.for_cluster(name)),
+        (None, []) => {
+            let message = format!(
+                "the group has no cluster that you can access; create one with `slotkeeper{} cluster create NAME \
+                 --driver redis` (or cache, or manual)",
+                settings.global_flags()
+            );
+            Err(CliError::Exit(Exit::NotFound, message))
+        }
+        (None, _) => {
+            let mut shown: Vec<&str> = names.iter().take(CLUSTERS_MAX).map(ClusterName::as_str).collect();
+            shown.extend((names.len() > CLUSTERS_MAX).then_some("and more"));
+            Err(CliError::invalid(format!(
+                "the group has several clusters ({}); select one with --cluster or SLOTKEEPER_CLUSTER",
+                shown.join(", ")
+            )))
+        }
+    }
+}
+
 /// A blocking client for the controller and the selected cluster.
 pub struct Api {
     runtime: Runtime,
     pub client: Client,
     pub cluster: Cluster,
     output: Output,
+    /// See [`Settings::connection_error`].
+    connection_error: Option<String>,
 }
 
 impl Api {
@@ -61,7 +116,13 @@ impl Api {
     pub fn with_client(client: Client, cluster: &str, settings: &Settings) -> Result<Self, CliError> {
         let cluster = client.cluster(&ClusterName::new(cluster)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Self { runtime, client, cluster, output: settings.output })
+        Ok(Self {
+            runtime,
+            client,
+            cluster,
+            output: settings.output,
+            connection_error: settings.connection_error.clone(),
+        })
     }
 
     /// Blocks on a request and maps its error to an exit code.
@@ -75,6 +136,9 @@ impl Api {
         activity: &str,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, CliError> {
+        if let Some(message) = &self.connection_error {
+            return Err(CliError::Exit(Exit::Unavailable, message.clone()));
+        }
         self.try_while(activity, request).map_err(CliError::from)
     }
 

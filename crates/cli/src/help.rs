@@ -76,8 +76,6 @@ const EXAMPLES: &[&str] = &[
     "shard show 10.0.4.13:6379",
     "shard set 10.0.4.13:6379 --weight 2",
     "shard switchover 10.0.4.13:6379 --to 10.0.4.16:6379",
-    "shard drain 10.0.4.13:6379",
-    "shard undrain 10.0.4.13:6379",
     "cluster import --seed 10.0.4.12:6379",
     "cluster create prod-eu --driver redis",
     "cluster list",

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use secrecy::SecretString;
 use slotkeeper_client::Client;
-use slotkeeper_core::domain::Address;
+use slotkeeper_core::domain::{Address, NodeId};
 
 /// Starts a local controller for the Redis cluster that the options name.
 pub type StartLocal = fn(&LocalOptions) -> Result<Box<dyn LocalController>, LocalError>;
@@ -22,12 +22,24 @@ pub trait LocalController {
     /// Returns the directory that holds the state.
     fn state_dir(&self) -> &Path;
 
+    /// Returns the node ID of the server at `address`, if it replies.
+    fn identify(&self, address: &Address) -> Option<NodeId>;
+
+    /// Checks that no other slotkeeper is changing the cluster, which would make any plan outdated.
+    ///
+    /// # Errors
+    /// Returns [`LocalError::Conflict`] with the holder and its plan.
+    fn require_no_holder(&self) -> Result<(), LocalError>;
+
     /// Starts to poll the nodes. Does nothing if it has started.
     fn start_monitor(&self);
 
     /// Starts to poll the nodes and to execute rollouts, including one from an earlier run. Until then, the controller
     /// changes no server. Does nothing if it has started.
     fn start_executor(&self);
+
+    /// Describes an atomic migration that the servers are running, whoever has started it.
+    fn find_atomic_migration(&self) -> Option<String>;
 
     /// Serves the web console on a loopback port; 0 selects a free one. Returns its address and the token to sign in.
     ///

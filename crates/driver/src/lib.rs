@@ -6,6 +6,7 @@
 mod cache;
 pub mod drift;
 pub mod health;
+pub mod hold;
 mod lease;
 #[cfg(any(test, feature = "test-util"))]
 pub mod observe_only;
@@ -23,16 +24,17 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    Ack, Action, ActionKind, Checkpoint, ClusterName, DriverKind, Evidence, Limits, Node, PlanId, ShardId, SlotSet,
-    Topology,
+    Ack, Action, ActionKind, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits, Node, PlanId, Risk, ShardId,
+    SlotSet, Topology,
 };
 use tracing::warn;
 
 pub use self::cache::Cache;
+use self::hold::{Hold, HoldRequest};
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
-pub use self::progress::{Loss, MigrationCounters, ProgressReporter, Transfer};
+pub use self::progress::{ClaimLog, Loss, MigrationCounters, ProgressReporter, Transfer};
 pub use self::reason::{Hint, Reason};
 #[cfg(any(test, feature = "test-util"))]
 pub use self::scripted::{Script, Scripted};
@@ -66,6 +68,8 @@ pub struct Job {
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
     pub acks: Arc<BTreeSet<Ack>>,
+    /// The checks as the reviewers saw them.
+    pub checks: Arc<[Check]>,
     /// Whether the rollout was aborting or rolling back when this job was created. If so, the driver reverts an action
     /// that cannot complete.
     pub ending: bool,
@@ -81,6 +85,12 @@ impl Job {
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.direction == Direction::Forward && (self.ending || self.progress.is_ending())
+    }
+
+    /// Returns whether the reviewers have seen and acknowledged `risk`.
+    #[must_use]
+    pub fn accepts(&self, risk: &Risk) -> bool {
+        risk.is_accepted(&self.checks, &self.acks)
     }
 
     /// Attaches a permanent warning to the rollout. The executor commits it before the action's outcome.
@@ -108,6 +118,8 @@ pub struct ShardQuery<'a> {
     pub evidence: &'a Evidence,
     /// The slots that each shard has received in finished actions.
     pub finished: BTreeMap<ShardId, SlotSet>,
+    /// The slots that committed data loss reports name.
+    pub reported: SlotSet,
     /// The shards from which slots are about to move.
     pub sources: BTreeSet<ShardId>,
     /// The shards to which slots are about to move.
@@ -193,6 +205,12 @@ pub trait Driver: Send + Sync {
     /// Returns whether the driver can execute `action`.
     fn supports(&self, action: &ActionKind) -> bool {
         self.kind().can(action)
+    }
+
+    /// Begins to hold the cluster against other slotkeepers, or updates the hold. Returns `None` if the nodes cannot
+    /// carry one.
+    fn hold(&self, _cluster: &ClusterName, _request: HoldRequest) -> Option<Hold> {
+        None
     }
 
     /// Prevents leaders of earlier terms from sending commands to the nodes. Called once per term and cluster before

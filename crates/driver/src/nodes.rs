@@ -6,12 +6,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::{ImportedCluster, View};
 use slotkeeper_core::domain::{
-    ActionKind, Address, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample, ShardId,
-    SlotSet, Topology,
+    ActionKind, Address, ClusterId, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample,
+    ShardId, SlotSet, Topology,
 };
 use tokio::time::timeout;
 
 use super::Lease;
+use super::hold::Holder;
 
 /// Inspects data nodes. Every call has a timeout and a reply size limit.
 pub trait NodeAdmin: Send + Sync {
@@ -35,9 +36,30 @@ pub trait NodeAdmin: Send + Sync {
         address: &'a Address,
     ) -> BoxFuture<'a, Result<NodeId, NodesError>>;
 
+    /// Checks that the server at `address`, which is no node of the cluster, has no slots, keys or primary.
+    fn check_unused<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<(), NodesError>>;
+
+    /// Returns the marks of [`Self::mark_resizes`] that `shards` have.
+    fn read_resizes<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a [ShardId],
+    ) -> BoxFuture<'a, Result<BTreeMap<ShardId, Resize>, NodesError>>;
+
+    /// Notes on the servers which shards a rollout is resizing. `None` clears a mark. Touches no key and no setting.
+    fn mark_resizes<'a>(
+        &'a self,
+        topology: &'a Topology,
+        marks: &'a BTreeMap<ShardId, Option<Resize>>,
+    ) -> BoxFuture<'a, Result<(), NodesError>>;
+
     /// Looks for a migration by another tool or controller on the primaries, and returns one message per server that
     /// shows one. Takes a few seconds if a migration has just ended. Changes nothing.
     fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Vec<String>>;
+
+    /// Returns another slotkeeper that holds the cluster, according to the server at `address`. `own` is the cluster's
+    /// ID in this controller, if it has one. Takes over a second if there is such a holder.
+    fn find_holder<'a>(&'a self, own: Option<&'a ClusterId>, address: &'a Address) -> BoxFuture<'a, Option<Holder>>;
 
     /// Queries every node of the cluster. Errors are recorded per node.
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey>;
@@ -100,6 +122,15 @@ pub trait NodeAdmin: Send + Sync {
         node: &'a NodeId,
         peers: &'a [&'a NodeId],
     ) -> BoxFuture<'a, Result<(), NodesError>>;
+}
+
+/// The direction in which an unfinished rollout changes a shard's slot count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resize {
+    /// The shard receives slots.
+    Growing,
+    /// The shard gives up slots.
+    Shrinking,
 }
 
 /// The leader's authority to change a cluster's nodes during one term.

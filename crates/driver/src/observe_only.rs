@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionKind, Address, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
+    ActionKind, Address, ClusterId, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
 };
 
-use super::nodes::{Candidate, Depth, Discovery, NodesError, Survey};
+use super::hold::Holder;
+use super::nodes::{Candidate, Depth, Discovery, NodesError, Resize, Survey};
 use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
 
 /// Supplies the survey and sample results of a test driver. Discovery, inspection and execution panic.
@@ -57,6 +58,30 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
 
     fn identify<'a>(&'a self, _: &'a Topology, _: &'a Address) -> BoxFuture<'a, Result<NodeId, NodesError>> {
         unreachable!("unexpected identify")
+    }
+
+    fn check_unused<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<(), NodesError>> {
+        unreachable!("unexpected check_unused")
+    }
+
+    fn read_resizes<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a [ShardId],
+    ) -> BoxFuture<'a, Result<BTreeMap<ShardId, Resize>, NodesError>> {
+        unreachable!("unexpected read_resizes")
+    }
+
+    fn mark_resizes<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a BTreeMap<ShardId, Option<Resize>>,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn find_holder<'a>(&'a self, _: Option<&'a ClusterId>, _: &'a Address) -> BoxFuture<'a, Option<Holder>> {
+        Box::pin(std::future::ready(None))
     }
 
     fn find_other_migrations<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Vec<String>> {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use slotkeeper_core::domain::{Ack, ActionId, Arrival, Cause, CauseCode, DataLossReport, Migrated, Route, SlotSet};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -25,11 +26,22 @@ struct Inner {
     reports: Mutex<Reports>,
     transfers: Mutex<BTreeMap<ActionId, Transfer>>,
     arrivals: Mutex<BTreeMap<ActionId, Arrival>>,
+    claims: Mutex<BTreeMap<ActionId, Arrival>>,
+    claim_log: Option<Box<dyn ClaimLog>>,
     acks: Mutex<BTreeSet<Ack>>,
     changed: Notify,
     ending: watch::Sender<bool>,
     migrated: Arc<MigrationCounters>,
     total: Mutex<Migrated>,
+}
+
+/// Keeps the claims of a rollout for later leaders.
+pub trait ClaimLog: Send + Sync + std::fmt::Debug {
+    /// Returns the committed claims.
+    fn read(&self) -> BTreeMap<ActionId, Arrival>;
+
+    /// Replaces or removes the claim of `action`.
+    fn commit(&self, action: ActionId, claim: Option<Arrival>) -> BoxFuture<'_, Result<(), Reason>>;
 }
 
 /// The data moved between the nodes of one cluster, including rollbacks.
@@ -75,8 +87,31 @@ struct Reports {
 impl ProgressReporter {
     /// Creates a reporter that counts migrated keys in `migrated`, and adds them to the rollout's `total`.
     #[must_use]
-    pub fn new(migrated: Arc<MigrationCounters>, total: Migrated) -> Self {
-        Self(Arc::new(Inner { migrated, total: Mutex::new(total), ..Inner::default() }))
+    pub fn new(migrated: Arc<MigrationCounters>, total: Migrated, claim_log: Box<dyn ClaimLog>) -> Self {
+        let claims = Mutex::new(claim_log.read());
+        let total = Mutex::new(total);
+        Self(Arc::new(Inner { migrated, total, claims, claim_log: Some(claim_log), ..Inner::default() }))
+    }
+
+    /// Returns the slots that the target of `action` has claimed, with their key counts at that time.
+    pub(crate) fn claim(&self, action: ActionId) -> Option<Arrival> {
+        self.claims().get(&action).cloned()
+    }
+
+    /// Replaces or removes the claim of `action`, and waits for the commit.
+    pub(crate) async fn commit_claim(&self, action: ActionId, claim: Option<Arrival>) -> Result<(), Reason> {
+        if let Some(log) = &self.0.claim_log {
+            log.commit(action, claim.clone()).await?;
+        }
+        match claim {
+            Some(claim) => self.claims().insert(action, claim),
+            None => self.claims().remove(&action),
+        };
+        Ok(())
+    }
+
+    fn claims(&self) -> MutexGuard<'_, BTreeMap<ActionId, Arrival>> {
+        self.0.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the data that the rollout has sent.
@@ -107,6 +142,7 @@ impl ProgressReporter {
 
     /// Records what the receiving shard holds after `action`. The executor commits it with the action's outcome.
     pub fn record_arrival(&self, action: ActionId, arrival: Arrival) {
+        self.claims().remove(&action);
         self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner).insert(action, arrival);
     }
 
@@ -150,6 +186,9 @@ impl ProgressReporter {
         let code = if loss == Loss::Shown { CauseCode::DataLoss } else { CauseCode::PossibleDataLoss };
         let evidence = Cause::new(code, message).for_action(action);
         let report = (direction, DataLossReport { slots: slots.clone(), evidence });
+        for claim in self.claims().values_mut() {
+            claim.keys.retain(|(slot, _)| !slots.contains(*slot));
+        }
         let mut state = self.reports();
         if !state.data_loss.contains(&report) {
             error!(%action, %slots, ?loss, evidence = message, "data loss detected");

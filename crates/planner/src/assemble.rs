@@ -7,8 +7,8 @@ use slotkeeper_core::domain::{
 };
 
 use crate::{
-    Input, OwnerHistory, PlacementInput, PlanError, check, check_placement, place, plan_with_history,
-    with_leading_waves,
+    Input, OwnerHistory, PlacementInput, PlanError, check, check_placement, check_scoped, place, plan_scoped,
+    plan_with_history, with_leading_waves,
 };
 
 /// A cluster and the goals to plan for.
@@ -18,8 +18,10 @@ pub struct AssemblyInput<'a> {
     pub input: Input<'a>,
     /// The nodes of the shards.
     pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
-    /// The goal for the slots.
-    pub goal: Goal,
+    /// The goal for the slots, or `None` to move only what the changes need.
+    pub goal: Option<Goal>,
+    /// The changed shards, for a plan without a goal. See [`plan_scoped`].
+    pub changed: &'a [ShardId],
     /// Decides which slots move.
     pub objective: Objective,
     /// The goal for primaries and replicas, if any.
@@ -48,8 +50,11 @@ pub enum AssemblyError {
 /// # Errors
 /// Returns the errors of [`plan_with_history`] and [`place`], and the violations that the verifier finds.
 pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError> {
-    let AssemblyInput { input, nodes, goal, objective, placement, limits, history, promotions } = *assembly;
-    let mut body = plan_with_history(&input, goal, objective, limits, history)?;
+    let AssemblyInput { input, nodes, goal, changed, objective, placement, limits, history, promotions } = *assembly;
+    let mut body = match goal {
+        Some(goal) => plan_with_history(&input, goal, objective, limits, history)?,
+        None => plan_scoped(&input, changed, objective, limits, history)?,
+    };
     let mut waves = vec![promotions.to_vec()];
     let members = PlacementInput { shards: input.shards, nodes };
     if let Some(placement) = placement {
@@ -64,7 +69,11 @@ pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError>
             body.no_plan_reason.map(|reason| reason + ", and replica placement already meets the goal");
     }
     let body = with_leading_waves(body, waves);
-    check(&input, goal, limits, &body).map_err(AssemblyError::Defect)?;
+    let verdict = match goal {
+        Some(goal) => check(&input, goal, limits, &body),
+        None => check_scoped(&input, changed, limits, &body),
+    };
+    verdict.map_err(AssemblyError::Defect)?;
     if let Some(placement) = placement {
         check_placement(&members, placement, &body).map_err(AssemblyError::Defect)?;
     }

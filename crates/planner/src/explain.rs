@@ -424,7 +424,11 @@ impl<'a> Explainer<'a> {
             };
             return format!("the plan repairs {} and {changes}, regardless of balance", plural(self.repairs(), "slot"));
         }
-        let goal = goal(self.plan.intent.goal);
+        let goal = if self.plan.intent.scope.is_some() && summary.worst_after != 0 {
+            "these counts (the most even without moves between unchanged shards)".to_owned()
+        } else {
+            goal(self.plan.intent.goal)
+        };
         if let Some(load) = &self.plan.body.figures.load {
             let slots = summary.slots;
             let bound = summary.lower_bound;

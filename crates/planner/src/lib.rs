@@ -16,10 +16,12 @@ use std::collections::BTreeSet;
 
 use model::goal::{self, TargetCounts};
 use model::index::IndexedInput;
+use model::scope;
 use model::targets::Bands;
 use select::{affinity, objective};
 use slotkeeper_core::domain::{
-    Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
+    Action, Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance,
+    plural,
 };
 
 mod assemble;
@@ -52,7 +54,7 @@ pub use review::{ReviewInput, checks};
 pub use schedule::eta::eta_seconds;
 pub use select::affinity::OwnerHistory;
 pub use switchover::{Refusal, Roles};
-pub use verify::{check, check_placement, check_repair, check_revert};
+pub use verify::{check, check_placement, check_repair, check_revert, check_scoped};
 
 /// The cluster state to plan from.
 #[derive(Clone, Copy, Debug)]
@@ -111,18 +113,11 @@ pub fn plan_with_history(
             Objective::Bytes => Err(PlanError::ObjectiveMismatch),
         };
     }
-    let objective = if objective == Objective::Moves { Objective::Ranges } else { objective };
     if objective == Objective::Bytes {
         indexed.slot_metric(LoadMetric::Bytes, "the objective bytes")?;
     }
     let preferred = TargetCounts::of(goal, &indexed)?;
-    let mut adjusted = preferred.clone();
-    let restored =
-        if objective == Objective::Ranges { affinity::owners(&indexed, &mut adjusted, history) } else { None };
-    let restored = restored.map(|after| (adjusted, after));
-    let (desired, after, costs) = objective::choose(&indexed, &preferred, objective, restored);
-    let mut body = schedule::build_body(&indexed, &desired, &after, limits);
-    body.figures.costs = costs;
+    let mut body = select_moves(&indexed, &preferred, objective, limits, history);
     body.figures.curve = tolerance_curve::of(goal, &indexed);
     if body.actions.is_empty() {
         let reason = empty_reason(goal, &indexed);
@@ -135,6 +130,69 @@ pub fn plan_with_history(
         });
     }
     Ok(body)
+}
+
+/// Plans only what a change needs. Slots move to or from the `changed` shards and those that are empty, draining or
+/// outside their bounds, each in the direction of its share. Unassigned slots get an owner. Within that rule, the result
+/// is as even as possible and takes the fewest moves.
+///
+/// # Errors
+/// As for [`plan_for`].
+pub fn plan_scoped(
+    input: &Input<'_>,
+    changed: &[ShardId],
+    objective: Objective,
+    limits: &Limits,
+    history: &OwnerHistory,
+) -> Result<PlanBody, PlanError> {
+    // Prefer the plan for exact balance, which can also round the shares in favor of the objective.
+    let exact = plan_with_history(input, Goal::EXACT_BALANCE, objective, limits, history)?;
+    let mut indexed = IndexedInput::new(input)?;
+    let marks = scope::mark_shards(&indexed, changed);
+    let in_scope = |id: &ShardId| input.table.index_of(id).is_some_and(|index| marks[usize::from(index)]);
+    let is_permitted =
+        |action: &Action| action.kind.source().is_none_or(in_scope) || action.kind.target().is_some_and(in_scope);
+    if exact.actions.iter().all(is_permitted) {
+        return Ok(exact);
+    }
+    let targets = scope::choose_counts(&indexed, &marks);
+    indexed.scope = Some(marks);
+    let preferred = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: 0 };
+    let mut body = select_moves(&indexed, &preferred, objective, limits, history);
+    if body.actions.is_empty() {
+        let imbalance = review::describe_imbalance(&body).map(|text| format!("; {text}"));
+        body.no_plan_reason = Some(format!("no slot has to move{}", imbalance.unwrap_or_default()));
+    }
+    Ok(body)
+}
+
+/// Returns the shards that own fewer slots than their share, rounded down.
+///
+/// # Errors
+/// Returns [`PlanError`] if the input is invalid or the shards' bounds are infeasible.
+pub fn find_shards_below_share<'a>(input: &Input<'a>) -> Result<BTreeSet<&'a ShardId>, PlanError> {
+    let indexed = IndexedInput::new(input)?;
+    let shards = input.shards.iter().enumerate();
+    Ok(shards.filter(|(i, _)| indexed.counts[*i] < indexed.shares.floor(*i)).map(|(_, shard)| &shard.id).collect())
+}
+
+/// Selects and schedules the moves that reach `preferred`, or other counts in its bands that take as few moves.
+fn select_moves(
+    indexed: &IndexedInput<'_>,
+    preferred: &TargetCounts,
+    objective: Objective,
+    limits: &Limits,
+    history: &OwnerHistory,
+) -> PlanBody {
+    let objective = if objective == Objective::Moves { Objective::Ranges } else { objective };
+    let mut adjusted = preferred.clone();
+    let restored =
+        if objective == Objective::Ranges { affinity::owners(indexed, &mut adjusted, history) } else { None };
+    let restored = restored.map(|after| (adjusted, after));
+    let (desired, after, costs) = objective::choose(indexed, preferred, objective, restored);
+    let mut body = schedule::build_body(indexed, &desired, &after, limits);
+    body.figures.costs = costs;
+    body
 }
 
 fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {

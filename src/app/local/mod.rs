@@ -19,7 +19,7 @@ use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
 use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Seed};
 use slotkeeper_client::{Client, Transport};
-use slotkeeper_core::domain::{Address, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
+use slotkeeper_core::domain::{Address, CheckName, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::NodesError;
 use slotkeeper_driver::redis::{ConnectionPool, Credentials, Redis, Secret, Servers, Settings, Tls, Trust};
@@ -49,6 +49,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 struct Local {
     controller: Controller,
     drivers: Drivers,
+    servers: Servers,
     router: Router,
     client: Client,
     token: SecretString,
@@ -69,13 +70,14 @@ pub fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalEr
     let level = if options.verbose { LogLevel::Info } else { LogLevel::Error };
     telemetry::start(LogFormat::Text, telemetry::filter(level));
     let runtimes = Runtimes::start().map_err(|error| failed("cannot start the async runtime", &error))?;
-    let pool = Arc::new(ConnectionPool::new(driver_settings(options)?));
+    let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
     let config = raft::Config::new(&state_dir.store_path(), "127.0.0.1:0");
     let (raft, _) = runtimes.raft.block_on(Raft::open(config)).map_err(|error| describe_open_error(error, &seed))?;
 
     let (stop, stopping) = watch::channel(false);
+    let servers = Servers::new(Arc::clone(&pool));
     let drivers = executor::drivers([Arc::new(Redis::new(pool)) as Arc<dyn Driver>]);
     let (controller, token) = runtimes.serving.block_on(async {
         let controller = Controller::new(raft);
@@ -98,6 +100,7 @@ pub fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalEr
     Ok(Box::new(Local {
         controller,
         drivers,
+        servers,
         router,
         client,
         token,
@@ -123,6 +126,18 @@ impl LocalController for Local {
         self.state_dir.path()
     }
 
+    fn identify(&self, address: &Address) -> Option<NodeId> {
+        let view = self.runtimes.serving.block_on(self.servers.read_view(address)).ok()?;
+        Some(view.myself()?.id.clone())
+    }
+
+    fn require_no_holder(&self) -> Result<(), LocalError> {
+        let servers = self.drivers[&DriverKind::Redis].nodes().expect("the Redis driver queries nodes");
+        let holder = self.runtimes.serving.block_on(servers.find_holder(None, &self.seed.address));
+        let Some(holder) = holder else { return Ok(()) };
+        Err(LocalError::Conflict(format!("{}: {holder}\n  try again when it has finished", CheckName::OtherMigration)))
+    }
+
     fn start_monitor(&self) {
         if !self.is_monitoring.replace(true) {
             let _guard = self.runtimes.executor.enter();
@@ -138,6 +153,10 @@ impl LocalController for Local {
             let task = executor::spawn(self.controller.clone(), self.drivers.clone(), self.stop.subscribe());
             supervise(self.runtimes.serving.handle(), task, self.stop.subscribe());
         }
+    }
+
+    fn find_atomic_migration(&self) -> Option<String> {
+        self.runtimes.serving.block_on(self.servers.find_atomic_migration(&self.seed.address))
     }
 
     fn open_console(&self, port: u16) -> Result<(SocketAddr, SecretString), LocalError> {
@@ -156,6 +175,13 @@ impl Drop for Local {
         self.stop.send_replace(true);
         self.runtimes.serving.block_on(self.controller.shutdown());
     }
+}
+
+/// Returns `USER@HOST/PID`, with which a colleague can find this command.
+fn describe_process() -> String {
+    let user = std::env::var("USER").map(|user| user + "@").unwrap_or_default();
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(|| std::env::var("HOSTNAME").ok());
+    format!("{user}{}/{}", host.as_deref().map_or("unknown", str::trim), std::process::id())
 }
 
 fn failed(what: &str, error: &dyn std::fmt::Display) -> LocalError {
@@ -235,7 +261,7 @@ async fn find_cluster(servers: &Servers, seeds: &[Address]) -> Result<(Seed, Vec
 /// console may have shown them.
 async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> {
     let policy = Policy { author_may_approve: true, ..Policy::default_for(DriverKind::Redis) };
-    let first = BootstrapConfig { driver: DriverKind::Redis, policy, admin_token: None };
+    let first = BootstrapConfig { cluster: Some((DriverKind::Redis, policy)), admin_token: None };
     controller.bootstrap(&first, |_| {}).await?;
     while controller.linearize().await.is_err() || controller.ready().is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Role, Shard, ShardState, Tolerance,
+    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Role, Shard, ShardId,
+    ShardState,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
@@ -21,6 +22,42 @@ use crate::state::{PendingChange, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
 const BATCH_SIZE: usize = 256;
+
+impl Controller {
+    /// Sets the prober with which requests check new cache servers. Only the first call has an effect.
+    pub fn set_prober(&self, prober: Arc<Prober>) {
+        _ = self.inner.prober.set(prober);
+    }
+
+    /// Refuses to plan for a new server that fails the probe of its cluster.
+    pub(super) async fn probe_new_nodes(
+        &self,
+        caller: &Caller,
+        cluster: &Cluster,
+        changes: Vec<Change>,
+    ) -> Result<(), ControlError> {
+        let policy = &cluster.policy.health;
+        let Some(prober) = self.inner.prober.get().filter(|_| policy.is_enabled()) else { return Ok(()) };
+        let after = cluster.with_changes(&changes)?;
+        if !changes.is_empty() {
+            // A probe can send a password, so the caller must be allowed to name the server.
+            self.dry_run_op(caller, Op::Change { cluster: cluster.name.clone(), changes, plan: None })?;
+        }
+        let mut checks = Vec::new();
+        for change in after.pending_changes() {
+            let PendingChange::AddNode { node, .. } = change else { continue };
+            if after.is_drained(&node) {
+                continue;
+            }
+            let node = &after.nodes[&node].value;
+            checks.push(async move {
+                let result = prober.probe(policy, node).await;
+                result.map_err(|error| ControlError::NodeUnreachable(format!("cannot add {node}: {error}")))
+            });
+        }
+        stream::iter(checks).buffered(BATCH_SIZE).collect::<Vec<_>>().await.into_iter().collect()
+    }
+}
 
 /// Probes the nodes of one cache cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
 pub struct HealthChecker {
@@ -171,7 +208,7 @@ impl HealthChecker {
         let nodes = base.shards.values().map(|shard| &shard.value).filter(is_affected).flat_map(Shard::nodes);
         let nodes: Vec<_> = nodes.filter(|id| base.health_status(id) != HealthStatus::Healthy).cloned().collect();
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
-        let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Goal::DrainOnly)?;
+        let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Some(Goal::DrainOnly))?;
         Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })
     }
 
@@ -194,12 +231,14 @@ impl HealthChecker {
             })
         };
         let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
+        let departed = list_departed_servers(&cluster);
         for shard in shards {
-            let (leaving, remaining): (Vec<&Node>, Vec<&Node>) = shard
+            let (mut leaving, remaining): (Vec<&Node>, Vec<&Node>) = shard
                 .nodes()
                 .filter(|id| !is_under_review(id))
                 .map(|id| &cluster.nodes[id].value)
                 .partition(|node| node.id != shard.primary && node.state != NodeState::Active);
+            leaving.extend(departed.iter().filter(|(id, _)| **id == shard.id).map(|(_, node)| node));
             let primary = &cluster.nodes[&shard.primary].value;
             let is_serving = primary.state != NodeState::Lost && self.tracker.failures(primary) == 0;
             if leaving.is_empty() || !remaining.contains(&primary) || !is_serving {
@@ -248,8 +287,7 @@ impl HealthChecker {
         let caller = failover_caller("return of", cluster, nodes.iter());
         let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
         let mut after = cluster.with_changes(&changes)?;
-        let goal = Goal::Balance { tolerance: Tolerance(0) };
-        let Some(mut plan) = self.plan(&caller, &after, &changes, goal)? else { return Ok(()) };
+        let Some(mut plan) = self.plan(&caller, &after, &changes, None)? else { return Ok(()) };
         let may_flush = cluster.policy.health.flush_on_return && self.are_exclusive(cluster, &nodes).await;
         // Confirm that the topology is still current. Otherwise, a deposed leader could flush a node that the new
         // leader has already returned to service.
@@ -262,7 +300,7 @@ impl HealthChecker {
             // Flushed nodes have no stale values, so plan again without the `stale-cache` warning. The planner warns
             // about the returning nodes that it finds in `undo`, so clear `undo` in this copy of the cluster.
             after.undo = UndoLog::default();
-            plan = self.plan(&caller, &after, &changes, goal)?.unwrap_or(plan);
+            plan = self.plan(&caller, &after, &changes, None)?.unwrap_or(plan);
         }
         self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
     }
@@ -322,7 +360,7 @@ impl HealthChecker {
         caller: &Caller,
         after: &Cluster,
         changes: &[Change],
-        goal: Goal,
+        goal: Option<Goal>,
     ) -> Result<Option<Arc<Plan>>, ControlError> {
         let propose = Propose { goal, reason: caller.reason.clone().unwrap_or_default(), ..Propose::default() };
         let now = self.controller.now();
@@ -334,6 +372,17 @@ impl HealthChecker {
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         self.controller.submit_in(self.term, caller, op).await.map(drop)
     }
+}
+
+/// Returns the servers that drains have removed, each with its former shard. A plan can promote a replica and remove
+/// the former primary between two rounds of probes.
+fn list_departed_servers(cluster: &Cluster) -> Vec<(&ShardId, Node)> {
+    let gone = cluster.list_departed().filter(|(_, node)| cluster.find_at(&node.address).is_none());
+    gone.map(|(shard, node)| {
+        let Address { host, port } = node.address.clone();
+        (shard, Node { id: node.id.clone(), host, port, zone: None, state: NodeState::Draining, announced: None })
+    })
+    .collect()
 }
 
 /// Returns a caller with a reason such as `failover of 10.0.0.1:11211 and 2 more`.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use slotkeeper_core::domain::{Address, ClusterName, NodeId, Rejection};
+use slotkeeper_core::domain::{Address, NodeId, Rejection, ShardId};
 use slotkeeper_driver::NodeAdmin;
 
 use super::address::authorize_connection;
@@ -11,28 +12,27 @@ use crate::controller::planning::desired::{self, Desired, Reconciliation};
 use crate::controller::{Caller, Cluster, ControlError, Controller};
 
 const CONCURRENT_QUERIES: usize = 32;
+/// The number of recently removed servers that are asked for their ID.
+const FORMER_ADDRESSES_MAX: usize = 8;
 
 impl Controller {
-    /// Returns the changes that bring a cluster to the `desired` state. Changes nothing.
+    /// Returns the changes that bring `base` to the `desired` state. `base` is `cluster`, with or without its pending
+    /// changes. Changes nothing.
     ///
     /// # Errors
     /// Fails if a name does not resolve, an address that no node has is unreachable, a new server cannot join, or no
     /// plan can form the shards.
-    pub async fn reconcile(
+    pub(in crate::controller) async fn reconcile(
         &self,
         caller: &Caller,
-        name: &ClusterName,
+        cluster: &Cluster,
+        base: &Cluster,
         desired: &Desired,
     ) -> Result<Reconciliation, ControlError> {
-        if self.previous_receipt(caller, name)?.is_some() {
-            return Ok(Reconciliation::default());
-        }
-        let cluster = self.cluster(name)?;
-        cluster.ensure_no_rollout()?;
         let Some(inspector) = self.inspector(cluster.driver) else {
-            return Ok(desired::reconcile(&cluster, desired, &self.identify_by_address(&cluster, desired)?)?);
+            return Ok(desired::reconcile(base, desired, &self.identify_by_address(cluster, desired)?)?);
         };
-        let identifier = Identifier { controller: self, caller, cluster: &cluster, nodes: inspector.nodes() };
+        let identifier = Identifier { controller: self, caller, cluster, nodes: inspector.nodes() };
         let mut listed = desired.listed();
         listed.retain(|address| !desired.drain.contains(address));
         let queries: Vec<_> = listed.iter().map(|address| identifier.identify(address)).collect();
@@ -41,13 +41,61 @@ impl Controller {
         for address in desired.drain.iter().chain(&desired.drain_shards) {
             ids.insert(address.clone(), identifier.identify_drained(address).await?);
         }
-        let mut reconciled = desired::reconcile(&cluster, desired, &ids)?;
-        let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();
-        let topology = cluster.planned_topology();
+        let mut reconciled = desired::reconcile(base, desired, &ids)?;
+        let new: Vec<Address> = listed.into_iter().filter(|at| !base.nodes.contains_key(&ids[at])).collect();
+        let topology = base.planned_topology();
         let inspections: Vec<_> = new.iter().map(|at| inspector.nodes().inspect(&topology, at, &new)).collect();
         let candidates: Vec<_> = stream::iter(inspections).buffered(CONCURRENT_QUERIES).try_collect().await?;
         reconciled.notes.extend(candidates.into_iter().flat_map(|candidate| candidate.notes));
+        match inspector.nodes().read_resizes(&base.topology(), &reconciled.resumable).await {
+            Ok(resumed) => reconciled.node_actions.resumed = resumed,
+            Err(_) if has_equal_shards(base) => {}
+            Err(error) => reconciled.notes.push(format!(
+                "cannot tell whether an interrupted run has left the shards uneven, which --rebalance would correct: \
+                 {error}"
+            )),
+        }
         Ok(reconciled)
+    }
+
+    /// Returns the node that `address` leads to, also through a host name or a published port.
+    pub async fn find_node(&self, caller: &Caller, cluster: &Cluster, address: &Address) -> Option<NodeId> {
+        let Some(inspector) = self.inspector(cluster.driver) else { return cluster.find_at(address).cloned() };
+        let identifier = Identifier { controller: self, caller, cluster, nodes: inspector.nodes() };
+        if let Some(id) = cluster.find_at(address) {
+            return Some(id.clone());
+        }
+        identifier.identify(address).await.ok().filter(|id| cluster.nodes.contains_key(id))
+    }
+
+    /// Returns the former shard and ID of the removed node that `address` leads to.
+    pub async fn find_departed(
+        &self,
+        caller: &Caller,
+        cluster: &Cluster,
+        address: &Address,
+    ) -> Option<(ShardId, NodeId)> {
+        let mut found = cluster.list_departed().find(|(_, node)| node.address == *address);
+        if let Some(inspector) = self.inspector(cluster.driver).filter(|_| found.is_none()) {
+            let identifier = Identifier { controller: self, caller, cluster, nodes: inspector.nodes() };
+            let former = identifier.find_former_address(address).await?;
+            found = cluster.list_departed().find(|(_, node)| node.address == former);
+        }
+        found.map(|(shard, node)| (shard.clone(), node.id.clone()))
+    }
+
+    /// Returns the ID of a server to drain. If that is no node of `cluster`, the server is unused or has been removed.
+    ///
+    /// # Errors
+    /// Fails if the server is unknown, or is in use outside the cluster.
+    pub async fn identify_drained(
+        &self,
+        caller: &Caller,
+        cluster: &Cluster,
+        address: &Address,
+    ) -> Result<NodeId, ControlError> {
+        let Some(inspector) = self.inspector(cluster.driver) else { return find_recorded(cluster, address) };
+        Identifier { controller: self, caller, cluster, nodes: inspector.nodes() }.identify_drained(address).await
     }
 
     /// Identifies servers that cannot be asked, and generates IDs for the new ones.
@@ -58,13 +106,12 @@ impl Controller {
     ) -> Result<BTreeMap<Address, NodeId>, ControlError> {
         let mut ids = BTreeMap::new();
         for address in desired.drain.iter().chain(&desired.drain_shards) {
-            let id = find_at(cluster, address).ok_or_else(|| Rejection::not_found("node", address))?;
-            ids.insert(address.clone(), id);
+            ids.insert(address.clone(), find_recorded(cluster, address)?);
         }
         let listed = desired.listed();
         let mut generated = self.fresh_names_for(&cluster.name, listed.len(), &[])?.into_iter().map(|(id, _)| id);
         for address in listed {
-            let id = find_at(cluster, &address).or_else(|| generated.next());
+            let id = cluster.find_at(&address).cloned().or_else(|| generated.next());
             ids.insert(address, id.expect("one ID was generated per address"));
         }
         Ok(ids)
@@ -79,31 +126,72 @@ struct Identifier<'a> {
 }
 
 impl Identifier<'_> {
+    /// Returns the node that has `address` or one of its IP addresses.
+    async fn resolve(&self, address: &Address) -> Result<Option<NodeId>, ControlError> {
+        let resolved = self.nodes.resolve(address).await?;
+        Ok(std::iter::once(address).chain(&resolved).find_map(|at| self.cluster.find_at(at).cloned()))
+    }
+
     /// Returns the ID of the server at `address`. Asks it only if no node has that address, so a node may be down.
     async fn identify(&self, address: &Address) -> Result<NodeId, ControlError> {
-        let resolved = self.nodes.resolve(address).await?;
-        if let Some(id) = std::iter::once(address).chain(&resolved).find_map(|at| find_at(self.cluster, at)) {
+        if let Some(id) = self.resolve(address).await? {
             return Ok(id);
         }
         authorize_connection(self.controller, self.caller, self.nodes, &self.cluster.name, address).await?;
         Ok(self.nodes.identify(&self.cluster.planned_topology(), address).await?)
     }
 
+    /// Returns the address that the server at `address` had as a node. A removal resets its ID, so behind a published
+    /// port only the same new ID at both addresses can tell.
+    async fn find_former_address(&self, address: &Address) -> Option<Address> {
+        let departed = self.cluster.list_departed().map(|(_, node)| node.address.clone());
+        let mut candidates: Vec<Address> = departed.filter(|former| former.port == address.port).collect();
+        if candidates.is_empty() {
+            return None;
+        }
+        let resolved = self.nodes.resolve(address).await.ok()?;
+        if let Some(former) = candidates.iter().find(|former| resolved.contains(former)) {
+            return Some(former.clone());
+        }
+        let id = self.identify(address).await.ok()?;
+        candidates.truncate(FORMER_ADDRESSES_MAX);
+        let ids = join_all(candidates.iter().map(|former| self.identify(former))).await;
+        let index = ids.into_iter().position(|found| found.is_ok_and(|found| found == id))?;
+        Some(candidates.swap_remove(index))
+    }
+
     /// Like [`Self::identify`], but the name of a node need not resolve any more. An unknown server that does not reply
     /// is an error, because it may be a node under another address.
     async fn identify_drained(&self, address: &Address) -> Result<NodeId, ControlError> {
-        if let Some(id) = find_at(self.cluster, address) {
+        if let Some(id) = self.cluster.find_at(address).cloned() {
             return Ok(id);
         }
-        self.identify(address).await.map_err(|error| match error {
-            ControlError::NodeUnreachable(_) => Rejection::not_found("node", address).into(),
-            error => error,
-        })
+        let departed =
+            Box::pin(async { Some(self.controller.find_departed(self.caller, self.cluster, address).await?.1) });
+        let id = match self.identify(address).await {
+            Err(ControlError::NodeUnreachable(_)) => {
+                return Ok(departed.await.ok_or_else(|| Rejection::not_found("node", address))?);
+            }
+            result => result?,
+        };
+        if self.cluster.nodes.contains_key(&id) {
+            return Ok(id);
+        }
+        // A script that sees success stops the server.
+        self.nodes.check_unused(address).await?;
+        Ok(departed.await.unwrap_or(id))
     }
 }
 
-/// Returns the node that has this address or announces it.
-fn find_at(cluster: &Cluster, address: &Address) -> Option<NodeId> {
-    let announcing = || cluster.nodes.values().find(|node| node.value.announced.as_ref() == Some(address));
-    cluster.nodes.at(&address.host, address.port).or_else(|| Some(&announcing()?.value.id)).cloned()
+/// Returns the node that has this address, or that had it when a plan removed it.
+fn find_recorded(cluster: &Cluster, address: &Address) -> Result<NodeId, ControlError> {
+    let departed = || cluster.list_departed().map(|(_, node)| node).find(|node| node.address == *address);
+    let id = cluster.find_at(address).cloned().or_else(|| Some(departed()?.id.clone()));
+    Ok(id.ok_or_else(|| Rejection::not_found("node", address))?)
+}
+
+fn has_equal_shards(cluster: &Cluster) -> bool {
+    let counts = cluster.table.counts();
+    let largest = counts.iter().copied().max().unwrap_or_default();
+    counts.iter().all(|&count| count == 0 || count + 1 >= largest)
 }

@@ -19,6 +19,8 @@ pub struct ImportOptions {
     pub zones: Zones,
     /// Whether to replace an existing slot table.
     pub replace: bool,
+    /// Nodes to leave out if they are primaries without slots and replicas.
+    pub omit_empty: Vec<NodeId>,
 }
 
 /// The result of an import.
@@ -151,6 +153,13 @@ async fn adopt(
     if let Some(before) = &before {
         check_same_cluster(&others, before, &nodes, &shards, &table)?;
         keep_reserved_replicas(before, &mut nodes, &mut shards, &mut table);
+    }
+    for id in &options.omit_empty {
+        let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
+        if let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_empty(shard)) {
+            table.remove_shard(&shards.remove(index).id).expect("the shard has no slots");
+            nodes.retain(|node| node.id != *id);
+        }
     }
     notes.extend(options.zones.assign(&mut nodes, &names));
     notes.extend(overlap_warnings(&others, cluster, &nodes));

@@ -1,6 +1,7 @@
 //! Operations that query the data nodes.
 
 pub(super) mod address;
+pub(super) mod hold;
 mod identify;
 pub(super) mod import;
 mod leader_call;

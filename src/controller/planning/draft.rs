@@ -4,17 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
-    Action, ActionKind, ActionState, Base, DriftKind, HealthStatus, Instant, Intent, Invalid, Limits, Node, NodeId,
-    NodeRepair, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId, ShardMemory,
-    ShardState, Slot, Statistics, Weight, plural,
+    Action, ActionKind, ActionState, Base, CheckName, DriftKind, Goal, HealthStatus, Instant, Intent, Invalid, Limits,
+    Node, NodeId, NodeRepair, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId,
+    ShardMemory, ShardState, Slot, Statistics, Weight, plural,
 };
 use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput, Roles};
 
 use super::history;
+use super::independent::{find_superseded, is_independent};
+use super::scope::find_scope;
 use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, Switchover, ids};
 use crate::raft::run_blocking;
 use crate::state::PendingChange;
 
+/// The warnings about drains, which are no part of an independent plan.
+const DRAIN_CHECKS: [CheckName; 3] = [CheckName::NotEmptied, CheckName::SingleNodeShard, CheckName::ZoneSingle];
 /// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
 const PLAN_BASE_BYTES: usize = 512 * 1024;
 /// Extra plan size allowed per node. It fits the address, one shard's slot counts and several actions, with ids of
@@ -29,6 +33,8 @@ pub struct Observations {
     pub repairs: BTreeMap<Slot, ShardId>,
     /// The nodes that need repair.
     pub node_repairs: BTreeSet<(NodeRepair, NodeId)>,
+    /// The nodes at whose address a peer has found another server, as it does after a reset.
+    pub replaced: BTreeSet<NodeId>,
 }
 
 /// A plan, or the reason why none is needed.
@@ -63,53 +69,52 @@ pub fn draft(
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
     let facts = observations.map(|observations| &observations.facts);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
+    let scope = find_scope(cluster, &input, changes, propose)?;
+    let goal = propose.goal.or_else(|| scope.keeps_slots.then_some(Goal::Budget { max_moves: 0 }));
+    let propose = &Propose { goal, ..propose.clone() };
+    let in_scope = scope.shards.as_deref().unwrap_or_default();
     let mut body = match (&propose.reverts, &propose.switchover) {
         (Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
         (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
         _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
-        _ if propose.repair => repair(cluster, &input, &limits, observations)?,
-        _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?,
+        _ if propose.repair => repair(cluster, &input, &limits, observations, propose.clean_up)?,
+        _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, facts))?,
     };
+    let remove = list_record_removals(cluster, &body, propose)?;
     if body.actions.is_empty() {
-        let reason = body.no_plan_reason.unwrap_or_else(|| "every shard has its share".to_owned());
-        let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
-        let risk = roles.check_concentration().map(|risk| format!("; but {}", risk.text));
-        let reason = reason + &risk.unwrap_or_default();
+        let reason = describe_no_plan(cluster, body, scope.keeps_slots, facts);
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
     if propose.limits.is_none() && body.allows_large_actions(cluster.driver) != large_actions {
         limits.slots_per_move =
             if large_actions { cluster.policy.limits.slots_per_move } else { Limits::SLOTS_PER_MOVE_MAX };
-        body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, &limits, facts))?;
+        body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, facts))?;
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
         return Err(Rejection::conflict(format!("{conflict}: run `maintenance end` first")).into());
     }
-    estimate(&mut body, observations);
-    if let Some(facts) = facts {
-        estimate_memory(&mut body, cluster, facts);
-    }
-    body.summary.eta_seconds = planner::eta_seconds(&body, &limits, cluster.driver);
-    let checks = planner::checks(&ReviewInput {
+    add_estimates(&mut body, cluster, &limits, observations);
+    let mut checks = planner::checks(&ReviewInput {
         input,
         nodes: &nodes,
         moving: cluster.moving.len(),
-        notes: &[],
+        notes: scope.note.as_slice(),
         driver: cluster.driver,
         body: &body,
-        goal: propose.goal,
+        goal: propose.goal.unwrap_or(Goal::EXACT_BALANCE),
         limits: &limits,
         reverts: propose.reverts.is_some(),
         plain_keys: cluster.policy.plain_keys,
         returning: &cluster.returning_nodes(),
         facts,
     });
+    checks.retain(|check| !(is_independent(cluster, propose) && DRAIN_CHECKS.contains(&check.name)));
     let auto_approved = cluster.policy.is_small(&body, cluster.driver) && !checks.iter().any(|check| check.needs_ack);
     let plan = Plan {
         id: new_plan_id(cluster, changes, random),
-        supersedes: propose.supersedes.clone().or_else(|| Some(cluster.open_plan()?.plan.id.clone())),
+        supersedes: find_superseded(cluster, propose, &caller.principal.name)?,
         reverts: propose.reverts.clone(),
-        intent: intent(cluster, changes, propose),
+        intent: Intent { remove, ..intent(cluster, changes, propose, scope.shards) },
         base: Base {
             cluster_id: cluster.id.clone(),
             version: cluster.version(),
@@ -128,6 +133,22 @@ pub fn draft(
     };
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
+}
+
+fn describe_no_plan(cluster: &Cluster, body: PlanBody, keeps_slots: bool, facts: Option<&Facts>) -> String {
+    let reason = keeps_slots.then(|| "the request needs no slot to move".to_owned());
+    let reason = reason.or(body.no_plan_reason).unwrap_or_else(|| "every shard has its share".to_owned());
+    let roles = Roles { topology: &cluster.topology(), facts, reserved: &cluster.reserved_nodes() };
+    let risk = roles.check_concentration().map(|risk| format!("; but {}", risk.text));
+    reason + &risk.unwrap_or_default()
+}
+
+fn add_estimates(body: &mut PlanBody, cluster: &Cluster, limits: &Limits, observations: Option<&Observations>) {
+    estimate(body, observations);
+    if let Some(observations) = observations {
+        estimate_memory(body, cluster, &observations.facts);
+    }
+    body.summary.eta_seconds = planner::eta_seconds(body, limits, cluster.driver);
 }
 
 /// Predicts whether the plan will run without throttling: the cluster is a cache, and some slots have no live owner.
@@ -160,14 +181,16 @@ fn plan_goal(
     input: Input<'_>,
     nodes: &BTreeMap<&NodeId, &Node>,
     propose: &Propose,
+    changed: &[ShardId],
     limits: &Limits,
     facts: Option<&Facts>,
 ) -> Result<PlanBody, ControlError> {
-    let NodeActions { replica_moves, removals } = propose.node_actions.clone().unwrap_or_default();
+    let NodeActions { replica_moves, removals, .. } = propose.node_actions.clone().unwrap_or_default();
     let body = planner::assemble(&AssemblyInput {
         input,
         nodes,
         goal: propose.goal,
+        changed,
         objective: propose.choice.objective.unwrap_or_default(),
         placement: propose.placement,
         limits,
@@ -176,8 +199,17 @@ fn plan_goal(
     })?;
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
     let body = planner::with_leading_waves(body, joins(cluster));
-    let removals = order_removals(cluster, &body, &removals)?;
+    let mut removals = order_removals(cluster, &body, &removals, propose.goal)?;
+    removals.retain(|node| cluster.needs_plan_to_remove(node));
     Ok(planner::with_removals(body, removals))
+}
+
+/// Returns the drained nodes whose removal changes no server, and therefore needs no action.
+fn list_record_removals(cluster: &Cluster, body: &PlanBody, propose: &Propose) -> Result<Vec<NodeId>, Rejection> {
+    let Some(actions) = &propose.node_actions else { return Ok(Vec::new()) };
+    let mut removals = order_removals(cluster, body, &actions.removals, propose.goal)?;
+    removals.retain(|node| !cluster.needs_plan_to_remove(node));
+    Ok(removals)
 }
 
 /// Groups the moves into waves. Skips those that are done or have become impossible since an earlier plan had them.
@@ -194,13 +226,18 @@ fn order_replica_moves(cluster: &Cluster, mut moves: Vec<(NodeId, ShardId)>) -> 
     planner::order_replica_moves(&shards, is_active, |shard| is_active(&shard.primary), moves)
 }
 
-/// Returns those of `nodes` that are drained members, in the order in which they can leave after the actions of `body`:
+/// Returns those of `nodes` that are drained, in the order in which they can leave after the actions of `body`:
 /// replicas first. The replicas of a primary leave with it.
 ///
 /// # Errors
 /// Fails if one of them still serves slots after `body`.
-fn order_removals(cluster: &Cluster, body: &PlanBody, nodes: &[NodeId]) -> Result<Vec<NodeId>, Rejection> {
-    let is_drained = |node: &&NodeId| cluster.has_joined(node) && rank(cluster, node) < 2;
+fn order_removals(
+    cluster: &Cluster,
+    body: &PlanBody,
+    nodes: &[NodeId],
+    goal: Option<Goal>,
+) -> Result<Vec<NodeId>, Rejection> {
+    let is_drained = |node: &&NodeId| cluster.is_drained(node);
     let promoted = body.actions.iter().filter_map(|action| match &action.kind {
         ActionKind::Promote { shard, to, .. } => Some((shard, to)),
         _ => None,
@@ -210,14 +247,19 @@ fn order_removals(cluster: &Cluster, body: &PlanBody, nodes: &[NodeId]) -> Resul
     for node in nodes.iter().filter(is_drained) {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
         let primary = promoted.get(&shard.id).copied().unwrap_or(&shard.primary);
+        let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
+        // A move budget asks for a drain in steps.
+        if slots > 0 && shard.state == ShardState::Draining && matches!(goal, Some(Goal::Budget { .. })) {
+            continue;
+        }
         if primary != node {
             ordered.insert((false, node));
             continue;
         }
-        let slots = body.shards.iter().find(|change| change.id == shard.id).map_or(0, |change| change.after);
         if slots > 0 {
             return Err(Rejection::conflict(format!(
-                "cannot remove {}: it would keep {}, because they are pinned or the goal limits the moves",
+                "cannot remove {}: it would keep {}, because they are pinned or the goal limits the moves; to drain it \
+                 in part, keep the node (--keep)",
                 cluster.nodes[node].value,
                 plural(slots as usize, "slot")
             )));
@@ -316,9 +358,10 @@ fn cover_unclaimed_slots(cluster: &Cluster, facts: &Facts) -> BTreeMap<Slot, Sha
     let has_drift = |slot: &Slot| {
         facts.drift.iter().any(|drift| drift.kind != DriftKind::ClusterDown && drift.slots.contains(*slot))
     };
-    let is_active = |shard: &&ShardId| rank(cluster, &cluster.shards[*shard].value.primary) == 2;
+    // A draining shard still has its keys.
+    let has_data = |shard: &&ShardId| cluster.may_hold_data(&cluster.shards[*shard].value.primary);
     let owner_at = |index: Option<usize>| {
-        cluster.table.owner(Slot::at(index.filter(|index| *index < SLOT_COUNT)?)).filter(is_active)
+        cluster.table.owner(Slot::at(index.filter(|index| *index < SLOT_COUNT)?)).filter(has_data)
     };
     let nearest = |slot: Slot| {
         let index = slot.index();
@@ -333,6 +376,7 @@ fn repair(
     input: &Input<'_>,
     limits: &Limits,
     observations: Option<&Observations>,
+    clean_up: bool,
 ) -> Result<PlanBody, ControlError> {
     let Some(observations) = observations else {
         let name = &cluster.name;
@@ -353,7 +397,7 @@ fn repair(
     let is_current = |(slot, owner): &(&Slot, &ShardId)| {
         cluster.shards.contains_key(*owner) && cluster.table.owner(**slot).is_none_or(|current| current == *owner)
     };
-    let mut slots = cover_unclaimed_slots(cluster, &observations.facts);
+    let mut slots = if clean_up { BTreeMap::new() } else { cover_unclaimed_slots(cluster, &observations.facts) };
     slots.extend(observations.repairs.iter().filter(is_current).map(|(slot, owner)| (*slot, owner.clone())));
     let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
     for (repair, node) in observations.node_repairs.iter().cloned() {
@@ -361,7 +405,8 @@ fn repair(
             Some(shard) if repair == NodeRepair::Reattach => shard.value.primary != node,
             shard => shard.is_none() == (repair == NodeRepair::Forget),
         };
-        if is_current {
+        let is_leftover = repair == NodeRepair::Forget && observations.replaced.contains(&node);
+        if is_current && (is_leftover || !clean_up) {
             waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
         }
     }
@@ -521,7 +566,7 @@ pub fn implied_changes(cluster: &Cluster, propose: &Propose) -> Result<Vec<Chang
     let mut changes = Vec::new();
     if let Some(id) = &propose.supersedes {
         let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
-        match (record.state, cluster.open_plan()) {
+        match (record.state, cluster.open_plan().filter(|_| !is_independent(cluster, propose))) {
             (PlanState::Proposed | PlanState::Approved, _) => {}
             (PlanState::Aborted, None) => changes = cluster.remaining_changes(record),
             (PlanState::Aborted, Some(open)) => {
@@ -624,13 +669,26 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
 }
 
 /// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
-fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
+fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Option<Vec<ShardId>>) -> Intent {
+    let goal = propose.goal.unwrap_or(Goal::EXACT_BALANCE);
     let reason = reason(cluster, propose);
     let switchover = propose.switchover.is_some();
     if propose.repair || !propose.remove.is_empty() || switchover {
         // Such a plan adds, drains and reweights no shards, so leave those lists empty.
-        let Propose { goal, placement, .. } = *propose;
-        return Intent { goal, add: vec![], drain: vec![], reweight: vec![], reason, placement, switchover };
+        let placement = propose.placement;
+        return Intent {
+            goal,
+            scope,
+            add: vec![],
+            drain: vec![],
+            remove: vec![],
+            reweight: vec![],
+            reason,
+            placement,
+            switchover,
+            independent: is_independent(cluster, propose),
+            roll: None,
+        };
     }
     let counts: BTreeMap<&ShardId, u32> = cluster.table.shards().iter().zip(cluster.table.counts()).collect();
     let slots = |shard: &Shard| counts.get(&shard.id).copied().unwrap_or(0);
@@ -663,17 +721,21 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
     });
     let reweight: BTreeMap<ShardId, Weight> = inherited.chain(requested).collect();
     Intent {
-        goal: propose.goal,
+        goal,
+        scope,
         // Do not list an empty shard as added if a revert or an undrain is only refilling it.
         add: shards()
             .filter(|shard| propose.reverts.is_none() && empty(shard) && !existed(shard))
             .map(|shard| (shard.id.clone(), shard.weight))
             .collect(),
         drain: shards().filter(leaving).map(|shard| shard.id.clone()).collect(),
+        remove: Vec::new(),
         reweight: reweight.into_iter().collect(),
         reason,
         placement: propose.placement,
         switchover,
+        independent: false,
+        roll: None,
     }
 }
 

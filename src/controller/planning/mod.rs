@@ -4,3 +4,5 @@ pub(super) mod desired;
 pub(super) mod draft;
 pub(super) mod explain;
 mod history;
+mod scope;
+pub mod independent;

@@ -141,7 +141,7 @@ async fn return_waits_for_other_plans_and_is_proposed_once() {
 #[tokio::test]
 async fn failover_does_not_continue_a_partial_drain() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
-    let budget = Propose { goal: Goal::Budget { max_moves: 62 }, ..balance() };
+    let budget = Propose { goal: Some(Goal::Budget { max_moves: 62 }), ..balance() };
     let drain = fleet.fixture.change(vec![Change::DrainShard { shard: id("b") }], budget).await.unwrap();
     fleet.fixture.execute(&drain.plan.unwrap()).await;
     let after = fleet.probe(3, &["node-a"]).await;

@@ -7,6 +7,7 @@ mod maintenance;
 mod placement;
 mod review;
 mod preflight;
+mod scope;
 mod tokens;
 mod revert;
 mod rollback;

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{PrincipalName, TokenId};
+use slotkeeper_core::domain::PrincipalName;
 use tokio::time;
 
 use super::*;
@@ -133,7 +133,7 @@ async fn unknown_token_lookups_are_batched_per_100_ms() {
 }
 
 fn bootstrap_config() -> BootstrapConfig {
-    BootstrapConfig { driver: DriverKind::Cache, admin_token: None, policy: Policy::default_for(DriverKind::Cache) }
+    BootstrapConfig { cluster: Some((DriverKind::Cache, Policy::default_for(DriverKind::Cache))), admin_token: None }
 }
 
 #[tokio::test]
@@ -151,23 +151,20 @@ async fn bootstrap_creates_one_token_and_one_cluster() {
 }
 
 #[tokio::test]
-async fn interrupted_bootstrap_replaces_the_token() {
+async fn first_token_is_announced_before_its_commit_and_then_kept() {
     let fixture = Fixture::empty();
-    let (caller, id) = (Caller::system("first-start"), TokenId::new("first").unwrap());
-    let name = PrincipalName::new("admin").unwrap();
-    let (token, old) = crate::controller::tokens::new_token(
-        &fixture.controller.random(),
-        id,
-        name,
-        Role::Admin,
-        ClusterScope::ALL,
-        None,
-    );
-    fixture.controller.submit(&caller, token).await.unwrap();
+    let config = BootstrapConfig { cluster: None, admin_token: None };
     let mut announced = String::new();
-    fixture.controller.bootstrap(&bootstrap_config(), |bearer| announced = bearer.to_owned()).await.unwrap();
-    assert!(authenticate(&fixture.controller, &announced).is_some());
-    assert_eq!(authenticate(&fixture.controller, &old), None);
+    let announce = |bearer: &str| {
+        assert!(!fixture.controller.is_bootstrapped(), "a crash at this point would lose the token");
+        bearer.clone_into(&mut announced);
+    };
+    fixture.controller.bootstrap(&config, announce).await.unwrap();
+    for (config, clusters) in [(config, 0), (bootstrap_config(), 1)] {
+        fixture.controller.bootstrap(&config, |_| panic!("a second token was announced")).await.unwrap();
+        assert!(authenticate(&fixture.controller, &announced).is_some());
+        assert_eq!(fixture.controller.clusters().len(), clusters);
+    }
 }
 
 #[tokio::test]

@@ -203,12 +203,17 @@ impl Scheduler<'_> {
     ///
     /// An action may overtake one that is waiting for a concurrency limit, but not one that is rate limited.
     fn begin(&self, local: &mut LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> Option<Step> {
-        let waves = &self.body.waves;
+        // The plan removes replicas before their primary, but a failover can have swapped their roles.
+        let must_wait = |id: &ActionId| matches!(&self.action(*id).kind, ActionKind::Remove { node } if local.followed_primaries.contains(node));
+        let (last, mut waves): (Vec<_>, Vec<_>) =
+            self.body.waves.iter().partition(|wave| wave.first().is_some_and(must_wait));
+        waves.extend(last);
+        let waves = waves.iter().copied();
         let order: &mut dyn Iterator<Item = &ActionId> = match self.rollout.state {
-            RolloutState::Running => &mut waves.iter().take(self.count_open_waves(waves.iter())).flatten(),
+            RolloutState::Running => &mut waves.clone().take(self.count_open_waves(waves)).flatten(),
             RolloutState::RollingBack => {
-                let open = self.count_open_waves(waves.iter().rev());
-                &mut waves.iter().rev().take(open).flat_map(|wave| wave.iter().rev())
+                let open = self.count_open_waves(waves.clone().rev());
+                &mut waves.rev().take(open).flat_map(|wave| wave.iter().rev())
             }
             _ => return None,
         };

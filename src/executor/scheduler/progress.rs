@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Arrival, Cause, DataLossReport, Instant, Rollout, RolloutState, Route,
+    ActionId, ActionState, Arrival, Cause, DataLossReport, Instant, NodeId, Rollout, RolloutState, Route,
 };
 use slotkeeper_driver::Transfer;
 
@@ -57,6 +57,8 @@ pub struct LocalProgress {
     pub data_loss: Option<DataLossReport>,
     /// The limit on concurrent actions that query every primary.
     pub surveys_max: usize,
+    /// The nodes to remove that are primaries and still have replicas.
+    pub followed_primaries: BTreeSet<NodeId>,
     /// The last successful atomic transfer between each source and target shard. An entry is removed when the next move
     /// between those shards begins.
     pub transfers: BTreeMap<Route, Transfer>,
@@ -111,6 +113,7 @@ impl LocalProgress {
             last_state: None,
             abort: None,
             surveys_max: limits::SURVEYS_MAX,
+            followed_primaries: BTreeSet::new(),
             since_ms: BTreeMap::new(),
         }
     }

@@ -50,6 +50,8 @@ fn running(plan: Plan) -> PlanRecord {
         acks: BTreeSet::new(),
         ended: None,
         superseded_by: None,
+        start_by: None,
+        start_failure: None,
         rollout: Some(rollout),
     }
 }

@@ -82,9 +82,9 @@ mod tests {
 
     #[test]
     fn newer_version_is_rejected_regardless_of_body() {
-        for text in [r#"{"v":2,"body":[1]}"#, r#"{"v":2,"body":{"new":"shape"}}"#] {
+        for text in [r#"{"v":3,"body":[1]}"#, r#"{"v":3,"body":{"new":"shape"}}"#] {
             let error = decode::<Vec<u8>>(text.as_bytes()).unwrap_err();
-            assert_eq!(error.to_string(), "unsupported format version 2; this member supports up to 1");
+            assert_eq!(error.to_string(), "unsupported format version 3; this member supports up to 2");
         }
     }
 

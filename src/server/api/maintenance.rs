@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use slotkeeper_core::domain::{ClusterName, MaintenanceTarget};
 use slotkeeper_core::wire::{
-    FieldError, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, MaintenanceSelector,
+    FieldError, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, MaintenanceSelector, Text,
 };
 
 use super::{ClusterPath, ConditionalHeaders, node_id};
@@ -43,7 +43,8 @@ pub async fn begin_maintenance(
     let Body(request) = &input.body;
     let target = app.resolve_target(&name, &request.target).await?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
-    let result = app.controller.begin_maintenance(&caller, &name, &target, request.duration_ms).await;
+    let roll = request.roll.as_ref().map(Text::as_str);
+    let result = app.controller.begin_maintenance(&caller, &name, &target, request.duration_ms, roll).await;
     let Grant { cluster, maintenance, run_ids } = result.map_err(|error| app.cluster_error(&name, error))?;
     Ok(Json(MaintenanceGrant { maintenance: views::maintenance(&cluster, &maintenance), run_ids }))
 }
@@ -66,7 +67,8 @@ pub async fn end_maintenance(
     }
     let target = app.resolve_target(&name, &request.target).await?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
-    let options = EndOptions { restore: request.restore, force: request.force, run_ids: request.run_ids.clone() };
+    let roll = request.roll.as_ref().map(|roll| roll.as_str().to_owned());
+    let options = EndOptions { restore: request.restore, force: request.force, run_ids: request.run_ids.clone(), roll };
     let result = app.controller.end_maintenance(&caller, &name, &target, &options).await;
     Ok(Json(MaintenanceEnded { existed: result.map_err(|error| app.cluster_error(&name, error))? }))
 }

@@ -4,6 +4,7 @@ mod actions;
 mod audit;
 mod clusters;
 mod drift;
+mod edits;
 mod events;
 mod health;
 mod import;
@@ -33,7 +34,7 @@ use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId};
-use slotkeeper_core::wire::{NodeRef, Revision, schema};
+use slotkeeper_core::wire::{NodeRef, Revision, ShardRef, schema};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -140,9 +141,9 @@ pub struct ShardPath {
     /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// Shard ID.
-    #[param(value_type = schema::Name, inline)]
-    pub shard: ShardId,
+    /// Shard ID, or the `HOST:PORT` of one of the shard's nodes.
+    #[param(value_type = String, min_length = 1, example = "10.0.4.12:6379")]
+    pub shard: ShardRef,
 }
 
 /// Path parameters of a plan.
@@ -203,21 +204,23 @@ fn node_id(cluster: &Cluster, node: &NodeRef) -> Result<NodeId, Rejection> {
     match node {
         NodeRef::Id(id) => Ok(id.clone()),
         NodeRef::Address(address) => {
-            cluster.nodes.at(&address.host, address.port).cloned().ok_or_else(|| Rejection::not_found("node", address))
+            cluster.find_at(address).cloned().ok_or_else(|| Rejection::not_found("node", address))
+        }
+    }
+}
+
+/// Like [`node_id`], for a shard. The address of any of its nodes names it.
+fn shard_id(cluster: &Cluster, shard: &ShardRef) -> Result<ShardId, Rejection> {
+    match shard {
+        ShardRef::Id(id) => Ok(id.clone()),
+        ShardRef::Address(address) => {
+            let shard = cluster.find_at(address).and_then(|node| cluster.shards.containing(node));
+            shard.cloned().ok_or_else(|| Rejection::not_found("shard", address))
         }
     }
 }
 
 impl App {
-    /// Returns the ID of the node that a write refers to. An address is looked up in the latest committed state.
-    async fn resolve_node(&self, cluster: &ClusterName, node: NodeRef) -> Result<NodeId, ApiError> {
-        if let NodeRef::Id(id) = node {
-            return Ok(id);
-        }
-        self.controller.linearize().await?;
-        Ok(node_id(&*self.controller.cluster(cluster)?, &node)?)
-    }
-
     /// Looks up a plan and its cluster.
     fn plan(&self, path: &PlanPath) -> Result<(Arc<Cluster>, Arc<PlanRecord>), ApiError> {
         let cluster = self.controller.cluster(&path.cluster)?;

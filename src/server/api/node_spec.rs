@@ -53,8 +53,7 @@ impl App {
                 }
                 ShardRef::Id(id) => Err(format!("shard {:?}", id.as_str())),
                 ShardRef::Address(address) => {
-                    let existing =
-                        current.nodes.at(&address.host, address.port).and_then(|id| current.shards.containing(id));
+                    let existing = current.find_at(&address).and_then(|id| current.shards.containing(id));
                     let shard = existing.or_else(|| new_shards.get(&address));
                     shard.cloned().ok_or_else(|| format!("node \"{address}\""))
                 }

@@ -6,17 +6,16 @@ use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, NodeId, Rejection};
+use slotkeeper_core::domain::{ClusterName, NodeId, Rejection, Role};
 use slotkeeper_core::wire::{
     DrainRequest, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeSpec, NodeView, Page, Text,
 };
 use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
-use super::node_spec::InspectedNodes;
 use super::review::refresh_proposal;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
-use crate::controller::{Caller, Change, ChangeResult, Op, Propose, Resource};
+use crate::controller::{Caller, Change, ChangeResult, ControlError, Op, Propose, Request, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
@@ -35,9 +34,8 @@ pub struct UndrainQuery {
     pub reason: Option<Text>,
 }
 
-/// Returns the options for proposing a rebalancing plan along with a change such as adding or draining a node. Returns
-/// `None` if `propose` is `false`.
-pub fn rebalance_proposal(propose: Option<bool>, reason: Option<&Text>) -> Option<Propose> {
+/// Returns the default options of a plan, or `None` if `propose` is `false`.
+pub fn default_proposal(propose: Option<bool>, reason: Option<&Text>) -> Option<Propose> {
     let reason = reason.map_or_else(String::new, |text| text.as_str().to_owned());
     propose.unwrap_or(true).then(|| Propose { reason, ..Propose::default() })
 }
@@ -48,12 +46,10 @@ impl App {
         caller: &Caller,
         cluster: &ClusterName,
         node: &NodeId,
-        change: Change,
-        propose: Option<Propose>,
+        request: &Request,
     ) -> Result<NodeResponse, ApiError> {
-        let changed = self.controller.change(caller, cluster, vec![change], propose, false).await;
-        let changed = changed.map_err(|error| self.cluster_error(cluster, error))?;
-        node_response(self, &changed, node)
+        let (changed, found) = self.request(caller, cluster, request).await?;
+        Ok(NodeResponse { notes: found.notes, ..node_response(self, &changed, node)? })
     }
 }
 
@@ -62,7 +58,8 @@ fn node_response(app: &App, changed: &ChangeResult, node: &NodeId) -> Result<Nod
     // first attempt generated.
     let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.as_ref()).unwrap_or(node);
     let cluster = &changed.cluster;
-    let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
+    let view = views::node(cluster, node).or_else(|| views::departed_node(cluster, node));
+    let node = view.ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;
     Ok(NodeResponse {
         generation: version.generation.0,
@@ -93,33 +90,41 @@ pub async fn list_nodes(
 
 /// Add a node.
 ///
-/// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
-/// proposed. It supersedes the open plan and includes that plan's changes. With the `redis` driver, the request only
-/// reads from the servers, and the node joins when the plan runs.
+/// The node becomes the primary of a new shard or a replica of an existing one. By default, a plan is proposed, which
+/// includes the caller's open plan. With the `redis` driver, the request only reads from the servers, and the node
+/// joins when the plan runs.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, ConditionalHeaders),
     request_body = NodeAdd,
     responses((status = 201, description = "Recorded; no server has changed yet.", body = NodeResponse,
+        headers(("ETag" = String), ("Location" = String))),
+        (status = 200, description = "An earlier request has added the node.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String)))))]
 pub async fn add_node(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<Body<NodeAdd>>,
 ) -> Result<Response, ApiError> {
+    app.retry_if_overtaken(&name, || Box::pin(try_addition(&app, &name, &input))).await
+}
+
+async fn try_addition(
+    app: &App,
+    name: &ClusterName,
+    input: &ConditionalWrite<Body<NodeAdd>>,
+) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
-    app.controller.linearize().await?;
     let caller = input.caller_for(Resource::Cluster, add.reason.as_ref());
-    let spec = NodeSpec::from(add.clone());
-    let InspectedNodes { specs, notes } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
-    let change = app.add_node_changes(&name, &[(&specs[0], String::new())])?.remove(0);
-    let Change::AddNode { node, .. } = &change else { unreachable!("add_node_changes returns only AddNode") };
-    let id = node.id.clone();
-    let propose = rebalance_proposal(add.propose, add.reason.as_ref());
-    let changed = app.controller.change(&caller, &name, vec![change], propose, false).await;
-    let mut response = node_response(&app, &changed.map_err(|error| app.cluster_error(&name, error))?, &id)?;
-    response.notes = notes;
+    let mut edits = app.edit(name).await?;
+    edits.add(&caller, vec![(&NodeSpec::from(add.clone()), String::new())]).await?;
+    let id = if let [Change::AddNode { node, .. }] = &edits.changes[..] { &node.id } else { &edits.done[0] };
+    let request = Request { start: add.start, ..edits.to_request(default_proposal(add.propose, add.reason.as_ref())) };
+    let (changed, found) = app.request(&caller, name, &request).await?;
+    let response = NodeResponse { notes: [edits.notes, found.notes].concat(), ..node_response(app, &changed, id)? };
+    let is_created = changed.receipt.is_some_and(|receipt| receipt.node.is_some());
+    let status = if is_created { StatusCode::CREATED } else { StatusCode::OK };
     let location = format!("/v1/clusters/{name}/nodes/{}", response.node.id);
     let revision = response.node.revision.0;
-    Ok(([(LOCATION, location)], with_etag(StatusCode::CREATED, revision, response)).into_response())
+    Ok(([(LOCATION, location)], with_etag(status, revision, response)).into_response())
 }
 
 /// Show a node.
@@ -152,7 +157,7 @@ pub async fn change_node(
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<Body<NodePatch>>,
 ) -> Result<Response, ApiError> {
-    let node = app.resolve_node(&cluster, node).await?;
+    let node = app.edit(&cluster).await?.resolve_node(&input.caller(None), &node).await?;
     let Body(patch) = &input.body;
     let change = Change::SetNode {
         node: node.clone(),
@@ -163,7 +168,15 @@ pub async fn change_node(
         verified: false,
     };
     let caller = input.caller(patch.reason.as_ref());
-    let response = app.change_node(&caller, &cluster, &node, change, None).await?;
+    let before = app.controller.cluster(&cluster)?;
+    let adding = before.open_plan().filter(|open| open.changes_node(&node) && !before.is_drained(&node));
+    if let Some(open) =
+        adding.filter(|open| open.plan.author.name != caller.principal.name && open.plan.author.role != Role::System)
+    {
+        return Err(app.cluster_error(&cluster, ControlError::plan_of_other(open)));
+    }
+    let changed = app.controller.change(&caller, &cluster, vec![change], None, false).await;
+    let response = node_response(&app, &changed.map_err(|error| app.cluster_error(&cluster, error))?, &node)?;
     Ok(with_etag(StatusCode::OK, response.node.revision.0, response))
 }
 
@@ -171,9 +184,9 @@ pub async fn change_node(
 ///
 /// The node must not serve any slots. If it is the last node of its shard, the shard is removed too.
 ///
-/// A member of a Redis cluster is removed by a plan, which this request proposes. The plan supersedes the open plan,
-/// and includes that plan's removals. Any other node is removed at once. An open plan that adds or drains such a node
-/// is refreshed, or withdrawn if it has no other changes.
+/// A member of a Redis cluster is removed by a plan, which this request proposes or adds to the caller's open plan. Any
+/// other node is removed at once. If the caller's open plan adds or drains such a node, it is refreshed, or withdrawn
+/// if it has no other changes. The request also succeeds if a drain has removed the node.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
@@ -185,17 +198,27 @@ pub async fn remove_node(
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<(StatusCode, Json<NodeRemoval>), ApiError> {
-    let node = app.resolve_node(&cluster, node).await?;
+    let node = app.edit(&cluster).await?.resolve_node(&input.caller(None), &node).await?;
     let reason = input.query.reason.as_ref();
-    app.controller.linearize().await?;
-    let (caller, requested, propose) = if app.controller.cluster(&cluster)?.needs_plan_to_remove(&node) {
-        let propose = rebalance_proposal(None, reason).map(|propose| Propose { remove: vec![node.clone()], ..propose });
-        (input.caller_for(Resource::Node(node.clone()), reason), Vec::new(), propose)
+    let before = app.controller.cluster(&cluster)?;
+    let caller = input.caller(reason);
+    let changed = if before.list_departed().any(|(_, departed)| departed.id == node) {
+        // A script for release 0.1.0 removes a node after its drain.
+        let version = before.version();
+        ChangeResult { receipt: None, cluster: before, version, plan: None, no_plan_reason: None }
+    } else if before.needs_plan_to_remove(&node) {
+        let propose = default_proposal(None, reason).map(|propose| Propose { remove: vec![node.clone()], ..propose });
+        let caller = input.caller_for(Resource::Node(node.clone()), reason);
+        app.request(&caller, &cluster, &Request::new(Vec::new(), propose)).await?.0
     } else {
-        (input.caller(reason), vec![Change::RemoveNode { node: node.clone(), if_match: input.if_match }], None)
+        let open = before.open_plan().filter(|open| open.changes_node(&node));
+        if let Some(open) = open.filter(|open| open.plan.author.name != caller.principal.name) {
+            return Err(app.cluster_error(&cluster, ControlError::plan_of_other(open)));
+        }
+        let change = Change::RemoveNode { node: node.clone(), if_match: input.if_match };
+        let changed = app.controller.change(&caller, &cluster, vec![change], None, false).await;
+        changed.map_err(|error| app.cluster_error(&cluster, error))?
     };
-    let changed = app.controller.change(&caller, &cluster, requested, propose, false).await;
-    let changed = changed.map_err(|error| app.cluster_error(&cluster, error))?;
     let mut notes = Vec::new();
     let after = &changed.cluster;
     if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
@@ -223,7 +246,8 @@ pub async fn remove_node(
 
 /// Drain a node.
 ///
-/// By default, proposes a plan that moves the node's slots or promotes a replica.
+/// By default, proposes a plan that moves the node's slots or promotes a replica, and then removes the node. If a plan
+/// has already removed it, the response describes the former node.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
     params(NodePath, ConditionalHeaders), request_body = Option<DrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = NodeResponse)))]
@@ -232,17 +256,18 @@ pub async fn drain_node(
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<MaybeJson<DrainRequest>>,
 ) -> Result<Json<NodeResponse>, ApiError> {
-    let node = app.resolve_node(&cluster, node).await?;
     let MaybeJson(drain) = &input.body;
-    let change = Change::DrainNode { node: node.clone(), lost: drain.lost };
-    let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
+    let mut edits = app.edit(&cluster).await?;
+    let node = edits.drain(&input.caller(drain.reason.as_ref()), &node, drain.lost).await?;
+    let propose = default_proposal(drain.propose, drain.reason.as_ref());
+    let request = Request { keep: drain.keep, start: drain.start, ..edits.to_request(propose) };
     let caller = input.caller_for(Resource::Node(node.clone()), drain.reason.as_ref());
-    app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
+    app.change_node(&caller, &cluster, &node, &request).await.map(Json)
 }
 
 /// Cancel a node's drain.
 ///
-/// By default, proposes a rebalancing plan if slots have already moved.
+/// By default, proposes a plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
     params(NodePath, UndrainQuery, ConditionalHeaders),
     responses((status = 200, description = "The drain was cancelled.", body = NodeResponse)))]
@@ -251,10 +276,10 @@ pub async fn undrain_node(
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<NoBody, UndrainQuery>,
 ) -> Result<Json<NodeResponse>, ApiError> {
-    let node = app.resolve_node(&cluster, node).await?;
+    let node = app.edit(&cluster).await?.resolve_node(&input.caller(None), &node).await?;
     let query = &input.query;
     let change = Change::UndrainNode { node: node.clone() };
-    let propose = rebalance_proposal(query.propose, query.reason.as_ref());
+    let propose = default_proposal(query.propose, query.reason.as_ref());
     let caller = input.caller_for(Resource::Node(node.clone()), query.reason.as_ref());
-    app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
+    app.change_node(&caller, &cluster, &node, &Request::new(vec![change], propose)).await.map(Json)
 }

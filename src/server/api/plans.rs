@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
+use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, Slot, Statistics};
 use slotkeeper_core::wire::{
     DesiredState, FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView,
     ShardRef, SwitchoverRequest, schema,
@@ -16,11 +16,11 @@ use slotkeeper_core::wire::{
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
 
-use super::node_spec::InspectedNodes;
-use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, with_etag};
+use super::edits::Edits;
+use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, shard_id, with_etag};
 use crate::controller::{
     Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredShard, Members, PlanRecord, Propose,
-    Reconciliation, Resource, Subject, Switchover,
+    Reconciliation, Request, Resource, Subject, Switchover, Target,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
@@ -64,9 +64,9 @@ pub struct ExplainQuery {
     #[serde(default, deserialize_with = "number")]
     #[param(maximum = 16383)]
     pub slot: Option<u16>,
-    /// Shard to explain.
-    #[param(value_type = Option<schema::Name>)]
-    pub shard: Option<ShardId>,
+    /// Shard to explain, by ID or by the `HOST:PORT` of one of its nodes.
+    #[param(value_type = Option<String>)]
+    pub shard: Option<ShardRef>,
     /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
@@ -79,34 +79,28 @@ impl HasConsistency for ExplainQuery {
     }
 }
 
-/// Converts the request to a list of changes: node additions, then drains, then new weights. Queries the servers of
-/// the new nodes for their IDs.
-async fn requested_changes(
-    app: &App,
-    caller: &Caller,
-    cluster: &ClusterName,
-    request: &PlanRequest,
-) -> Result<Vec<Change>, ApiError> {
-    let path = |index: usize| format!("add[{index}].");
-    let requested = request.add.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
-    let InspectedNodes { specs, .. } = app.inspect(caller, cluster, requested).await?;
-    let requested: Vec<_> = specs.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
-    let mut changes = app.add_node_changes(cluster, &requested)?;
-    let current = app.controller.cluster(cluster)?;
+/// Collects the request's additions, then its drains, then its new weights.
+async fn collect_edits(edits: &mut Edits<'_>, caller: &Caller, request: &PlanRequest) -> Result<(), ApiError> {
+    let requested = request.add.iter().enumerate().map(|(index, spec)| (spec, format!("add[{index}]."))).collect();
+    edits.add(caller, requested).await?;
     for (index, node) in request.drain.iter().enumerate() {
-        let node = node_id(&current, node).map_err(|error| ApiError::from(error).field(format!("drain[{index}]")))?;
-        changes.push(Change::DrainNode { node, lost: request.lost });
+        edits.drain(caller, node, request.lost).await.map_err(|error| error.field(format!("drain[{index}]")))?;
     }
-    changes.extend(request.drain_shards.iter().map(|shard| Change::DrainShard { shard: shard.clone() }));
-    changes.extend(request.reweight.iter().map(|(shard, weight)| Change::SetShard {
-        shard: shard.clone(),
-        if_match: None,
-        weight: Some(*weight),
-        min_slots: None,
-        max_slots: None,
-        pinned: None,
-    }));
-    Ok(changes)
+    for (index, shard) in request.drain_shards.iter().enumerate() {
+        edits.drain_shard(caller, shard).await.map_err(|error| error.field(format!("drain_shards[{index}]")))?;
+    }
+    for (named, weight) in &request.reweight {
+        let shard = edits.resolve_shard(caller, named).await;
+        edits.changes.push(Change::SetShard {
+            shard: shard.map_err(|error| ApiError::from(error).field(format!("reweight.{named}")))?,
+            if_match: None,
+            weight: Some(*weight),
+            min_slots: None,
+            max_slots: None,
+            pinned: None,
+        });
+    }
+    Ok(())
 }
 
 fn convert_desired(desired: &DesiredState, has_history: bool) -> Desired {
@@ -132,8 +126,13 @@ fn convert_desired(desired: &DesiredState, has_history: bool) -> Desired {
 /// Validates the request's planning options, such as its goal and limits, and converts them to a `Propose`.
 fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiError> {
     let goal = match request.goal {
-        None => Goal::Balance { tolerance: Tolerance(0) },
+        // With nothing else to plan, the request can only mean a rebalance.
+        // A script with empty lists must not start one.
+        None => {
+            (request.has_only_options() && !request.start && cluster.undo.is_empty()).then_some(Goal::EXACT_BALANCE)
+        }
         Some(goal) => Goal::try_from(goal)
+            .map(Some)
             .map_err(|invalid: Invalid| FieldError::in_field(format!("goal.{}", invalid.what), &invalid))?,
     };
     let limits = match &request.limits {
@@ -151,24 +150,22 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
     let placement =
         placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
     let reverts = request.revert.clone();
-    let repair = request.repair;
+    let clean_up = request.clean_up;
+    let repair = request.repair || clean_up;
     let switchover = match &request.switchover {
         Some(requested) => Some(convert_switchover(requested, cluster)?),
         None => request.balance_primaries.then_some(Switchover::Balance),
     };
-    Ok(Propose { goal, reason, limits, choice, reverts, placement, repair, switchover, ..Propose::default() })
+    Ok(Propose { goal, reason, limits, choice, reverts, placement, repair, clean_up, switchover, ..Propose::default() })
 }
 
 fn convert_switchover(request: &SwitchoverRequest, cluster: &Cluster) -> Result<Switchover, ApiError> {
-    let shard = match &request.shard {
-        ShardRef::Id(id) => cluster.shards.contains_key(id).then_some(id),
-        ShardRef::Address(at) => cluster.nodes.at(&at.host, at.port).and_then(|node| cluster.shards.containing(node)),
-    };
-    let unknown = || ApiError::from(Rejection::not_found("shard", &String::from(request.shard.clone())));
+    let shard = shard_id(cluster, &request.shard).ok().filter(|id| cluster.shards.contains_key(id));
+    let unknown = || ApiError::from(Rejection::not_found("shard", &request.shard));
     let shard = shard.ok_or_else(|| unknown().field("switchover.shard"))?;
     let to = request.to.as_ref().map(|node| node_id(cluster, node)).transpose();
     let to = to.map_err(|error| ApiError::from(error).field("switchover.to"))?;
-    Ok(Switchover::Shards(vec![(shard.clone(), to)]))
+    Ok(Switchover::Shards(vec![(shard, to)]))
 }
 
 /// Attributes an error about the resulting weights to the field of `request` that caused it.
@@ -197,9 +194,9 @@ fn find_missing_reference(error: &ControlError, request: &PlanRequest) -> Option
             .iter()
             .position(|node| matches!(node, NodeRef::Id(node) if node.as_str() == id))
             .map(|index| format!("drain[{index}]")),
-        "shard" => match request.drain_shards.iter().position(|shard| shard.as_str() == id) {
+        "shard" => match request.drain_shards.iter().position(|shard| shard.to_string() == *id) {
             Some(index) => Some(format!("drain_shards[{index}]")),
-            None => request.reweight.keys().any(|shard| shard.as_str() == id).then(|| format!("reweight.{id}")),
+            None => request.reweight.keys().any(|shard| shard.to_string() == *id).then(|| format!("reweight.{id}")),
         },
         _ => None,
     }
@@ -221,6 +218,7 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
         plan: changed.plan.as_ref().map(|record| views::plan_summary(&app.config, cluster, record)),
         document,
         no_plan_reason: changed.no_plan_reason.clone(),
+        acts_at_once: false,
         notes: Vec::new(),
         unlisted: Vec::new(),
         rejoining: Vec::new(),
@@ -229,8 +227,8 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
 pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Reconciliation) -> Response {
-    let Reconciliation { notes, unlisted, rejoining, .. } = reconciled;
-    let body = PlanResponse { notes, unlisted, rejoining, ..plan_response(app, changed, dry_run) };
+    let Reconciliation { acts_at_once, notes, unlisted, rejoining, .. } = reconciled;
+    let body = PlanResponse { acts_at_once, notes, unlisted, rejoining, ..plan_response(app, changed, dry_run) };
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
@@ -242,15 +240,15 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Rec
 
 /// Propose a plan.
 ///
-/// The new plan supersedes the open plan and includes all pending changes, such as node additions and drains that are
-/// not yet rolled out. These changes are discarded if the plan expires or is rejected, withdrawn or rolled back. No
+/// The request adds to the caller's open plan, or replaces it if it has `desired`. It fails with `plan-open` if another
+/// principal's plan is open. The changes are discarded if the plan expires or is rejected, withdrawn or rolled back. No
 /// server changes until the plan is approved and started.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
     params(ClusterPath, ProposeQuery, ConditionalHeaders), request_body = PlanRequest,
     responses(
         (status = 201, description = "The plan was created.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
-        (status = 200, description = "Dry run, no action needed, or a plan for the same changes is already open.",
+        (status = 200, description = "Dry run, no action needed, or a plan for the request is already open or running.",
             body = PlanResponse),
     ))]
 pub async fn propose_plan(
@@ -258,28 +256,32 @@ pub async fn propose_plan(
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<Body<PlanRequest>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
+    app.retry_if_overtaken(&name, || Box::pin(try_proposal(&app, &name, &input))).await
+}
+
+async fn try_proposal(
+    app: &App,
+    name: &ClusterName,
+    input: &ConditionalWrite<Body<PlanRequest>, ProposeQuery>,
+) -> Result<Response, ApiError> {
     let Body(request) = &input.body;
     request.validate()?;
-    app.controller.linearize().await?;
-    let cluster = app.controller.cluster(&name)?;
-    let mut propose = build_proposal(request, &cluster)?;
+    let mut edits = app.edit(name).await?;
+    let propose = build_proposal(request, &edits.cluster)?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
-    let mut reconciled = Reconciliation::default();
-    let requested = if let Some(desired) = &request.desired {
-        let desired = convert_desired(desired, !app.config.is_local);
-        let result = app.controller.reconcile(&caller, &name, &desired).await;
-        reconciled = result.map_err(|error| app.cluster_error(&name, error))?;
-        propose.node_actions = Some(reconciled.node_actions.clone());
-        reconciled.changes.clone()
-    } else {
-        requested_changes(&app, &caller, &name, request).await?
-    };
-    let changed = app.controller.change(&caller, &name, requested, Some(propose), input.query.dry_run).await;
-    let changed = changed.map_err(|error| match find_missing_reference(&error, request) {
+    collect_edits(&mut edits, &caller, request).await?;
+    let PlanRequest { keep, start, .. } = *request;
+    let mut typed = Request { keep, start, dry_run: input.query.dry_run, ..edits.to_request(Some(propose)) };
+    if let Some(desired) = &request.desired {
+        typed.target = Target::Desired(convert_desired(desired, !app.config.is_local));
+    }
+    let result = app.controller.request(&caller, name, &typed).await;
+    let (changed, mut reconciled) = result.map_err(|error| match find_missing_reference(&error, request) {
         Some(field) => ApiError::from(error).field(field),
-        None => app.cluster_error(&name, map_field_name(error, request)),
+        None => app.cluster_error(name, map_field_name(error, request)),
     })?;
-    Ok(respond(&app, &changed, input.query.dry_run, reconciled))
+    reconciled.notes.extend(edits.notes);
+    Ok(respond(app, &changed, input.query.dry_run, reconciled))
 }
 
 /// List plans.
@@ -364,7 +366,9 @@ pub async fn explain_plan(
     PathParams(path): PathParams<PlanPath>,
     Read(query): Read<ExplainQuery>,
 ) -> Result<Json<PlanExplainView>, ApiError> {
-    let subject = match (query.slot, &query.shard) {
+    let cluster = app.controller.cluster(&path.cluster)?;
+    let shard = query.shard.as_ref().map(|shard| shard_id(&cluster, shard)).transpose()?;
+    let subject = match (query.slot, &shard) {
         (Some(number), None) => {
             Subject::Slot(Slot::new(number).map_err(|invalid| ApiError::invalid("slot", &invalid.to_string()))?)
         }
@@ -373,7 +377,7 @@ pub async fn explain_plan(
     };
     let explanation = app.controller.explain_plan(&path.cluster, &path.plan, &subject)?;
     let slot = query.slot.and_then(|number| Slot::new(number).ok());
-    Ok(Json(PlanExplainView { plan: path.plan, slot, shard: query.shard, explanation }))
+    Ok(Json(PlanExplainView { plan: path.plan, slot, shard, explanation }))
 }
 
 /// Compare two plans.

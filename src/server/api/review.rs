@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use slotkeeper_core::domain::{ActionKind, ClusterName, NodeId, Plan, PlanId};
+use slotkeeper_core::domain::{ClusterName, Plan, PlanId};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::respond;
@@ -22,6 +22,7 @@ impl App {
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(Some(&receipt), &cluster);
         let response = PlanResponse {
+            acts_at_once: false,
             generation: version.generation.0,
             epoch: version.epoch.0,
             plan: Some(views::plan_summary(&self.config, &cluster, &record)),
@@ -94,7 +95,7 @@ pub async fn withdraw_plan(
 /// Refresh a plan.
 ///
 /// Computes a new plan from the cluster's current state to replace this one. If this plan was aborted, the new plan
-/// covers its unfinished changes. The new plan needs its own approvals.
+/// covers its unfinished changes. The new plan belongs to the caller, and needs its own approvals and start.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
@@ -123,16 +124,10 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
     // propose a new plan and supply them again.
     let objective = plan.body.figures.objective();
     let choice = Choice { objective, statistics: None };
-    let removed: Vec<NodeId> = plan.body.removed_nodes().cloned().collect();
-    let (remove, removals) = if plan.body.is_removal() { (removed, Vec::new()) } else { (Vec::new(), removed) };
-    // A placement goal or a revert derives its replica moves again.
-    let requested = plan.body.actions.iter().filter(|_| plan.intent.placement.is_none() && plan.reverts.is_none());
-    let replica_moves = requested.filter_map(|action| match &action.kind {
-        ActionKind::SetReplicaOf { node, shard } => Some((node.clone(), shard.clone())),
-        _ => None,
-    });
+    let mut actions = NodeActions::of(plan);
+    let remove = if plan.body.is_removal() { std::mem::take(&mut actions.removals) } else { Vec::new() };
     Propose {
-        goal: plan.intent.goal,
+        goal: plan.requested_goal(),
         reason: plan.intent.reason.clone(),
         limits: Some(plan.limits.within(&cluster.policy.limits)),
         choice,
@@ -140,8 +135,9 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
         reverts: plan.reverts.clone(),
         placement: plan.intent.placement,
         repair: plan.body.is_repair(),
+        clean_up: false,
         remove,
-        node_actions: Some(NodeActions { replica_moves: replica_moves.collect(), removals }),
+        node_actions: Some(actions),
         switchover: plan.intent.switchover.then(|| Switchover::of(plan.body.actions.iter().map(|action| &action.kind))),
     }
 }

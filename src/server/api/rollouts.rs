@@ -80,7 +80,14 @@ impl ActionFilter {
 /// Builds the rollout view with the actions that match `filter`.
 fn view(record: &PlanRecord, now: Instant, filter: impl Fn(&RolloutAction) -> bool) -> Result<RolloutView, ApiError> {
     let rollout = record.rollout.as_ref();
-    let rollout = rollout.ok_or_else(|| Rejection::not_found("rollout", &record.plan.id))?;
+    let id = &record.plan.id;
+    let rollout = rollout.ok_or_else(|| match &record.start_failure {
+        Some(failure) => Rejection::conflict(format!("plan {id} did not start: {failure}")),
+        None if record.start_by.is_some() && !record.starts_on_approval() => {
+            Rejection::conflict(format!("plan {id} did not start: it is {}", record.state.as_str()))
+        }
+        None => Rejection::not_found("rollout", id),
+    })?;
     Ok(views::rollout(record, rollout, now, filter))
 }
 
@@ -111,9 +118,11 @@ impl App {
     async fn wait_for_state_change(&self, path: &PlanPath, mut known: Option<RolloutState>) -> Result<(), ApiError> {
         let mut applied = self.controller.applied();
         loop {
-            let state = self.plan(path)?.1.rollout.as_ref().map(|rollout| rollout.state);
+            let (_, record) = self.plan(path)?;
+            let state = record.rollout.as_ref().map(|rollout| rollout.state);
             known = known.or(state);
-            if state != known || state.is_none_or(RolloutState::is_final) || applied.changed().await.is_err() {
+            let has_changed = state != known || state.is_none_or(RolloutState::is_final);
+            if has_changed && !record.starts_on_approval() || applied.changed().await.is_err() {
                 return Ok(());
             }
         }
@@ -136,10 +145,13 @@ impl App {
 /// Show a rollout, or wait for its state to change.
 ///
 /// With `wait`, the response is sent when the state changes or the time is up. A finished rollout is returned at once.
+/// If the plan starts on approval, the wait includes the approval, and the status is 409 once it will not start.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, RolloutQuery),
     responses(
         (status = 200, description = "The rollout.", body = RolloutView),
+        (status = 409, description = "The plan did not start on approval.", body = Problem,
+            content_type = "application/problem+json"),
         (status = 429, description = "Too many long polls.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn show_rollout(

@@ -4,12 +4,12 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use slotkeeper_core::domain::{Rejection, ShardId};
+use slotkeeper_core::domain::{ClusterName, Rejection, ShardId};
 use slotkeeper_core::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
-use super::nodes::{UndrainQuery, rebalance_proposal};
-use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, with_etag};
-use crate::controller::{Caller, Change, Propose, Resource};
+use super::nodes::{UndrainQuery, default_proposal};
+use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, shard_id, with_etag};
+use crate::controller::{Caller, Change, Request, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
@@ -20,22 +20,22 @@ impl App {
     async fn change_shard(
         &self,
         caller: &Caller,
-        path: &ShardPath,
-        change: Change,
-        propose: Option<Propose>,
+        name: &ClusterName,
+        id: &ShardId,
+        request: &Request,
     ) -> Result<ShardResponse, ApiError> {
-        let changed = self.controller.change(caller, &path.cluster, vec![change], propose, false).await;
-        let changed = changed.map_err(|error| self.cluster_error(&path.cluster, error))?;
+        let (changed, found) = self.request(caller, name, request).await?;
         let cluster = &changed.cluster;
         let version = changed.version;
-        let shard = views::shard(cluster, &path.shard);
-        let shard = shard.ok_or_else(|| missing_resource(changed.receipt.as_ref(), "shard", &path.shard))?;
+        let shard = views::shard(cluster, id).or_else(|| views::departed_shard(cluster, id));
+        let shard = shard.ok_or_else(|| missing_resource(changed.receipt.as_ref(), "shard", id))?;
         Ok(ShardResponse {
             generation: version.generation.0,
             epoch: version.epoch.0,
             shard,
             plan: changed.plan.as_ref().map(|record| views::plan_summary(&self.config, cluster, record)),
             no_plan_reason: changed.no_plan_reason,
+            notes: found.notes,
         })
     }
 }
@@ -66,14 +66,14 @@ pub async fn show_shard(
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     let status = app.controller.cluster_status(&path.cluster).await;
-    let shard = views::shard_with_status(&cluster, &path.shard, status.as_ref());
+    let shard = views::shard_with_status(&cluster, &shard_id(&cluster, &path.shard)?, status.as_ref());
     let shard = shard.ok_or_else(|| Rejection::not_found("shard", &path.shard))?;
     Ok(with_etag(StatusCode::OK, shard.revision.0, shard))
 }
 
 /// Change a shard's weight, slot count limits or pinned slots.
 ///
-/// By default, a rebalancing plan is proposed.
+/// By default, a plan is proposed.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards",
     params(ShardPath, ConditionalHeaders), request_body = ShardPatch,
     responses(
@@ -88,22 +88,25 @@ pub async fn change_shard(
     let Body(update) = &input.body;
     let if_match = input.if_match;
     update.validate()?;
+    let shard = app.edit(&path.cluster).await?.resolve_shard(&input.caller(None), &path.shard).await?;
     let change = Change::SetShard {
-        shard: path.shard.clone(),
+        shard: shard.clone(),
         if_match,
         weight: update.weight,
         min_slots: update.min_slots,
         max_slots: update.max_slots,
         pinned: update.pinned.clone(),
     };
-    let propose = rebalance_proposal(update.propose, update.reason.as_ref());
-    let response = app.change_shard(&input.caller(update.reason.as_ref()), &path, change, propose).await?;
+    let propose = default_proposal(update.propose, update.reason.as_ref());
+    let request = Request { start: update.start, ..Request::new(vec![change], propose) };
+    let response = app.change_shard(&input.caller(update.reason.as_ref()), &path.cluster, &shard, &request).await?;
     Ok(with_etag(StatusCode::OK, response.shard.revision.0, response))
 }
 
 /// Drain a shard.
 ///
-/// By default, proposes a plan that moves all of the shard's slots.
+/// By default, proposes a plan that moves all of the shard's slots and then removes its nodes. If a plan has already
+/// removed them, the response describes the former shard.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
     params(ShardPath, ConditionalHeaders), request_body = Option<ShardDrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = ShardResponse)))]
@@ -113,15 +116,17 @@ pub async fn drain_shard(
     input: ConditionalWrite<MaybeJson<ShardDrainRequest>>,
 ) -> Result<Json<ShardResponse>, ApiError> {
     let MaybeJson(drain) = &input.body;
-    let change = Change::DrainShard { shard: path.shard.clone() };
-    let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
-    let caller = input.caller_for(Resource::Shard(path.shard.clone()), drain.reason.as_ref());
-    app.change_shard(&caller, &path, change, propose).await.map(Json)
+    let mut edits = app.edit(&path.cluster).await?;
+    let shard = edits.drain_shard(&input.caller(drain.reason.as_ref()), &path.shard).await?;
+    let propose = default_proposal(drain.propose, drain.reason.as_ref());
+    let request = Request { keep: drain.keep, start: drain.start, ..edits.to_request(propose) };
+    let caller = input.caller_for(Resource::Shard(shard.clone()), drain.reason.as_ref());
+    app.change_shard(&caller, &path.cluster, &shard, &request).await.map(Json)
 }
 
 /// Cancel a shard's drain.
 ///
-/// By default, proposes a rebalancing plan if slots have already moved.
+/// By default, proposes a plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
     params(ShardPath, UndrainQuery, ConditionalHeaders),
     responses((status = 200, description = "The drain was cancelled.", body = ShardResponse)))]
@@ -131,8 +136,9 @@ pub async fn undrain_shard(
     input: ConditionalWrite<NoBody, UndrainQuery>,
 ) -> Result<Json<ShardResponse>, ApiError> {
     let query = &input.query;
-    let change = Change::UndrainShard { shard: path.shard.clone() };
-    let propose = rebalance_proposal(query.propose, query.reason.as_ref());
-    let caller = input.caller_for(Resource::Shard(path.shard.clone()), query.reason.as_ref());
-    app.change_shard(&caller, &path, change, propose).await.map(Json)
+    let shard = app.edit(&path.cluster).await?.resolve_shard(&input.caller(None), &path.shard).await?;
+    let change = Change::UndrainShard { shard: shard.clone() };
+    let propose = default_proposal(query.propose, query.reason.as_ref());
+    let caller = input.caller_for(Resource::Shard(shard.clone()), query.reason.as_ref());
+    app.change_shard(&caller, &path.cluster, &shard, &Request::new(vec![change], propose)).await.map(Json)
 }

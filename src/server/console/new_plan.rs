@@ -1,7 +1,7 @@
 //! The form that previews and proposes a plan.
 
 use serde_json::{Map, Value, json};
-use slotkeeper_core::domain::{Address, PlanState, ShardId, Tolerance, Topology, TopologyShard};
+use slotkeeper_core::domain::{Address, PlanState, Tolerance};
 use slotkeeper_core::wire::{self, PlanItem, PlanResponse};
 use slotkeeper_render::html::{Mode, NewPlan, Page, Review};
 
@@ -12,7 +12,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
     let dry_run = !matches!(request.form.get("op"), "propose" | "repair");
     let mut response = None;
     if request.is_post {
-        let result = propose(request, cluster, &topology, dry_run).await;
+        let result = propose(request, cluster, dry_run).await;
         response = request.keep_error(result);
     }
     let response = response.as_ref();
@@ -20,9 +20,12 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
     let document = response.and_then(|response| response.document.as_ref());
-    let newest: wire::Page<PlanItem> = request.rest.read(&format!("/v1/clusters/{cluster}/plans?limit=1")).await?;
+    let newest: wire::Page<PlanItem> = request.rest.read(&format!("/v1/clusters/{cluster}/plans?limit=200")).await?;
     let page = NewPlan {
-        open_plan: newest.items.first().filter(|plan| matches!(plan.state, PlanState::Proposed | PlanState::Approved)),
+        open_plan: newest
+            .items
+            .iter()
+            .find(|plan| !plan.independent && matches!(plan.state, PlanState::Proposed | PlanState::Approved)),
         dry_run,
         user: &request.user,
         form: &request.form,
@@ -32,21 +35,19 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
     Ok(Reply::Page(Page::new("New plan", &page).under(&[cluster])))
 }
 
-async fn propose(request: &PageRequest<'_>, cluster: &str, topology: &Topology, dry_run: bool) -> Result<PlanResponse> {
+async fn propose(request: &PageRequest<'_>, cluster: &str, dry_run: bool) -> Result<PlanResponse> {
     let path = format!("/v1/clusters/{cluster}/plans?dry_run={dry_run}");
-    request.rest.post(&path, body(request, topology)?).await.map_err(|mut problem| {
-        // The API sets no `field` for these errors. Each can come from only one form field, so show it there.
-        match problem.code.as_str() {
-            "already-exists" => problem.field = Some("add".to_owned()),
-            "not-found" => problem.field = Some("drain".to_owned()),
-            _ => {}
+    request.rest.post(&path, body(request)?).await.map_err(|mut problem| {
+        // The API sets no `field` for this error, which can come from only one form field.
+        if problem.code == "already-exists" {
+            problem.field = Some("add".to_owned());
         }
         request.locate_error(problem)
     })
 }
 
 /// Converts the form to a `PlanRequest`.
-fn body(request: &PageRequest<'_>, topology: &Topology) -> Result<Value> {
+fn body(request: &PageRequest<'_>) -> Result<Value> {
     let form = &request.form;
     if form.get("op") == "repair" {
         return Ok(json!({"repair": true}));
@@ -65,32 +66,29 @@ fn body(request: &PageRequest<'_>, topology: &Topology) -> Result<Value> {
     for text in form.list("reweight") {
         let pair = text.split_once('=').and_then(|(shard, weight)| Some((shard, weight.parse::<u32>().ok()?)));
         let (shard, weight) = pair.ok_or_else(|| invalid("reweight", text, "shard=weight"))?;
-        reweight.insert(find_shard(topology, "reweight", shard)?.to_string(), weight.into());
+        reweight.insert(shard.to_owned(), weight.into());
     }
-    let drain_shards = form.list("drain_shards").into_iter().map(|text| find_shard(topology, "drain_shards", text));
-    let metric = form.text("metric").filter(|metric| *metric != "slots");
+    let measure = form.text("metric").filter(|measure| *measure != "no");
+    let metric = measure.filter(|measure| *measure != "slots");
+    let metric = metric.map(|metric| if metric == "memory" { "bytes" } else { metric });
     let default_percent = if metric.is_some() { "5" } else { "0" };
     let percent = form.text("tolerance").unwrap_or(default_percent);
     let tolerance = Tolerance::from_percent(percent).map_err(|_| invalid("tolerance", percent, "a percentage"))?;
     let goal = match metric {
         Some(metric) => json!({"kind": "balance_load", "metric": metric, "tolerance_ppm": tolerance.0}),
+        None if measure.is_none() && form.text("tolerance").is_none() => Value::Null,
         None => json!({"kind": "balance", "tolerance_ppm": tolerance.0}),
     };
     let rate: Option<u32> = request.parse("slots_per_second", "a positive integer")?;
     Ok(json!({
         "add": add,
         "drain": form.list("drain"),
-        "drain_shards": drain_shards.collect::<Result<Vec<_>>>()?,
+        "drain_shards": form.list("drain_shards"),
+        "keep": form.get("drained") == "keep",
         "reweight": reweight,
         "goal": goal,
         "objective": form.text("objective").filter(|_| metric.is_some()),
         "limits": rate.map(|rate| json!({"slots_per_second": rate})),
         "reason": form.text("reason"),
     }))
-}
-
-fn find_shard<'a>(topology: &'a Topology, field: &str, text: &str) -> Result<&'a ShardId> {
-    let matches = |shard: &&TopologyShard| shard.id.as_str() == text || shard.primary.to_string() == text;
-    let shard = topology.shards.iter().find(matches).map(|shard| &shard.id);
-    shard.ok_or_else(|| invalid(field, text, "a shard ID or the address of a primary in this cluster"))
 }

@@ -38,6 +38,12 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
         "Resolve the risk that `detail` describes, or retry later.",
     ),
     ("node-unreachable", 409, "Node unreachable", "Restore access to the data node and retry."),
+    (
+        "plan-open",
+        409,
+        "Another plan is open",
+        "Wait until `plan` has run, withdraw it, or refresh it to take it over.",
+    ),
     ("plan-stale", 409, "Plan is stale", "Refresh the plan and review it again. `changes` lists the causes."),
     ("rollout-active", 409, "Rollout in progress", "Wait for the rollout of `plan` to end, or abort it."),
     ("revision-mismatch", 412, "Revision mismatch", "Read the resource again and retry with its `ETag`."),

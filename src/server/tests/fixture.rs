@@ -87,7 +87,7 @@ impl Server {
         let controller = Controller::new(group.clone());
         let (background, stopped) = watch::channel(false);
         drop(controller.spawn_background(stopped));
-        let first = BootstrapConfig { driver, admin_token: None, policy: Policy::default_for(driver) };
+        let first = BootstrapConfig { cluster: Some((driver, Policy::default_for(driver))), admin_token: None };
         controller.bootstrap(&first, |_| {}).await.expect("a local group starts");
         let caller = Caller::system("test");
         let mut tokens = BTreeMap::new();

@@ -105,7 +105,10 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     assert_eq!(body["plan"]["digest"], plan["digest"]);
     let duplicate =
         server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), r#"{"host":"h","port":1}"#).await;
-    assert_eq!("already-exists", duplicate.problem(409));
+    assert_eq!((200, &plan["id"]), (duplicate.status, &duplicate.json()["plan"]["id"]));
+    let heavier = r#"{"host":"h","port":1,"weight":2}"#;
+    let conflicting = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), heavier).await;
+    assert_eq!("already-exists", conflicting.problem(409));
     let drained =
         server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes/{node}/drain"), r#"{"propose":false}"#).await;
     assert_eq!(

@@ -7,5 +7,6 @@ mod fixture;
 mod flow;
 mod node_queries;
 mod panics;
+mod requests;
 mod shutdown;
 mod topology;

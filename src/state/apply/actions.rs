@@ -244,7 +244,9 @@ pub(super) fn finish(
     for (action, direction) in &steps {
         keep_overlap(cluster, context, id, action)?;
         complete(cluster, context, id, action, *direction)?;
-        let recorded = &mut active_rollout_mut(cluster, id)?.evidence.arrivals;
+        let evidence = &mut active_rollout_mut(cluster, id)?.evidence;
+        evidence.claims.remove(&action.id);
+        let recorded = &mut evidence.arrivals;
         match arrivals.iter().find(|(id, _)| *id == action.id) {
             Some((_, arrival)) => recorded.insert(action.id, Arc::new(arrival.clone())),
             None => recorded.remove(&action.id),

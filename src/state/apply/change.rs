@@ -6,6 +6,7 @@ use slotkeeper_core::domain::{NodeId, NodeState, Permission, Plan, Rejection, SL
 
 use super::{ChangeLog, Context, Outcome, import, nodes, propose, review, rollout};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
+use crate::state::command::list_removals;
 use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
 impl Cluster {
@@ -76,6 +77,23 @@ pub(super) fn change(
     };
     outcome.audit.extend(log.audit);
     outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
+    Ok(outcome)
+}
+
+/// Removes `nodes`, and adds them to [`Cluster::departed`].
+pub(super) fn remove_drained(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    nodes: &[NodeId],
+) -> Result<Outcome, Rejection> {
+    const DEPARTED_MAX: usize = 256;
+    let before = cluster.plan_nodes();
+    let outcome = change(cluster, context, &list_removals(nodes), None)?;
+    for (shard, members) in before {
+        let removed = members.into_iter().filter(|node| nodes.contains(&node.id));
+        cluster.departed.splice(0..0, removed.map(|node| (shard.clone(), node)));
+    }
+    cluster.departed.truncate(DEPARTED_MAX);
     Ok(outcome)
 }
 

@@ -56,6 +56,8 @@ impl State {
             removed: Vec::new(),
             health: SharedMap::new(),
             maintenance: Vec::new(),
+            departed: Vec::new(),
+            rolls: SharedMap::default(),
         };
         cluster.update_ownership(&cluster.clone());
         invariants::assert_cluster(&cluster);
@@ -128,7 +130,7 @@ pub(super) fn configure(
 /// Rejects a change of `setting` while a plan that was reviewed under its old value is unfinished.
 fn ensure_no_plan(cluster: &Cluster, setting: &str) -> Result<(), Rejection> {
     cluster.ensure_no_rollout()?;
-    let Some(record) = cluster.open_plan() else { return Ok(()) };
+    let Some(record) = cluster.open_plans().next() else { return Ok(()) };
     let (plan, state) = (&record.plan.id, record.state.as_str());
     Err(Rejection::conflict(format!("{setting} cannot change while plan {plan} is {state}: withdraw it first")))
 }

@@ -18,7 +18,12 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
     }
     if matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss) {
         cluster.undo = UndoLog::default();
-        return Vec::new();
+        let mut log = ChangeLog::default();
+        for node in &Arc::clone(&cluster.plans[id].plan).intent.remove {
+            // A node that slots or replicas still depend on stays.
+            _ = nodes::remove(cluster, node, None, &mut log);
+        }
+        return log.audit;
     }
     let aborted = state == PlanState::Aborted;
     let caps = if aborted { slot_caps(cluster, id, &cluster.pending_changes()) } else { Vec::new() };

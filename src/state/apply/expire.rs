@@ -54,7 +54,8 @@ impl State {
     fn expire_plans(&mut self, context: &Context<'_>) -> Outcome {
         let now = self.now;
         let mut outcome = Outcome::default();
-        let open = self.clusters.iter().filter_map(|(name, cluster)| Some((name, &cluster.open_plan()?.plan)));
+        let open =
+            self.clusters.iter().flat_map(|(name, cluster)| cluster.open_plans().map(move |open| (name, &open.plan)));
         let expired: Vec<_> = open
             .filter(|(_, plan)| plan.expires_at <= now)
             .map(|(name, plan)| (name.clone(), plan.id.clone()))

@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{
     PlanState, Rejection, ShardId, Version,
 };
 
-use super::{Context, Outcome, propose, review, rollout};
+use super::{Context, Outcome, propose, review, roll, rollout};
 use crate::state::{AuditEvent, Cluster, MaintenanceStep, PlanRecord};
 
 /// The longest expected duration of a maintenance.
@@ -273,6 +273,7 @@ fn run_plan(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -> R
     let proposed = propose::propose(cluster, context, plan, &mut events)?;
     let mut outcome = Outcome { audit: vec![proposed], events, ..Outcome::default() };
     outcome.receipt.plan = Some(plan.id.clone());
+    outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
     if cluster.plans[&plan.id].state == PlanState::Approved {
         outcome.append(rollout::start(cluster, context, &plan.id)?);
     }

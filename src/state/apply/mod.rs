@@ -22,6 +22,7 @@ mod policy;
 mod propose;
 mod review;
 mod roles;
+mod roll;
 mod rollout;
 mod scope;
 mod staleness;
@@ -147,6 +148,9 @@ impl State {
             Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
             Op::Change { cluster, changes, plan } => self
                 .update_cluster(context, cluster, |cluster| change::change(cluster, context, changes, plan.as_ref())),
+            Op::RemoveDrained { cluster, nodes } => {
+                self.update_cluster(context, cluster, |cluster| change::remove_drained(cluster, context, nodes))
+            }
             Op::Approve { cluster, plan, digest, acks } => {
                 self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
             }
@@ -159,6 +163,9 @@ impl State {
             }),
             Op::Reject { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
                 review::end(cluster, context, plan, review::Decision::Rejected)
+            }),
+            Op::ScheduleStart { cluster, plan, failure } => self.update_cluster(context, cluster, |cluster| {
+                review::schedule_start(cluster, context, plan, failure.as_deref())
             }),
             Op::Withdraw { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
                 review::end(cluster, context, plan, review::Decision::Withdrawn)
@@ -198,6 +205,8 @@ impl State {
             Op::ReportDataLoss { cluster, plan, report } => {
                 self.update_cluster(context, cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
             }
+            Op::SetClaim { cluster, plan, action, claim } => self
+                .update_cluster(context, cluster, |cluster| rollout::set_claim(cluster, plan, *action, claim.as_ref())),
             Op::AddCheckpoints { cluster, plan, checkpoints } => self.update_cluster(context, cluster, |cluster| {
                 rollout::add_checkpoints(cluster, context, plan, checkpoints)
             }),

@@ -10,8 +10,11 @@ use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, ProposedPlan};
 
-/// Validates and stores a plan. The new plan supersedes the plan that is waiting for review or start, if any, and
-/// inherits the cluster's pending changes.
+/// Maximum number of open independent plans that one principal has in a cluster.
+const INDEPENDENT_PLANS_MAX: usize = 16;
+
+/// Validates and stores a plan. Unless it is independent, it supersedes [`Cluster::open_plan`], and inherits the
+/// cluster's pending changes.
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -40,6 +43,9 @@ pub(super) fn propose(
         }
     }
     supersede(cluster, plan, events)?;
+    if plan.intent.independent {
+        check_independent(cluster, plan)?;
+    }
     let state = if approved { PlanState::Approved } else { PlanState::Proposed };
     let record = PlanRecord { state, ..PlanRecord::new(cluster, Arc::clone(plan)) };
     let digest = record.digest;
@@ -57,18 +63,39 @@ pub(super) fn propose(
     }))
 }
 
-/// Marks the plan named by `plan.supersedes` as superseded. If the cluster has an open (proposed or approved) plan,
-/// that plan must be the one named. Otherwise, an aborted plan may be named: it stays aborted, and the new plan
+/// Checks that `plan` can wait and run beside the plan that owns the pending changes.
+fn check_independent(cluster: &Cluster, plan: &Plan) -> Result<(), Rejection> {
+    let is_allowed = |action: &Action| match action.kind {
+        ActionKind::Promote { .. } => plan.intent.switchover,
+        _ => action.kind.is_repair(),
+    };
+    if !plan.body.actions.iter().all(is_allowed) || !cluster.driver.capabilities().observes_nodes {
+        return Err(Rejection::invalid("plan", &"only a repair or a switchover with the redis driver is independent"));
+    }
+    let own =
+        cluster.open_plans().filter(|open| open.plan.intent.independent && open.plan.author.name == plan.author.name);
+    if own.count() >= INDEPENDENT_PLANS_MAX {
+        let what = format!("open repairs and switchovers of {}", plan.author.name);
+        return Err(Rejection::LimitExceeded { what, limit: INDEPENDENT_PLANS_MAX as u64 });
+    }
+    Ok(())
+}
+
+/// Marks the plan named by `plan.supersedes` as superseded. A plan that is not independent must name
+/// [`Cluster::open_plan`], if any. Otherwise, an aborted plan may be named: it stays aborted, and the new plan
 /// inherits its authors.
 fn supersede(cluster: &mut Cluster, plan: &Plan, events: &mut Vec<Event>) -> Result<(), Rejection> {
-    if let Some(open) = cluster.open_plan().filter(|open| plan.supersedes.as_ref() != Some(&open.plan.id)) {
+    let open = cluster.open_plan().filter(|_| !plan.intent.independent);
+    if let Some(open) = open.filter(|open| plan.supersedes.as_ref() != Some(&open.plan.id)) {
         let changes = vec![format!("plan {} was proposed first", open.plan.id)];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
     let Some(old) = &plan.supersedes else { return Ok(()) };
     let record = Arc::clone(cluster.record(old)?);
     if record.state == PlanState::Aborted {
-        cluster.undo.authors.extend(record.authors.iter().cloned());
+        if !plan.intent.independent || cluster.undo.is_empty() {
+            cluster.undo.authors.extend(record.authors.iter().cloned());
+        }
         return Ok(());
     }
     let state = record.state.after(PlanVerb::Supersede);

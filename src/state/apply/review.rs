@@ -9,6 +9,8 @@ use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome};
 use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, Receipt};
 
+const FAILURE_CHARS_MAX: usize = 1024;
+
 /// The decision that closes a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -87,6 +89,23 @@ pub(super) fn end(
     record.ended = Some(PlanClosure { by: context.by.clone(), at: context.now, reason });
     let audit = std::iter::once(event).chain(resolve_pending(cluster, id)).collect();
     Ok(plan_outcome(cluster, id, audit))
+}
+
+/// Records that the submitter wants an open plan started once it is approved, or why that has failed.
+pub(super) fn schedule_start(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    failure: Option<&str>,
+) -> Result<Outcome, Rejection> {
+    let record = cluster.record_mut(id)?;
+    if !matches!(record.state, PlanState::Proposed | PlanState::Approved) {
+        return Err(invalid_plan_state(id, record.state, "start"));
+    }
+    record.start_by = failure.is_none().then(|| context.by.clone());
+    record.start_failure = failure.map(|text| text.chars().take(FAILURE_CHARS_MAX).collect());
+    let event = AuditEvent::StartScheduled { failure: record.start_failure.clone() };
+    Ok(plan_outcome(cluster, id, vec![event]))
 }
 
 /// Builds the outcome of a command that changed a plan.

@@ -1,10 +1,11 @@
 //! The rollout lifecycle: start, operator controls, blocking and completion.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    Ack, Action, ActionKind, ActionState, Cause, CauseCode, CheckName, Checkpoint, DataLossReport, Migrated, NodeId,
-    PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId,
+    Ack, Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, CheckName, Checkpoint, DataLossReport,
+    Migrated, NodeId, PlanId, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb, ShardId,
 };
 
 use super::active::{
@@ -14,7 +15,7 @@ use super::active::{
 use super::discard::{discard_pending, record_discarded};
 use super::policy::check_policy;
 use super::staleness::{check_startable, invalid_plan_state};
-use super::{Context, Outcome, TEXT_MAX_BYTES, actions};
+use super::{Context, Outcome, TEXT_MAX_BYTES, actions, roll};
 use crate::state::{AuditEvent, Cluster, SteerVerb};
 
 /// The acknowledgement that an operator must give to roll back a cache cluster with plain keys. The slots return to
@@ -38,6 +39,7 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     let body = &record.plan.body;
     let event = AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() };
     cluster.active = Some(id.clone());
+    roll::record_start(cluster, id, context.now);
     let mut outcome = rollout_outcome(cluster, id, vec![event]);
     if !cluster.driver.capabilities().moves_data {
         outcome.audit.extend(actions::restore_service(cluster, context, id)?);
@@ -171,6 +173,25 @@ pub(super) fn add_checkpoints(
         audit.push(AuditEvent::CheckpointAdded { shard: shard.clone(), node: checkpoint.node.clone() });
     }
     Ok(rollout_outcome(cluster, id, audit))
+}
+
+pub(super) fn set_claim(
+    cluster: &mut Cluster,
+    id: &PlanId,
+    action: ActionId,
+    claim: Option<&Arrival>,
+) -> Result<Outcome, Rejection> {
+    active_rollout(cluster, id, "record a claim")?;
+    let rollout = active_rollout_mut(cluster, id)?;
+    if !rollout.state_of(action).is_some_and(ActionState::is_in_flight) {
+        return Err(Rejection::conflict(format!("cannot record a claim: action {action} is not in flight")));
+    }
+    match claim {
+        Some(claim) => rollout.evidence.claims.insert(action, Arc::new(claim.clone())),
+        None => rollout.evidence.claims.remove(&action),
+    };
+    let slots = claim.iter().flat_map(|claim| &claim.keys).map(|(slot, _)| *slot).collect();
+    Ok(rollout_outcome(cluster, id, vec![AuditEvent::SlotsClaimed { action, slots }]))
 }
 
 pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) -> Result<Outcome, Rejection> {

@@ -3,13 +3,13 @@
 //! The reasons why a plan is stale are computed on demand and never stored.
 
 use slotkeeper_core::domain::{
-    Action, ActionKind, Address, CheckLevel, Fingerprint, Instant, NodeId, NodeRepair, Plan, PlanId, PlanNode,
-    PlanState, Rejection, ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
+    Action, ActionKind, Address, Fingerprint, Instant, NodeId, NodeRepair, Plan, PlanId, PlanNode, PlanState,
+    Rejection, ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
 };
 
 use super::policy::check_policy;
 use super::roles::RoleSimulator;
-use crate::state::Cluster;
+use crate::state::{Cluster, PlanRecord};
 
 /// Maximum number of cluster changes that are listed as reasons why a plan is stale.
 const REASONS_MAX: usize = 20;
@@ -24,9 +24,20 @@ impl Cluster {
         if reviewed.is_some_and(|record| *record.changes != self.pending_changes()) {
             changes.push("a node or shard was changed after the proposal".to_owned());
         }
+        changes.extend(reviewed.and_then(|record| self.find_repaired_shard(record)));
         // A stricter policy also applies to plans that were proposed earlier.
         changes.extend(check_policy(self, plan).err().map(|reason| format!("the policy is stricter now: {reason}")));
         changes
+    }
+
+    /// Describes a shard to which an independent repair has assigned slots. A drain would leave them behind.
+    fn find_repaired_shard(&self, waiting: &PlanRecord) -> Option<String> {
+        let mut started = self.plans.values().filter(|record| record.rollout.is_some());
+        if !started.any(|record| record.plan.intent.independent && record.plan.body.is_repair()) {
+            return None;
+        }
+        let shard = waiting.plan.body.shards.iter().find(|shard| self.table.count_of(&shard.id) > shard.before)?;
+        Some(format!("shard {} has received slots since the proposal", shard.id))
     }
 
     /// Describes the changes to shards and slots that invalidate `plan`.
@@ -230,8 +241,7 @@ pub(super) fn check_startable(cluster: &Cluster, plan: &Plan, now: Instant, verb
     if !changes.is_empty() {
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    let failing = plan.checks.iter().filter(|check| check.level == CheckLevel::Fail);
-    let failed: Vec<_> = failing.map(|check| format!("{}: {}", check.name, check.text)).collect();
+    let failed = plan.list_failures();
     if failed.is_empty() { Ok(()) } else { Err(Rejection::ChecksFailed { plan: plan.id.to_string(), failed }) }
 }
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch,
     Generation, HealthStatus, MaintenanceTarget, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId,
-    Version, Weight, Zone,
+    SlotSet, Version, Weight, Zone,
 };
 
 use crate::state::{PendingChange, ShardSettings, SteerVerb};
@@ -53,10 +53,12 @@ pub enum AuditEvent {
     PlanApproved { approvals: usize, required: u8, acks: BTreeSet<Ack>, digest: Digest },
     PlanRejected,
     PlanWithdrawn,
+    StartScheduled { failure: Option<String> },
     PlanExpired { cluster: ClusterName, plan: PlanId },
     PlanObsolete { plan: PlanId },
     PlanPreempted { plan: PlanId },
     FailoverApproved,
+    RollContinued { reviewed: PlanId },
     ChangesSettled,
     ChangeDiscarded { change: PendingChange },
 
@@ -67,6 +69,7 @@ pub enum AuditEvent {
     RolloutWaiting { cause: Option<Cause> },
     RolloutWarning { warning: Cause },
     CheckpointAdded { shard: ShardId, node: NodeId },
+    SlotsClaimed { action: ActionId, slots: SlotSet },
     KeysMigrated { keys: u64, bytes: u64 },
     DataLossReported { report: DataLossReport },
     RolloutCompleted { actions: usize, data_loss: bool },

@@ -80,9 +80,12 @@ impl Display for AuditEvent {
             }
             Self::PlanRejected => f.write_str("rejected"),
             Self::PlanWithdrawn => f.write_str("withdrawn"),
+            Self::StartScheduled { failure: None } => f.write_str("starts once it is approved"),
+            Self::StartScheduled { failure: Some(failure) } => write!(f, "did not start: {failure}"),
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
             Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
             Self::PlanPreempted { plan } => write!(f, "a lost node takes priority over plan {plan}"),
+            Self::RollContinued { reviewed } => write!(f, "approved with the roll of plan {reviewed}"),
             Self::FailoverApproved => f.write_str("approved by the failover policy"),
             Self::ChangesSettled => f.write_str("the pending changes need no plan and are final"),
             Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
@@ -105,6 +108,8 @@ impl Display for AuditEvent {
             Self::RolloutWaiting { cause: None } => f.write_str("rollout no longer waiting"),
             Self::RolloutWarning { warning } => write!(f, "warning: {warning}"),
             Self::CheckpointAdded { shard, node } => write!(f, "recorded a checkpoint of shard {shard} on {node}"),
+            Self::SlotsClaimed { action, slots } if slots.is_empty() => write!(f, "action {action} withdrew its claim"),
+            Self::SlotsClaimed { action, slots } => write!(f, "action {action} hands over slots {slots}"),
             Self::KeysMigrated { keys, bytes } => write!(f, "moved {} ({bytes} bytes) so far", plural(*keys, "key")),
             Self::DataLossReported { report } => write!(f, "data loss in slots {}: {}", report.slots, report.evidence),
             Self::RolloutCompleted { actions, data_loss } => {

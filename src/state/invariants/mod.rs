@@ -196,7 +196,8 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
 fn assert_plan_counts(cluster: &Cluster) {
     let name = &cluster.name;
     let finished = cluster.plans.values().filter(|record| record.state.is_final()).count();
-    let open = cluster.plans.len() - finished;
+    let open =
+        cluster.plans.values().filter(|record| !record.state.is_final() && !record.plan.intent.independent).count();
     assert!(open <= 1, "more than one unfinished plan in {name}");
     assert!(finished <= FINISHED_PLANS_MAX, "more than {FINISHED_PLANS_MAX} finished plans in {name}");
     if let Some(active) = &cluster.active {

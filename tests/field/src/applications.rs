@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::data::{FIRST_JOB, KEYS, Queue, Write};
 use crate::deployment::Deployment;
+use crate::losses::Exposure;
 use crate::network::Host;
 use crate::process::log;
 use crate::security::{APPLICATION_USER, CA_FILE, CERT_FILE, KEY_FILE};
@@ -84,7 +86,7 @@ impl Applications {
         Ok(Self(applications))
     }
 
-    /// Checks that every client works now, and that none has ever hung, exited or returned wrong data.
+    /// Checks that every client works now, and that none has ever hung or exited.
     pub fn probe(&self) -> Result<()> {
         let probe = |application: &Mutex<Application>| {
             let mut application = application.lock().unwrap();
@@ -94,6 +96,20 @@ impl Applications {
             let threads: Vec<_> = self.0.iter().map(|application| scope.spawn(move || probe(application))).collect();
             threads.into_iter().try_for_each(|thread| thread.join().unwrap())
         })
+    }
+
+    /// Checks that no read since the last call has missed the initial data, except where that is `allowed`.
+    pub fn check_reads(&self, allowed: Option<&Exposure>) -> Result<()> {
+        for application in &self.0 {
+            let mut application = application.lock().unwrap();
+            for (queue, period) in mem::take(&mut application.missed_reads) {
+                let (name, slot, age) = (application.name, queue.slot(), period.end.elapsed());
+                let miss = format!("{name} missed the initial data of {queue:?} in slot {slot}, {age:.1?} ago");
+                ensure!(allowed.is_some_and(|reads| reads.covers(slot, &period)), miss);
+                log(format_args!("Allowed after the failover: {miss}"));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the acknowledged writes so far.
@@ -125,6 +141,7 @@ struct Application {
     name: &'static str,
     program: BufReader<UnixStream>,
     writes: Vec<Write>,
+    missed_reads: Vec<(Queue, Range<Instant>)>,
     request_count: usize,
     command_count: usize,
     error_count: usize,
@@ -161,6 +178,7 @@ impl Application {
             name: profile.name,
             program: BufReader::new(socket),
             writes: Vec::new(),
+            missed_reads: Vec::new(),
             request_count: 0,
             command_count: 0,
             error_count: 0,
@@ -197,14 +215,17 @@ impl Application {
         self.request_count += 1;
         for index in 0..reads {
             let queue = QUEUES_BY_SLOT[(first + index * KEYS / reads) % KEYS];
-            let reply = self.call(&["SISMEMBER", &queue.done_key(), FIRST_JOB])?;
-            ensure!(reply != Some(0), "a read missed the initial data of {queue:?} in slot {}", queue.slot());
+            let started = Instant::now();
+            if self.call(&["SISMEMBER", &queue.done_key(), FIRST_JOB])? == Some(0) {
+                self.missed_reads.push((queue, started..Instant::now()));
+            }
         }
         let queue = QUEUES_BY_SLOT[first];
         let job = format!("{}:{}", self.name, self.request_count);
+        let started = Instant::now();
         if self.call(&["SADD", &queue.open_key(), &job])?.is_some() {
             let is_done = self.call(&["SMOVE", &queue.open_key(), &queue.done_key(), &job])?.is_some();
-            self.writes.push(Write { queue, job, is_done });
+            self.writes.push(Write { queue, job, is_done, period: Some(started..Instant::now()) });
         }
         Ok(())
     }

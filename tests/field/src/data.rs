@@ -5,6 +5,8 @@
 //! library may retry any command, and the number of keys stays about the same.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use slotkeeper_test_support::redis::client::slot_of;
@@ -46,12 +48,14 @@ impl Queue {
 }
 
 /// A job whose `SADD` a server has acknowledged.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     pub queue: Queue,
     pub job: String,
     /// Whether its `SMOVE` was acknowledged too. If not, the job may be in either set.
     pub is_done: bool,
+    /// From its first command to its last reply. The initial data has none.
+    pub period: Option<Range<Instant>>,
 }
 
 /// Gives every queue its first job.
@@ -65,24 +69,30 @@ pub fn load(deployment: &Deployment, layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each primary and each replica has the initial data and the acknowledged writes of its slots.
-pub fn verify(deployment: &Deployment, layout: &Layout, writes: &[Write]) -> Result<()> {
+/// Returns the initial data and the acknowledged writes that the primaries lack. Fails if a replica lacks more.
+pub fn find_missing(deployment: &Deployment, layout: &Layout, writes: &[Write]) -> Result<Vec<Write>> {
+    let mut missing = Vec::new();
     for shard in &layout.shards {
-        let first = |queue| Write { queue, job: FIRST_JOB.to_owned(), is_done: true };
+        let first = |queue| Write { queue, job: FIRST_JOB.to_owned(), is_done: true, period: None };
         let mut expected: BTreeMap<_, _> = list_queues(shard).map(|queue| (queue, vec![first(queue)])).collect();
         for write in writes {
             expected.entry(write.queue).and_modify(|writes| writes.push(write.clone()));
         }
-        verify_server(deployment, shard.primary(), &expected)?;
+        missing.extend(find_missing_on(deployment, shard.primary(), &expected)?);
         for &replica in shard.replicas() {
-            retry(SETTLE_TIMEOUT, || verify_server(deployment, replica, &expected))?;
+            retry(SETTLE_TIMEOUT, || {
+                let mut losses = find_missing_on(deployment, replica, &expected)?;
+                losses.retain(|write| !missing.contains(write));
+                ensure!(losses.is_empty(), "{replica} lacks {} writes, such as {:?}", losses.len(), losses[0]);
+                Ok(())
+            })?;
         }
     }
-    log(format_args!("All {KEYS} initial keys and {} acknowledged jobs are there", writes.len()));
-    Ok(())
+    log(format_args!("Of {KEYS} initial keys and {} acknowledged jobs, {} are missing", writes.len(), missing.len()));
+    Ok(missing)
 }
 
-fn verify_server(deployment: &Deployment, host: Host, expected: &BTreeMap<Queue, Vec<Write>>) -> Result<()> {
+fn find_missing_on(deployment: &Deployment, host: Host, expected: &BTreeMap<Queue, Vec<Write>>) -> Result<Vec<Write>> {
     // Reading `open` first cannot miss a job that moves in between.
     let keys = expected.keys().flat_map(|queue| [queue.open_key(), queue.done_key()]);
     let commands: Vec<_> = keys.map(|key| vec!["SMEMBERS".to_owned(), key]).collect();
@@ -93,12 +103,11 @@ fn verify_server(deployment: &Deployment, host: Host, expected: &BTreeMap<Queue,
             let job = Reply::Bulk(write.job.clone().into_bytes());
             let is_intact = if open.contains(&job) { !write.is_done } else { done.contains(&job) };
             if !is_intact {
-                losses.push(format!("{write:?} in slot {}", write.queue.slot()));
+                losses.push(write.clone());
             }
         }
     }
-    ensure!(losses.is_empty(), "{host} lacks {} acknowledged writes, such as {}", losses.len(), losses[0]);
-    Ok(())
+    Ok(losses)
 }
 
 fn list_queues(shard: &Shard) -> impl Iterator<Item = Queue> {

@@ -28,6 +28,12 @@ const PUBLISHED_PORT_BASE: u16 = 7000;
 /// How long the snapshot of an average shard takes in a seed with slow full syncs.
 const SLOW_SNAPSHOT: Duration = Duration::from_secs(65);
 
+/// Returns every port that a connection of the cluster bus can have at its listening end.
+pub fn list_bus_ports() -> Vec<u16> {
+    let published = (Host::ENTRY.0..Host::APPLICATIONS.0).map(|number| PUBLISHED_PORT_BASE + u16::from(number));
+    published.chain([PORT]).map(|port| port + BUS_PORT_OFFSET).collect()
+}
+
 pub struct Deployment {
     pub site: Site,
     network: Network,

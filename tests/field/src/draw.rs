@@ -4,15 +4,19 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rand::rngs::Xoshiro256PlusPlus as Random;
+pub use rand::rngs::Xoshiro256PlusPlus as Random;
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::faults::draw::{Fault, draw_faults};
+
 const SHARDS: RangeInclusive<usize> = 3..=6;
-const MAX_REPLICAS: usize = 2;
+pub const MAX_REPLICAS: usize = 2;
 const STEPS: usize = 3;
 const STEPS_WITH_SLOW_SYNC: usize = 2;
 /// A roll restarts one node at a time, so it would dominate the duration of a seed with more nodes.
 const MAX_ROLLED_NODES: usize = 10;
+/// Distinguishes the random stream of rebalances and REST styles from the other streams of a seed.
+const EXTRA_STREAM: u64 = 1 << 63;
 
 /// Everything that a seed decides.
 pub struct Scenario {
@@ -73,6 +77,19 @@ pub struct Step {
     pub surface: Surface,
     /// Whether the operator makes the same request again after it has succeeded.
     pub is_repeated: bool,
+    pub faults: Vec<Fault>,
+    pub style: RestStyle,
+}
+
+/// How a request is made over REST.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestStyle {
+    /// Which of the two operators makes the request.
+    pub operator: usize,
+    /// Whether the request has `"start": true`. Otherwise, the operator starts the approved plan.
+    pub starts_on_approval: bool,
+    /// Whether each change has its own call. Otherwise, one call has them all.
+    pub is_split: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,24 +132,54 @@ pub enum Change {
     },
     /// Lists one shard's worth of hosts fewer, as after scaling down a `StatefulSet`.
     DropLastHosts,
+    Rebalance,
     Roll,
 }
 
 impl Scenario {
     pub fn draw(seed: u64) -> Self {
         let random = &mut Random::seed_from_u64(seed);
+        // With their own stream, a change to the faults keeps each seed's deployment and requests.
+        let fault_random = &mut Random::seed_from_u64(!seed);
         let site = Site::draw(random);
         let mut replicas = vec![site.replicas; site.shares.len()];
         let length = if site.has_slow_sync { STEPS_WITH_SLOW_SYNC } else { STEPS };
         let mut scenario = Self { seed, site, has_group: random.random_ratio(1, 3), steps: Vec::new() };
+        let mut replicas_after = Vec::new();
         while scenario.steps.len() < length {
             let change = scenario.draw_change(random, &replicas);
             if let Some(result) = scenario.site.predict_replicas(change, &replicas) {
+                let mut step = scenario.draw_step(random, change);
+                step.faults = draw_faults(fault_random, &step, &scenario.steps, &replicas);
+                scenario.steps.push(step);
+                replicas_after.push(result.clone());
                 replicas = result;
-                scenario.steps.push(scenario.draw_step(random, change));
             }
         }
+        let extra_random = &mut Random::seed_from_u64(seed ^ EXTRA_STREAM);
+        scenario.insert_rebalance(extra_random, &replicas_after);
+        for (index, step) in scenario.steps.iter_mut().enumerate().filter(|(_, step)| step.surface == Surface::Rest) {
+            // The route that changes a weight cannot start a plan.
+            let can_start = !matches!(step.change, Change::Reweight { .. });
+            step.style = RestStyle {
+                operator: index % 2,
+                starts_on_approval: extra_random.random_ratio(1, 2) && can_start,
+                is_split: extra_random.random_ratio(1, 2),
+            };
+        }
         scenario
+    }
+
+    /// Gives most uneven sites a rebalance. It never comes first, so another request meets the uneven slots.
+    fn insert_rebalance(&mut self, random: &mut Random, replicas_after: &[Vec<usize>]) {
+        let shares = &self.site.shares;
+        if shares.iter().all(|&share| share == shares[0]) || random.random_ratio(1, 4) {
+            return;
+        }
+        let index = random.random_range(1..=self.steps.len());
+        let mut step = self.draw_step(random, Change::Rebalance);
+        step.faults = draw_faults(random, &step, &self.steps[..index], &replicas_after[index - 1]);
+        self.steps.insert(index, step);
     }
 
     fn draw_change(&self, random: &mut Random, replicas: &[usize]) -> Change {
@@ -171,12 +218,9 @@ impl Scenario {
             _ if self.has_group => Surface::Rest,
             _ => pick(random, &[Surface::Flags, Surface::Flags, Surface::File]),
         };
-        // `apply` states a goal. A roll, and the REST calls that create or delete something, do not.
-        let is_repeatable = match surface {
-            Surface::Rest => matches!(change, Change::Reweight { .. }),
-            Surface::Flags | Surface::File => change != Change::Roll,
-        };
-        Step { change, surface, is_repeated: random.random_ratio(1, 2) && is_repeatable }
+        // Every request but a roll states a goal.
+        let is_repeated = random.random_ratio(1, 2) && change != Change::Roll;
+        Step { change, surface, is_repeated, faults: Vec::new(), style: RestStyle::default() }
     }
 }
 
@@ -213,7 +257,11 @@ impl Site {
             }
             Change::ReplaceReplica { shard } if before[shard] == 0 => return None,
             Change::Roll if !self.can_roll(before) => return None,
-            Change::ReplaceReplica { .. } | Change::ReplacePrimary { .. } | Change::Reweight { .. } | Change::Roll => {}
+            Change::ReplaceReplica { .. }
+            | Change::ReplacePrimary { .. }
+            | Change::Reweight { .. }
+            | Change::Rebalance
+            | Change::Roll => {}
         }
         let allowed_replicas = self.min_replicas_to_write..=MAX_REPLICAS;
         let is_in_range = SHARDS.contains(&after.len()) && after.iter().all(|count| allowed_replicas.contains(count));
@@ -229,7 +277,7 @@ impl Site {
     }
 }
 
-fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
+pub fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
     choices[random.random_range(0..choices.len())]
 }
 
@@ -250,6 +298,10 @@ impl fmt::Display for Scenario {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} by {:?}{}", self.change, self.surface, if self.is_repeated { ", twice" } else { "" })
+        write!(f, "{:?} by {:?}{}", self.change, self.surface, if self.is_repeated { ", twice" } else { "" })?;
+        let traits =
+            [(self.style.is_split, "a call per change"), (self.style.starts_on_approval, "starts on approval")];
+        traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
+        self.faults.iter().try_for_each(|fault| write!(f, "; {fault}"))
     }
 }

@@ -1,19 +1,23 @@
 //! The field test: random routine changes on stock servers, judged from the servers and from real client libraries.
 //!
 //! [`runner`] starts one process per seed, in its own namespaces. There, [`seed`] builds what [`draw`] has chosen, has
-//! the [`operator`] make each [`request`], and asks the [`judge`]. See `docs/decisions/0053-field-test.md`.
+//! the [`operator`] make each [`request`] under its [`faults`], and asks the [`judge`]. See
+//! `docs/decisions/0053-field-test.md`.
 
 mod applications;
 mod data;
 mod deployment;
 mod draw;
+mod faults;
 mod judge;
 mod layout;
+mod losses;
 mod network;
 mod operator;
 mod process;
 mod request;
 mod runner;
+mod scope;
 mod security;
 mod seed;
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-use crate::process::run_script;
+use crate::process::{capture, run_script};
 
 /// Part of the range that RFC 2544 reserves for tests.
 pub const SUBNET: &str = "198.18.0.0/24";
@@ -142,6 +142,26 @@ fn deliver(packets: &mpsc::Receiver<Packet>, devices: &Devices, delay: Duration)
             let _ = device.send(&packet.bytes);
         }
     }
+}
+
+/// Drops all TCP packets of `host` that come from or go to one of `ports`.
+pub fn block_ports(host: Host, ports: &[u16]) -> Result<()> {
+    let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+    let rules = format!("tcp sport {{ {ports} }} counter drop; tcp dport {{ {ports} }} counter drop");
+    let table = format!(
+        "table ip cut {{
+           chain incoming {{ type filter hook input priority 0; {rules}; }}
+           chain outgoing {{ type filter hook output priority 0; {rules}; }}
+         }}"
+    );
+    capture(host.enter().args(["nft", &table])).map(drop)
+}
+
+/// Undoes [`block_ports`], and returns the number of dropped packets.
+pub fn unblock_ports(host: Host) -> Result<u64> {
+    let table = capture(host.enter().args(["nft", "list table ip cut"]))?;
+    capture(host.enter().args(["nft", "delete table ip cut"]))?;
+    Ok(table.split("packets ").filter_map(|rest| rest.split_once(' ')?.0.parse::<u64>().ok()).sum())
 }
 
 /// Forwards `public_port` on all addresses of the operator's host to a port of `host`, as `docker run --publish` does.

@@ -2,7 +2,7 @@
 //! pure.
 
 use crate::draw::Change;
-use crate::layout::{Layout, Shard, list_hosts};
+use crate::layout::{Layout, SLOTS, Shard, list_hosts};
 use crate::network::Host;
 
 /// A request, independent of the surface through which the operator makes it.
@@ -12,7 +12,7 @@ pub struct Request {
     pub drain: Option<Drain>,
     /// A shard's primary and its new weight.
     pub reweight: Option<(Host, usize)>,
-    /// The servers that leave the cluster, replicas first.
+    /// The servers that leave the cluster.
     pub removals: Vec<Host>,
     /// The warnings that the request itself calls for. If a plan needs any other acknowledgement, the seed fails.
     pub acks: Vec<&'static str>,
@@ -38,8 +38,8 @@ pub struct Goal {
     pub shards: Vec<Shard>,
     /// Whether slotkeeper may group the hosts differently, into shards of the same size.
     pub may_regroup: bool,
-    /// Whether the slots must be shared by weight.
-    pub is_balanced: bool,
+    /// Whether slots may move between any shards, until each has its share.
+    pub is_rebalanced: bool,
     /// Whether every server must have restarted. Otherwise, none may.
     pub is_restarted: bool,
 }
@@ -48,6 +48,23 @@ impl Goal {
     /// Returns the goal that asks only for these shards.
     pub fn keep(shards: Vec<Shard>) -> Self {
         Self { shards, ..Self::default() }
+    }
+
+    /// Returns about how many slots must move to reach the goal.
+    pub fn estimate_moves(&self, before: &Layout) -> usize {
+        if self.may_regroup {
+            return before.shards.iter().map(|shard| shard.slots.len()).min().unwrap_or_default();
+        }
+        let total_weight: usize = self.shards.iter().map(|shard| shard.weight).sum();
+        let share = |shard: &Shard| SLOTS * shard.weight / total_weight;
+        if self.is_rebalanced {
+            return self.shards.iter().map(|shard| share(shard).saturating_sub(shard.slots.len())).sum();
+        }
+        let is_unchanged =
+            |shard: &Shard| before.shards.iter().any(|old| old.slots == shard.slots && old.weight == shard.weight);
+        let changed = self.shards.iter().filter(|shard| !is_unchanged(shard));
+        let drained = SLOTS - self.shards.iter().map(|shard| shard.slots.len()).sum::<usize>();
+        drained.max(changed.map(|shard| share(shard).abs_diff(shard.slots.len())).sum())
     }
 }
 
@@ -76,9 +93,9 @@ impl Request {
             Change::Reweight { shard, weight } => {
                 request.reweight = Some((shards[shard].primary(), weight));
                 request.goal.shards[shard].weight = weight;
-                request.goal.is_balanced = true;
             }
             Change::DropLastHosts => request.drop_last_hosts(),
+            Change::Rebalance => request.goal.is_rebalanced = true,
             Change::Roll => request.goal.is_restarted = true,
         }
         let is_alone = |shard: &Shard| shard.replicas().is_empty();
@@ -95,7 +112,6 @@ impl Request {
         let shard = self.goal.shards.len();
         self.additions.push(Addition { host, replica_of: None });
         self.goal.shards.push(Shard::new(vec![host]));
-        self.goal.is_balanced = true;
         for _ in 0..replicas {
             self.add_replica(shard, new_host());
         }
@@ -112,7 +128,6 @@ impl Request {
         let drain = if shard.replicas().is_empty() { Drain::Node } else { Drain::Shard };
         self.drain = Some(drain(shard.primary()));
         self.removals.extend(shard.hosts.iter().rev());
-        self.goal.is_balanced = true;
     }
 
     fn drain_node(&mut self, shard: usize, host: Host) {
@@ -127,6 +142,5 @@ impl Request {
         self.removals = hosts.split_off(hosts.len() - shard_size);
         self.goal.shards = hosts.chunks(shard_size).map(|hosts| Shard::new(hosts.to_vec())).collect();
         self.goal.may_regroup = true;
-        self.goal.is_balanced = true;
     }
 }

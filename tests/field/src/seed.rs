@@ -10,11 +10,16 @@ use slotkeeper_test_support::TIMEOUT;
 use crate::applications::Applications;
 use crate::deployment::Deployment;
 use crate::draw::{Scenario, Step};
-use crate::layout::Layout;
-use crate::operator::Operator;
+use crate::faults::draw::Kind;
+use crate::faults::{Effects, Injector};
+use crate::layout::{Layout, Shard};
+use crate::losses::Losses;
+use crate::network::Host;
+use crate::operator::{Operator, Submission};
 use crate::process::{log, measure_cpu_seconds};
 use crate::request::{Goal, Request};
-use crate::{data, judge};
+use crate::scope::Moves;
+use crate::{data, judge, scope};
 
 /// Holds the line that the runner prints for the seed.
 pub const SUMMARY_FILE: &str = "summary.txt";
@@ -37,7 +42,10 @@ pub fn run(seed: u64, binary: &Path, tools: &Path) -> Result<()> {
     }
     let seconds = started.elapsed().as_secs();
     let cpu_seconds = measure_cpu_seconds()?;
-    fs::write(SUMMARY_FILE, format!("{seconds} s, {cpu_seconds} s of CPU; {}", field.applications.summarize()))?;
+    let cost = format!("{seconds} s, {cpu_seconds} s of CPU");
+    let mut summary = vec![cost, field.applications.summarize(), field.losses.summarize()];
+    summary.extend(field.fault_outcomes);
+    fs::write(SUMMARY_FILE, summary.join("; "))?;
     result
 }
 
@@ -46,6 +54,8 @@ struct Field {
     operator: Operator,
     applications: Applications,
     layout: Layout,
+    losses: Losses,
+    fault_outcomes: Vec<String>,
 }
 
 impl Field {
@@ -56,7 +66,7 @@ impl Field {
         data::load(&deployment, &layout)?;
         let applications = Applications::start(&deployment, tools)?;
         let operator = Operator::start(binary, &deployment, scenario.has_group)?;
-        Ok(Self { deployment, operator, applications, layout })
+        Ok(Self { deployment, operator, applications, layout, losses: Losses::default(), fault_outcomes: Vec::new() })
     }
 
     fn take_step(&mut self, step: &Step) -> Result<()> {
@@ -64,23 +74,73 @@ impl Field {
         let new_hosts: Vec<_> = request.additions.iter().map(|addition| addition.host).collect();
         self.deployment.start_servers(&new_hosts)?;
 
-        self.operator.submit(&self.deployment, &request, step.surface)?;
-        self.layout = self.judge(&request)?;
+        let mut effects = self.submit(step, &request)?;
+        let layout = self.judge(&request, &effects)?;
+        effects.failure.take().map_or(Ok(()), Err)?;
+        self.judge_scope(step, &request.goal, &layout, &effects)?;
+        self.layout = layout;
         if step.is_repeated {
             log("== The same request again");
-            self.operator.submit(&self.deployment, &request, step.surface).context("the repetition failed")?;
-            ensure!(self.judge(&request)? == self.layout, "the repetition changed the cluster");
+            self.operator.repeat(&self.deployment, &request, step).context("the repetition failed")?;
+            ensure!(self.judge(&request, &Effects::default())? == self.layout, "the repetition changed the cluster");
         }
         Deployment::stop_servers(&request.removals)
     }
 
-    fn judge(&self, request: &Request) -> Result<Layout> {
+    /// Makes a request under its faults. Notes their outcomes and the data loss reports even if it fails.
+    fn submit(&mut self, step: &Step, request: &Request) -> Result<Effects> {
+        let mut injector = Injector::new(&self.deployment, &self.operator, request, &self.layout);
+        let submission = Submission::new(injector.choose_rate(&step.faults));
+        let result = injector.run(step, &submission);
+        let mut effects = injector.effects;
+        self.fault_outcomes.append(&mut effects.outcomes);
+        for report in submission.into_reports() {
+            self.losses.add_report(report);
+        }
+        if let Some(failed_over) = &mut effects.failed_over {
+            // Moved keys read as missing until slotkeeper reopens their slot.
+            failed_over.period.end = Instant::now();
+        }
+        result.map(|()| effects)
+    }
+
+    fn judge_scope(&self, step: &Step, goal: &Goal, after: &Layout, effects: &Effects) -> Result<()> {
+        let before = &self.layout.shards;
+        let mut reweighted = Vec::from_iter(effects.has_rival_run.then_some(Host::ENTRY));
+        if step.faults.iter().any(|fault| fault.kind == Kind::Kill) {
+            // The weights are lost with the state directory, so the next attempt changes them again.
+            reweighted.extend(after.shards.iter().filter(|shard| shard.weight != 1).map(Shard::primary));
+        }
+        if effects.has_rival_run && goal.may_regroup {
+            // Neither the hosts nor the slots identify the shards.
+            return Ok(());
+        }
+        let moves = Moves::find(before, &after.shards, goal, step.surface)?;
+        moves.check_scope(&reweighted)?;
+        // Only a rebalance undoes the moves of a rival.
+        if !effects.has_rival_run || goal.is_rebalanced {
+            moves.check_evenness()?;
+        }
+        if goal.may_regroup {
+            return Ok(());
+        }
+        scope::check_primaries(before, &after.shards, effects.failed_over.as_ref().map(|exposure| &exposure.slots))
+    }
+
+    fn judge(&mut self, request: &Request, effects: &Effects) -> Result<Layout> {
+        if effects.failed_over.is_some() {
+            judge::wait_for_shape(&self.deployment, &request.goal, judge::FAILOVER_SETTLE_TIMEOUT)?;
+        }
         self.operator.check()?;
         let layout = judge::wait_for_shape(&self.deployment, &request.goal, judge::SETTLE_TIMEOUT)?;
-        judge::check_removals(&self.deployment, &request.removals)?;
-        judge::check_restarts(&self.layout, &layout, request.goal.is_restarted)?;
+        let reported = self.layout.shards.iter().filter(|shard| self.losses.names_any(&shard.slots));
+        let reported: Vec<_> = reported.flat_map(|shard| shard.hosts.clone()).collect();
+        judge::check_removals(&self.deployment, &request.removals, &reported)?;
+        judge::check_restarts(&self.layout, &layout, request.goal.is_restarted, effects.crashed)?;
         self.applications.probe()?;
-        data::verify(&self.deployment, &layout, &self.applications.writes())?;
+        let missing = data::find_missing(&self.deployment, &layout, &self.applications.writes())?;
+        self.losses.judge(missing, effects.unreplicated.as_ref())?;
+        self.applications.check_reads(effects.failed_over.as_ref())?;
         Ok(layout)
     }
 }

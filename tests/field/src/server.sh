@@ -1,5 +1,5 @@
 #!/bin/sh
-# The service manager of a seed's servers. Usage: server start HOST | stop HOST | restart NODE_ID
+# The service manager of a seed's servers. Usage: server start HOST | stop HOST [SIGNAL] | restart NODE_ID
 set -eu
 case $1 in
   start)
@@ -9,7 +9,7 @@ case $1 in
     ;;
   stop)
     pid=$(cat "$2/pid")
-    kill "$pid"
+    kill -s "${3:-TERM}" "$pid"
     while [ -e "/proc/$pid/exe" ]; do sleep 0.1; done
     # The last thread closes the files, and the next server needs this lock.
     flock "$2/nodes.conf" true

@@ -64,7 +64,7 @@ fn invalid_arguments_exit_with_2() {
         create(&["--tolerance", "-1"]),
         create(&["--tolerance", "101"]),
         create(&["--tolerance", "NaN"]),
-        create(&["--tolerance", "1", "--drain-only"]),
+        create(&["--rebalance=keys", "--max-moves", "1"]),
         create(&["--max-moves", "16385"]),
         create(&["--pin", "5-1"]),
         create(&["--pin", "16384"]),

@@ -153,15 +153,14 @@ fn goals_bounds_and_pins_reach_the_planner() {
         json(&run(&all))["summary"]["slots"].as_u64().unwrap()
     };
     assert_eq!(slots(&["--add", "1", "--max-moves", "100"]), 100);
-    assert_eq!(slots(&["--drain-only", "--drain-shard", "shard-a"]), 4000);
+    assert_eq!(slots(&["--drain-shard", "shard-a"]), 4000);
     assert_eq!(slots(&["--tolerance", "10"]), 0);
-    assert_eq!(slots(&["--max-slots", "shard-a=1000", "--drain-only"]), 0);
     // Shares with shard-a at its bound: 5128 each for the others.
     assert_eq!(slots(&["--max-slots", "shard-a=1000"]), 3000);
     assert_eq!(slots(&["--min-slots", "shard-a=8000"]), 4000);
-    assert_eq!(slots(&["--pin", "0-3999", "--drain-shard", "shard-a", "--drain-only"]), 0);
+    assert_eq!(slots(&["--pin", "0-3999", "--drain-shard", "shard-a"]), 0);
     // The other shards share 12384 slots, 4128 each, which leaves a surplus of 129 + 26.
-    assert_eq!(slots(&["--pin", "0-3999", "--drain-shard", "shard-a"]), 155);
+    assert_eq!(slots(&["--pin", "0-3999", "--drain-shard", "shard-a", "--rebalance"]), 155);
     // shard-a gets 5/8 of 16384 slots: 10240.
     assert_eq!(slots(&["--weight", "shard-a=5"]), 6240);
     let named = json(&run(&["plan", "create", "--offline", &path, "--add", "2", "--add", "big=3", "-o", "json"]));
@@ -169,6 +168,21 @@ fn goals_bounds_and_pins_reach_the_planner() {
         {"shard": "big", "weight": 3}, {"shard": "new-1", "weight": 1}, {"shard": "new-2", "weight": 1}
     ]);
     assert_eq!(named["intent"]["add"], add);
+}
+
+#[test]
+fn plan_that_leaves_an_imbalance_is_verified_and_explained() {
+    let line = |name: &str, port, slots| {
+        format!("{} 10.0.0.1:{port}@1{port} master - 0 0 {port} connected {slots}\n", name.repeat(40))
+    };
+    let lines = [line("a", 7001, "0-11999"), line("b", 7002, "12000-15383"), line("c", 7003, "15384-16383")];
+    let (_nodes_folder, nodes) = file(lines.concat().replacen("master", "myself,master", 1));
+    let created = run(&["plan", "create", "--offline", &nodes, "--add", "d=1", "-o", "json"]);
+    assert_eq!(json(&created)["summary"]["slots"], 6000);
+    assert!(created.stdout.contains("3096 slots below its share"));
+    let (_dir, path) = file(&created.stdout);
+    let checked = run(&["plan", "verify", &path, "--nodes", &nodes, "--explain-shard", "d"]);
+    assert!(checked.code == 0 && checked.stdout.contains("the most even"), "{}{}", checked.stdout, checked.stderr);
 }
 
 #[test]

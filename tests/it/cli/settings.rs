@@ -8,7 +8,6 @@ fn destructive_commands_need_a_terminal_or_yes() {
         &["cluster", "delete", "x"][..],
         &["node", "drain", "x"],
         &["node", "remove", "x"],
-        &["shard", "drain", "x"],
         &["plan", "start", "p-1"],
         &["rollout", "abort", "p-1"],
         &["rollout", "rollback", "p-1"],
@@ -27,7 +26,7 @@ fn slow_request_says_what_it_waits_for() {
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
     for (args, first_line) in [
         (&["node", "list"][..], "waiting for the controller...\n"),
-        (&["plan", "create"], "checking the nodes and planning...\n"),
+        (&["plan", "create", "--cluster", "prod"], "checking the nodes and planning...\n"),
         (&["plan", "create", "--quiet"], ""),
     ] {
         let run = run(&[&["--endpoint", &endpoint, "--timeout", "3s"], args].concat());

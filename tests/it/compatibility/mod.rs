@@ -11,6 +11,16 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use slotkeeper_core::domain::hex;
 
+/// The commands and flags that the changelog lists as retired.
+const RETIRED: &[&str] = &[
+    "shard drain",
+    "shard undrain",
+    "node drain --no-propose",
+    "shard set --no-propose",
+    "plan create --metric",
+    "plan create --drain-only",
+];
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -81,9 +91,15 @@ fn http_api_has_only_additions() {
 
 #[test]
 fn released_metrics_options_and_codes_remain() {
-    for file in ["metrics.txt", "options.txt", "error_codes.txt", "exit_codes.txt"] {
+    for file in ["metrics.txt", "error_codes.txt", "exit_codes.txt"] {
         assert_compatible(&format!("tests/fixtures/{file}"), find_missing_lines);
     }
+    assert_compatible("tests/fixtures/options.txt", |released, present| {
+        let is_kept = |line: &&str| {
+            !RETIRED.iter().any(|retired| format!("{line} ").replace('=', " ").contains(&format!(" {retired} ")))
+        };
+        find_missing_lines(&released.lines().filter(is_kept).collect::<Vec<_>>().join("\n"), present)
+    });
 }
 
 #[test]

@@ -78,6 +78,13 @@ impl<'a> Comparison<'a> {
     }
 
     fn compare_references(&mut self, at: &str, old: &Value, new: &Value, direction: Direction) {
+        // A named string in a request may become a wider one, because callers pass a plain string for both.
+        if let Some(reference) =
+            old["$ref"].as_str().filter(|_| direction == Direction::Request && new["type"] == "string")
+        {
+            let [old, _] = self.find_schemas(&reference[1..]);
+            return self.compare(at, old, new, direction);
+        }
         // Generated clients take their type names from the references.
         self.require(old["$ref"] == new["$ref"], at, "refers to another schema");
         let Some(pointer) = old["$ref"].as_str().map(|reference| &reference[1..]) else { return };
@@ -112,6 +119,7 @@ impl<'a> Comparison<'a> {
             "properties" | "content" | "headers" => self.compare_entries(at, old, new, direction),
             "parameters" => self.compare_parameters(at, list(old), list(new)),
             "requestBody" if old.is_null() => self.require(new["required"] != true, at, "now required"),
+            "pattern" if receiver.is_null() => {}
             "required" if old.is_array() || new.is_array() => {
                 self.require(is_subset(receiver, sender), at, "the required fields changed");
             }

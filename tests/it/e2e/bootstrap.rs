@@ -181,3 +181,52 @@ async fn token_file_deleted_before_the_group_forms_does_not_generate_a_token() {
         assert!(!member.log_text().contains("sk_first"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_group_has_no_cluster_and_commands_use_the_only_one() {
+    async fn list_clusters(member: &Member) -> Value {
+        let list = || async { member.request(reqwest::Method::GET, "/v1/clusters", None).await.ok() };
+        eventually("the clusters", || async { list().await?.body.get("items").cloned() }).await
+    }
+    let assert_fails = |member: &Member, args: &[&str], code, advice: &str| {
+        let output = member.cli(args);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && error.contains(advice), "{args:?}: {error}");
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("admin.token");
+    let mut member = Member::serve_with(dir.path(), "data", &["--admin-token-file", file.to_str().unwrap()]);
+    let read = || async { std::fs::read_to_string(&file).ok().filter(|text| !text.is_empty()) };
+    let admin = eventually("the admin token", read).await.trim().to_owned();
+    member.token.clone_from(&admin);
+    list_clusters(&member).await;
+    // A restart must not take the group for a new one.
+    member.kill_9();
+    member.start();
+    assert_eq!(list_clusters(&member).await, json!([]));
+    member.cli_ok(&["status"]);
+    for args in [&["check"][..], &["cluster", "import", "--seed", "a:1"], &["apply", "--add", "a:1", "--yes"]] {
+        assert_fails(&member, args, 5, "cluster create NAME");
+    }
+
+    member.cli_ok(&["cluster", "create", "east", "--driver", "cache"]);
+    assert!(member.cli_ok(&["plan", "create", "--add", "a:1"]).contains("--cluster east plan approve"));
+    for args in [["node", "list"], ["shard", "list"], ["plan", "list"], ["topology", "show"], ["cluster", "export"]] {
+        member.cli_ok(&args);
+    }
+    assert_fails(&member, &["node", "list", "--cluster", "default"], 5, "default");
+
+    member.cli_ok(&["cluster", "create", "west", "--driver", "cache"]);
+    assert_fails(&member, &["node", "list"], 2, "(east, west); select one with --cluster");
+    member.cli_ok(&["cluster", "show", "west"]);
+    member.cli_ok(&["rollout", "pause", "--all"]);
+    for role in ["viewer", "client"] {
+        let created = cli_json(&member, &["token", "create", role, "--role", role, "--clusters", "east"]);
+        created["secret"].as_str().unwrap().clone_into(&mut member.token);
+        assert!(member.cli_ok(&["topology", "show"]).contains("a:1"));
+        member.token.clone_from(&admin);
+    }
+
+    member.cli_ok(&["cluster", "create", "default", "--driver", "cache"]);
+    assert_eq!(cli_json(&member, &["cluster", "show"])["name"], "default");
+}

@@ -221,7 +221,7 @@ async fn node_and_shard_commands_change_desired_state() {
     let added = cli_json(m, &["node", "add", "127.0.0.1:21003", "--name", "new-1", "--zone", "a", "--reason", "more"]);
     assert_eq!((&added["shard"], &added["plan"]["slots"]), (&json!("new-1"), &json!(4096)));
     assert_prints(m, &["node", "add", "127.0.0.1:21013", "--name", "new-2", "--replica-of", "new-1"], &["new-2"]);
-    assert!(assert_exit(m, &["node", "add", "127.0.0.1:21003"], 3).contains("21003"));
+    assert!(assert_exit(m, &["node", "add", "127.0.0.1:21003", "--name", "other"], 3).contains("21003"));
     assert_eq!(cli_json(m, &["node", "list"]).as_array().unwrap().len(), 8);
     assert_prints(m, &["node", "list"], &["NODE", "new-1", &FIRST[..8]]);
     assert_prints(m, &["node", "set", "new-1", "--zone", "b"], &[" updated; epoch"]);
@@ -253,12 +253,11 @@ async fn node_and_shard_commands_change_desired_state() {
     let set = cli_json(m, &["shard", "set", FIRST, "--weight", "2", "--max-slots", "8000", "--pin", "0-9"]);
     assert_eq!((&set["shard"]["weight"], &set["shard"]["max_slots"]), (&json!(2), &json!(8000)));
     assert!(set["plan"]["id"].is_string(), "{set}");
-    assert!(assert_exit(m, &["shard", "drain", LAST], 8).contains("--yes"));
-    let stdout =
-        assert_prints(m, &["shard", "drain", LAST, "-y", "--no-propose"], &["Shard 127.0.0.1:21002 is draining"]);
+    let stdout = assert_prints(m, &["shard", "set", LAST, "--weight", "1"], &["Shard 127.0.0.1:21002 updated"]);
+    m.cli_ok(&["plan", "create", "--drain-shard", LAST]);
     assert!(!stdout.contains(LAST), "{stdout}");
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "draining");
-    assert_prints(m, &["shard", "undrain", LAST], &["is active again"]);
+    m.request(Method::DELETE, &format!("{CLUSTER}/shards/{LAST}/drain"), None).await.unwrap().expect(200);
     assert_exit(m, &["shard", "show", "missing"], 5);
 
     // IDs are abbreviated except in wide and JSON output.
@@ -340,7 +339,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
 
     // A cluster change makes the plan stale. Its refreshed successor can be withdrawn.
     let stale = create_plan(m, &["--weight", &format!("{}=2", &FIRST[..8])]);
-    assert_prints(m, &["shard", "set", FIRST, "--weight", "3", "--no-propose"], &[" updated; epoch"]);
+    m.set_shard_without_plan(FIRST, json!({"weight": 3})).await;
     let stderr = assert_exit(m, &["plan", "approve", text(&stale, "id"), "--digest", text(&stale, "digest")], 3);
     assert!(stderr.contains("plan refresh"), "{stderr}");
     let fresh = cli_json(m, &["plan", "refresh", text(&stale, "id")])["plan"].clone();
@@ -409,9 +408,9 @@ async fn rollouts_are_watched_and_controlled() {
     assert_eq!(cli_json(m, &["rollout", "show", id])["state"], "aborted");
 
     // Plan the remaining moves, roll them back, then plan again and run to completion.
-    let lift_limit = ["shard", "set", "new-1", "--max-slots", "none", "--no-propose"];
-    m.cli_ok(&lift_limit);
+    let lift_limit = ["shard", "set", "new-1", "--max-slots", "none"];
     m.cli_ok(&["cluster", "set", "--plain-keys", "true"]);
+    m.cli_ok(&lift_limit);
     let plan = create_plan(m, &SLOW);
     approve(m, &plan);
     m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);
@@ -436,7 +435,7 @@ async fn rollouts_are_watched_and_controlled() {
     assert_prints(m, &["plan", "withdraw", text(&undo, "id")], &["is withdrawn"]);
 
     // Withdrawing a plan discards its changes, including an undrain.
-    let drain = cli_json(m, &["node", "drain", "new-1", "--yes"])["plan"].clone();
+    let drain = cli_json(m, &["node", "drain", "new-1", "--keep", "--yes"])["plan"].clone();
     approve(m, &cli_json(m, &["plan", "show", text(&drain, "id")]));
     m.cli_ok(&["plan", "start", text(&drain, "id"), "--yes", "--watch"]);
     let fill = cli_json(m, &["node", "undrain", "new-1"])["plan"].clone();

@@ -42,7 +42,7 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
 
     // The first shard has 64510 of 173740 ops. Its share is 57913.3, so the 1% band is 57335..=58492.
     let plan =
-        cli_json(m, &["plan", "create", "--metric", "ops", "--tolerance", "1", "--stats", stats])["plan"].clone();
+        cli_json(m, &["plan", "create", "--rebalance=ops", "--tolerance", "1", "--stats", stats])["plan"].clone();
     let id = plan["id"].as_str().unwrap();
     let moved = plan["moves"][0]["ranges"][0][0].to_string();
     let lines = explain(m, id, "slot", &moved).await;
@@ -68,6 +68,7 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
     let stdout = m.cli_ok(&["slot", "explain", &moved, "-o", "wide"]);
     assert!(stdout.contains(&format!("plan {id} is proposed:")) && stdout.contains(&load_line), "{stdout}");
 
+    m.cli_ok(&["plan", "withdraw", plan["id"].as_str().unwrap()]);
     let args = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1", "--objective", "bytes", "--stats", stats];
     let plan = cli_json(m, &args)["plan"].clone();
     let id = plan["id"].as_str().unwrap();
@@ -106,7 +107,7 @@ async fn load_plans_show_the_costs_of_both_objectives() {
     let stats = temp_dir.path().join("stats.csv");
     let rows: Vec<_> = (0..16384).map(|slot| format!("{slot},{}\n", 560 + slot * 37 % 81)).collect();
     std::fs::write(&stats, format!("slot,keys\n{}", rows.concat())).unwrap();
-    let create = ["plan", "create", "--metric", "keys", "--tolerance", "2", "--stats", stats.to_str().unwrap()];
+    let create = ["plan", "create", "--rebalance=keys", "--tolerance", "2", "--stats", stats.to_str().unwrap()];
 
     // The second plan replaces the first and keeps its new shard.
     for (flags, objective, ranges) in

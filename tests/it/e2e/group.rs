@@ -24,6 +24,7 @@ async fn rollout_continues_after_leader_crash() {
             {"name": "new-2", "host": "127.0.0.1", "port": 21004},
         ],
         "drain_shards": [drained],
+        "keep": true,
     });
     let plan = propose(member, request).await;
     let approver = token(member, "alice", "approver").await;

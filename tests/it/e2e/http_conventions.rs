@@ -115,7 +115,7 @@ async fn spellings_of_an_address_name_the_same_node() {
     let body = json!({"nodes_text": text, "zones": {"FD00:0::A": "z2"}, "zone_pattern": "CACHE.{zone}"});
     member.post(&format!("{CLUSTER}/import"), body).await.expect(200);
     for (host, address, zone) in [("cACHE.z1", "CACHE.Z1:1", "z1"), ("FD00:0::a", "[fd00::000A]:1", "z2")] {
-        member.post(&format!("{CLUSTER}/nodes"), json!({"host": host, "port": 1})).await.expect(409);
+        member.post(&format!("{CLUSTER}/nodes"), json!({"host": host, "port": 1, "name": "other"})).await.expect(409);
         assert_eq!(cli_json(&member, &["node", "show", address])["zone"], zone);
     }
 }

@@ -53,7 +53,7 @@ async fn import_add_drain_reweight_and_restart_at_4096_shards() {
     assert!(group.members[lagging].request(Method::POST, "/v1/snapshots", None).await.unwrap().status.is_success());
     group.members[lagging].kill_9();
     let (operator, approver) = (&group.members[follower], &group.members[leader]);
-    let drained = execute(operator, approver, json!({"drain_shards": [node_id(0)]})).await;
+    let drained = execute(operator, approver, json!({"drain_shards": [node_id(0)], "keep": true})).await;
     assert_eq!(slot_counts_in(&drained)[&node_id(0)], 0);
     // The weights add up to 4096 again, so each unit of weight is 4 slots.
     let topology = execute(operator, approver, json!({"reweight": {node_id(2): 2}})).await;

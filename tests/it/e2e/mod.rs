@@ -29,6 +29,7 @@ mod removal;
 mod rest_guide;
 mod scoped_tokens;
 mod smoke;
+mod requests;
 mod store_identity;
 mod tls;
 

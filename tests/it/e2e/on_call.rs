@@ -105,7 +105,7 @@ async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
     // Without a tolerance, the refresh would withdraw the plan automatically.
     let create = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1", "--tolerance", "5"];
     let first = cli_json(&member, &create)["plan"].clone();
-    member.cli_ok(&["shard", "set", "new-1", "--max-slots", "0", "--no-propose"]);
+    member.set_shard_without_plan("new-1", serde_json::json!({"max_slots": 0})).await;
 
     let (id, digest) = (first["id"].as_str().unwrap(), first["digest"].as_str().unwrap());
     let (code, _, err) = run_cli(&member, &["plan", "approve", id, "--digest", digest]);

@@ -100,7 +100,7 @@ async fn only_changes_that_need_no_plan_are_final_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let cancelled = drain(&member).await;
-    member.cli_ok(&["shard", "undrain", FIRST]);
+    member.request(Method::DELETE, &format!("{CLUSTER}/shards/{FIRST}/drain"), None).await.unwrap().expect(200);
     assert_eq!(show(&member, &cancelled).await["state"], "withdrawn");
     member.cli_ok(&["shard", "set", FIRST, "--max-slots", "9000"]);
     // A goal that ignores weights must not make a weight final.
@@ -220,7 +220,7 @@ async fn pins_do_not_make_an_unapproved_drain_final() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let before = topology(&member).await;
-    let plan = drain(&member).await;
+    let plan = propose(&member, json!({"drain_shards": [FIRST], "keep": true})).await;
     member.cli_ok(&["shard", "set", FIRST, "--pin", "0-5460"]);
     reject(&member, &plan).await;
     assert_eq!(topology(&member).await["shards"], before["shards"]);

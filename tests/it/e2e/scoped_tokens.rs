@@ -165,6 +165,8 @@ async fn only_an_unscoped_token_chooses_servers_that_may_be_flushed() {
         fixture.swap_tokens();
         let member = &fixture.member;
         member.post(nodes, json!({"host": host, "port": 2, "propose": false})).await.expect(added);
+        // Only a permitted request gets as far as the probe.
+        member.post(nodes, json!({"host": host, "port": 4})).await.expect(if added == 403 { 403 } else { 409 });
         member.request(Method::PATCH, &format!("{nodes}/a"), Some(json!({"port": 3}))).await.unwrap().expect(changed);
     }
     fixture.member.post("/v1/clusters", json!({"name": "data", "driver": "redis"})).await.expect(201);

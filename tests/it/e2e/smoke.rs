@@ -9,14 +9,12 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn cache_driver_is_never_the_default() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let served = Member::serve(&temp_dir.path().join("served"), &[], Vec::new());
-    for member in [&served, &Member::dev_with(temp_dir.path(), &[])] {
-        member.ready().await;
-        assert_eq!(member.get(CLUSTER).await.expect(200)["driver"], "redis");
-    }
-    let problem = served.post("/v1/clusters", json!({"name": "eu"})).await.expect(422);
+    let member = Member::dev_with(temp_dir.path(), &[]);
+    member.ready().await;
+    assert_eq!(member.get(CLUSTER).await.expect(200)["driver"], "redis");
+    let problem = member.post("/v1/clusters", json!({"name": "eu"})).await.expect(422);
     assert_eq!(problem["field"], "driver");
-    let output = served.cli(&["cluster", "create", "eu"]);
+    let output = member.cli(&["cluster", "create", "eu"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(2) && error.contains("--driver <cache|manual|redis>"), "{error}");
 }

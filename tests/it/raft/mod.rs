@@ -33,7 +33,7 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 
 pub fn create(name: &str) -> Command {
     Command {
-        version: COMMAND_VERSION,
+        version: 1,
         at: Instant(1_000),
         by: Principal::system("test"),
         reason: None,

@@ -9,23 +9,28 @@ use slotkeeper_test_support::http_client;
 
 use super::*;
 
+const NEXT: u16 = COMMAND_VERSION + 1;
+
 /// A command of a future version.
 fn newer(name: &str) -> Command {
-    Command { version: 2, ..create(name) }
+    Command { version: NEXT, ..create(name) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_command_version_requires_all_members_to_upgrade() {
     let mut group = GroupConfig::new(fast_tuning()).await;
     for member in [0, 1] {
-        group.configs[member].level = 2;
+        group.configs[member].level = NEXT;
     }
     let mut members = group.start_all().await;
     must_submit(&members[0].raft, &create("a")).await;
     wait_for_same_state(&members).await;
     for member in &members {
         let rejected = member.raft.submit(newer("b")).await;
-        assert!(matches!(rejected, Err(RaftError::UnsupportedLevel { needs: 2, group: 1 })), "{rejected:?}");
+        assert!(
+            matches!(rejected, Err(RaftError::UnsupportedLevel { needs: NEXT, group: COMMAND_VERSION })),
+            "{rejected:?}"
+        );
     }
     // Supported commands still work, and the rejected one was not appended.
     must_submit(&members[2].raft, &create("c")).await;
@@ -35,19 +40,32 @@ async fn new_command_version_requires_all_members_to_upgrade() {
     // Upgrading the last member raises the group's level. The state machine's rejection shows that the command was
     // committed.
     members.pop().unwrap().stop().await;
-    group.configs[2].level = 2;
+    group.configs[2].level = NEXT;
     members.push(group.start(2).await);
     let upgraded = || async {
         match members[2].raft.submit(newer("b")).await {
             Ok(committed) => {
-                assert_eq!(committed.applied.outcome, Err(Rejection::UnknownVersion { version: 2 }));
+                assert_eq!(committed.applied.outcome, Err(Rejection::UnknownVersion { version: NEXT }));
                 true
             }
             Err(_) => false,
         }
     };
-    eventually("the group is at level 2", upgraded).await;
+    eventually("the group is at the next level", upgraded).await;
     wait_for_same_state(&members).await;
+    for member in members {
+        member.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_member_does_not_lower_a_level_that_is_in_use() {
+    let mut members = GroupConfig::new(fast_tuning()).await.start_all().await;
+    let current = |name| Command { version: COMMAND_VERSION, ..create(name) };
+    eventually("all members have replied", || async { members[0].raft.submit(current("a")).await.is_ok() }).await;
+    wait_for_same_state(&members).await;
+    members.remove(leader_of(&members).await).stop().await;
+    must_submit(&members[0].raft, &current("b")).await;
     for member in members {
         member.stop().await;
     }
@@ -62,7 +80,10 @@ async fn forwarded_command_that_the_leader_cannot_parse_asks_for_an_upgrade() {
     let command = Command { op, ..newer("b") };
     for member in &members {
         let rejected = member.raft.submit(command.clone()).await;
-        assert!(matches!(rejected, Err(RaftError::UnsupportedLevel { needs: 2, group: 1 })), "{rejected:?}");
+        assert!(
+            matches!(rejected, Err(RaftError::UnsupportedLevel { needs: NEXT, group: COMMAND_VERSION })),
+            "{rejected:?}"
+        );
     }
     // An upgrade does not help with a malformed command of a known version.
     let follower = &members[(leader_of(&members).await + 1) % members.len()];
@@ -118,7 +139,7 @@ impl FakePeer {
 async fn newer_entries_are_rejected_without_stopping_the_member() {
     let peer = FakePeer::start().await;
     let id = json!({"term": 9, "index": 50});
-    let command = |op: Value| json!({"version": 2, "at": 1, "by": {"name": "x", "role": "admin", "token": null}, "reason": null, "idempotency": null, "op": op});
+    let command = |op: Value| json!({"version": NEXT, "at": 1, "by": {"name": "x", "role": "admin", "token": null}, "reason": null, "idempotency": null, "op": op});
     let known = json!({"op": "expire"});
     let unknown = json!({"op": "teleport", "slots": [1, 2]});
     for op in [known, unknown] {
@@ -129,7 +150,7 @@ async fn newer_entries_are_rejected_without_stopping_the_member() {
             "leader_commit": null,
         });
         let (status, text) = peer.post("append", body.to_string().into_bytes()).await;
-        let expected = "the leader sent an entry of version 2, but this member supports up to 1; upgrade it";
+        let expected = "the leader sent an entry of version 3, but this member supports up to 2; upgrade it";
         assert_eq!((status, text.as_str()), (400, expected));
     }
     must_submit(&peer.member.raft, &create("b")).await;

@@ -81,7 +81,6 @@ async fn startup_message_lists_current_nodes_after_restart() {
     let drained = cli_json(&member, &["node", "drain", &first, "--yes"]);
     let plan = cli_json(&member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
     approve_and_execute(&member, &plan);
-    approve_and_execute(&member, &cli_json(&member, &["node", "remove", &first, "--yes"])["plan"]);
     assert!(member.terminate().success());
     let before = member.log_text().len();
     member.start();

@@ -291,9 +291,6 @@ fn bootstrap_config() -> BootstrapConfig {
     let driver = DriverKind::Manual;
     let limits =
         Limits { slots_per_second: None, slots_per_move: 1024, moves_per_source: 2, ..driver.default_limits() };
-    BootstrapConfig {
-        driver,
-        admin_token: None,
-        policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) },
-    }
+    let policy = Policy { author_may_approve: true, limits, ..Policy::default_for(driver) };
+    BootstrapConfig { cluster: Some((driver, policy)), admin_token: None }
 }

@@ -53,6 +53,7 @@ fn commands_of(script: &Path) -> Vec<Command> {
 }
 
 /// Returns the commands that scripts cannot express, such as membership changes and fencing.
+#[expect(clippy::too_many_lines, reason = "one entry per operation")]
 fn members_and_terms() -> Vec<Command> {
     let admin = Principal { name: PrincipalName::new("root").unwrap(), role: Role::Admin, token: None };
     let add = MemberChange::Add {
@@ -105,13 +106,25 @@ fn members_and_terms() -> Vec<Command> {
         executor(Op::AddCheckpoints {
             cluster: "main".parse().unwrap(),
             plan: "p-1".parse().unwrap(),
-            checkpoints: vec![("a".parse().unwrap(), checkpoint)],
+            checkpoints: vec![("a".parse().unwrap(), checkpoint.clone())],
+        }),
+        executor(Op::SetClaim {
+            cluster: "main".parse().unwrap(),
+            plan: "p-1".parse().unwrap(),
+            action: ActionId(1),
+            claim: Some(slotkeeper_core::domain::Arrival {
+                shard: "a".parse().unwrap(),
+                checkpoint,
+                keys: vec![(Slot::at(5), 7)],
+            }),
         }),
         executor(Op::SetMigrated {
             cluster: "main".parse().unwrap(),
             plan: "p-1".parse().unwrap(),
             total: slotkeeper_core::domain::Migrated { keys: 7, bytes: 700 },
         }),
+        executor(Op::RemoveDrained { cluster: "main".parse().unwrap(), nodes: vec!["a".parse().unwrap()] }),
+        executor(Op::ScheduleStart { cluster: "main".parse().unwrap(), plan: "p-1".parse().unwrap(), failure: None }),
         executor(Op::Retry { cluster: "main".parse().unwrap(), plan: "p-1".parse().unwrap() }),
         executor(Op::ReportDataLoss {
             cluster: "main".parse().unwrap(),
@@ -216,6 +229,9 @@ kinds!(
         Warn,
         ReportDataLoss,
         AddCheckpoints,
+        SetClaim,
+        ScheduleStart,
+        RemoveDrained,
         SetMigrated,
         Retry,
         Complete,
@@ -305,7 +321,10 @@ async fn check_version(version: u16) {
     let recorded = recorded(version);
     assert!(recorded.len() >= 15);
     for (name, (log, hash)) in &recorded {
-        assert_eq!(hash_of(log), *hash, "replaying {name} produced a different state");
+        // A script shows that a future version is rejected. No leader appends such a command, and its number is reused.
+        let mut log = log.clone();
+        log.iter_mut().filter(|command| command.version > version).for_each(|command| command.version = u16::MAX);
+        assert_eq!(hash_of(&log), *hash, "replaying {name} produced a different state");
     }
 
     // Opening the store loads its snapshot, replays the remaining log and reads the audit records.

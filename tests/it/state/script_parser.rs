@@ -378,7 +378,10 @@ pub fn node_at(name: &str, host: Option<String>, port: Option<u16>) -> Node {
 fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant) -> Plan {
     let kinds = words.bare[1..].iter().map(|word| action(cluster, word)).collect();
     let mut plan = plan(cluster, words.word(0), kinds, by, at);
-    plan.supersedes = words.clearable("supersedes").unwrap_or_else(|| Some(cluster.open_plan()?.plan.id.clone()));
+    plan.intent.independent = words.get("independent").unwrap_or(false);
+    plan.intent.roll = words.get("roll");
+    let open = cluster.open_plan().filter(|_| !plan.intent.independent);
+    plan.supersedes = words.clearable("supersedes").unwrap_or_else(|| Some(open?.plan.id.clone()));
     plan.reverts = words.get("reverts");
     plan.limits = limits(words, &plan.limits);
     plan.approvals_required = words.get("required").unwrap_or(plan.approvals_required);
@@ -391,7 +394,7 @@ fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant)
     for (key, level) in [("ack_needed", CheckLevel::Warn), ("failing", CheckLevel::Fail)] {
         for name in words.list(key) {
             let (text, needs_ack) = (format!("{name} was found"), level == CheckLevel::Warn);
-            plan.checks.push(Check { name: id(&name), level, text, needs_ack });
+            plan.checks.push(Check { name: id(&name), level, text, needs_ack, risks: [].into() });
         }
     }
     plan
@@ -459,10 +462,14 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         nodes: cluster.plan_nodes(),
         reverts: None,
         intent: Intent {
+            scope: None,
             switchover: false,
+            independent: false,
+            roll: None,
             goal,
             add: Vec::new(),
             drain: Vec::new(),
+            remove: Vec::new(),
             reweight: Vec::new(),
             reason: String::new(),
             placement: None,

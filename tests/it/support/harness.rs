@@ -269,11 +269,23 @@ impl Member {
         eventually("the plan is readable", read).await.expect(200)
     }
 
-    /// Waits until the member is ready and the default cluster exists.
+    /// Changes the settings of a shard in the cluster `default`, and leaves the change pending.
+    pub async fn set_shard_without_plan(&self, shard: &str, mut settings: Value) {
+        settings["propose"] = false.into();
+        self.patch(&format!("/v1/clusters/default/shards/{shard}"), settings).await.expect(200);
+    }
+
+    /// Waits until the member is ready and has the cluster `default`. Creates that cluster in a new group of `serve`.
     pub async fn ready(&self) {
         eventually("ready", || async {
             let ready = self.request(Method::GET, "/readyz", None).await.ok()?;
             let cluster = self.request(Method::GET, "/v1/clusters/default", None).await.ok()?;
+            if cluster.status == StatusCode::NOT_FOUND && self.args[0] == "serve" {
+                // With `--insecure-dev`, requests succeed before the group has its first token.
+                self.request(Method::GET, "/v1/tokens", None).await.ok()?.body["items"].get(0)?;
+                let body = serde_json::json!({"name": "default", "driver": "redis"});
+                self.request(Method::POST, "/v1/clusters", Some(body)).await.ok()?;
+            }
             (ready.status.is_success() && cluster.status.is_success()).then_some(())
         })
         .await;

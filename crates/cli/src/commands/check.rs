@@ -109,7 +109,7 @@ impl Health {
         report.render(settings)
     }
 
-    fn items(&self) -> &[DriftItem] {
+    pub fn items(&self) -> &[DriftItem] {
         self.drift.as_ref().map_or(&[], |drift| &drift.drift)
     }
 

@@ -27,7 +27,7 @@ pub fn run(command: &ConfigCommand, settings: &Settings) -> Result<(), CliError>
         ConfigCommand::Show => settings.output.text(&format!(
             "file       {file}\nendpoints  {}\ncluster    {}\ntoken      {}\noutput     {}\ntimeout    {} ms\n",
             view.endpoints.join(", "),
-            view.cluster,
+            if settings.is_cluster_selected { &view.cluster } else { "default, or else the only cluster" },
             view.token.as_deref().map_or_else(|| "none".to_owned(), |from| format!("from {from}")),
             view.output,
             view.timeout_ms

@@ -11,7 +11,7 @@ use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 
-use crate::api::{Api, PLANNING};
+use crate::api::{Api, PLANNING, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
@@ -23,9 +23,9 @@ use crate::term::table::{left, notes, render};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeCommand {
-    /// Add a node and propose a plan that joins it and rebalances
+    /// Propose a plan that adds a node
     Add(AddArgs),
-    /// Mark a node as draining and propose a plan to empty it
+    /// Propose a plan that empties and removes a node
     Drain(DrainArgs),
     /// Mark a draining node as active again
     Undrain(NodeArgs),
@@ -90,9 +90,9 @@ pub struct DrainArgs {
     /// Treat the node as permanently lost: reassign its slots without migrating keys
     #[arg(long)]
     pub lost: bool,
-    /// Leave the change pending for the next plan
+    /// Keep the drained node in the cluster
     #[arg(long)]
-    pub no_propose: bool,
+    pub keep: bool,
     #[command(flatten)]
     pub reason: ReasonArgs,
 }
@@ -116,6 +116,7 @@ pub struct SetArgs {
 }
 
 pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let cluster = &api.cluster;
     match command {
@@ -134,8 +135,8 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
                 (format!("Drain node {label} of cluster {cluster_name}?"), "is draining")
             };
             confirm(settings, &question)?;
-            let propose = if args.no_propose { Some(false) } else { None };
-            let body = DrainRequest { lost: args.lost, propose, reason: args.reason.text()? };
+            let reason = args.reason.text()?;
+            let body = DrainRequest { lost: args.lost, keep: args.keep, reason, ..DrainRequest::default() };
             print_response(&api, &api.call_while(PLANNING, cluster.drain_node(&node.id, &body))?, outcome, settings)
         }
         NodeCommand::Undrain(args) => {
@@ -172,11 +173,8 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn describe_removal(node: &NodeView, plan: &PlanSummary, settings: &Settings) -> String {
-    let superseded = plan.supersedes.as_ref().map(|old| {
-        format!("The plan supersedes {old} and keeps any removals from it. Other changes wait for the next plan.\n")
-    });
-    let summary = proposal::summary(Some(&PlanSummary { supersedes: None, ..plan.clone() }), None, settings);
-    format!("Node {} is removed when its plan runs.\n{}{summary}", prompt_label(node), superseded.unwrap_or_default())
+    let summary = proposal::summary(Some(plan), None, settings);
+    format!("Node {} is removed when its plan runs.\n{summary}", prompt_label(node))
 }
 
 fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
@@ -203,6 +201,7 @@ fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
         weight: args.weight.as_deref().map(parse_weight).transpose()?,
         shard: parse_optional(args.shard.as_deref())?,
         replica_of: None,
+        start: false,
         propose: if args.no_propose { Some(false) } else { None },
         reason: args.reason.text()?,
     })

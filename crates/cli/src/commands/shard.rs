@@ -2,20 +2,19 @@
 
 use clap::{Args, Subcommand};
 use slotkeeper_core::domain::{Condition, Exposure, ShardState, SlotRange};
-use slotkeeper_core::wire::{PlanRequest, ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SwitchoverRequest};
+use slotkeeper_core::wire::{PlanRequest, ShardPatch, ShardResponse, ShardView, SwitchoverRequest};
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::short_ids::ShortIds;
 
 use super::plan::{self, CreateArgs};
-use crate::api::{Api, PLANNING};
+use crate::api::{Api, PLANNING, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
 use crate::shared::node_spec::parse_weight;
-use crate::shared::prompt::{confirm, require_interactive};
 use crate::shared::{load, proposal};
 use crate::term::output::Format;
-use crate::term::table::{left, render, right};
+use crate::term::table::{left, notes, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ShardCommand {
@@ -27,10 +26,6 @@ pub enum ShardCommand {
     Set(SetArgs),
     /// Propose a plan that makes a replica the shard's primary
     Switchover(SwitchoverArgs),
-    /// Mark a shard as draining and propose a plan to empty it
-    Drain(DrainArgs),
-    /// Mark a draining shard as active again
-    Undrain(ShardArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -57,9 +52,6 @@ pub struct SetArgs {
     /// Slots that must stay on the shard, such as 0-99,4000; none removes all pins
     #[arg(long, value_name = "RANGES|none")]
     pub pin: Option<String>,
-    /// Leave the change pending for the next plan
-    #[arg(long)]
-    pub no_propose: bool,
     #[command(flatten)]
     pub reason: ReasonArgs,
 }
@@ -75,19 +67,8 @@ pub struct SwitchoverArgs {
     pub reason: ReasonArgs,
 }
 
-#[derive(Args, Clone, Debug)]
-pub struct DrainArgs {
-    /// Shard id, unique id prefix or the HOST:PORT of one of its nodes
-    #[arg(value_name = "SHARD")]
-    pub shard: String,
-    /// Leave the change pending for the next plan
-    #[arg(long)]
-    pub no_propose: bool,
-    #[command(flatten)]
-    pub reason: ReasonArgs,
-}
-
 pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let cluster = &api.cluster;
     match command {
@@ -113,7 +94,6 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
             print_response(
                 &api,
                 &api.call_while(PLANNING, cluster.set_shard(&shard.id, shard.revision, &body))?,
-                "updated",
                 settings,
             )
         }
@@ -123,23 +103,6 @@ pub fn run(command: ShardCommand, settings: &Settings) -> Result<(), CliError> {
             let switchover = Some(SwitchoverRequest { shard, to });
             let request = PlanRequest { switchover, reason: args.reason.text()?, ..PlanRequest::default() };
             plan::propose(&api, &request, &CreateArgs::default(), settings)
-        }
-        ShardCommand::Drain(args) => {
-            require_interactive(settings)?;
-            let shard = api.shard(&args.shard)?;
-            confirm(&api.name_servers(settings), &format!("Drain shard {shard} of cluster {}?", settings.cluster))?;
-            let propose = if args.no_propose { Some(false) } else { None };
-            let body = ShardDrainRequest { propose, reason: args.reason.text()? };
-            print_response(
-                &api,
-                &api.call_while(PLANNING, cluster.drain_shard(&shard, &body))?,
-                "is draining",
-                settings,
-            )
-        }
-        ShardCommand::Undrain(args) => {
-            let shard = api.shard(&args.shard)?;
-            print_response(&api, &api.call(cluster.undrain_shard(&shard))?, "is active again", settings)
         }
     }
 }
@@ -166,7 +129,8 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
         min_slots: bound("--min-slots", args.min_slots)?,
         max_slots: bound("--max-slots", args.max_slots)?,
         pinned,
-        propose: if args.no_propose { Some(false) } else { None },
+        start: false,
+        propose: None,
         reason: args.reason.text()?,
     };
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
@@ -176,16 +140,12 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
     Ok(body)
 }
 
-fn print_response(api: &Api, response: &ShardResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+fn print_response(api: &Api, response: &ShardResponse, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
         let settings = &api.name_servers(settings);
-        let head = format!(
-            "Shard {} {outcome}; epoch {}.
-",
-            response.shard.id, response.epoch
-        );
+        let head = format!("Shard {} updated; epoch {}.\n", response.shard.id, response.epoch);
         let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
-        settings.prose(&(head + &plan))?;
+        settings.prose(&(head + &notes(&response.notes) + &plan))?;
     } else {
         settings.output.json(response)?;
     }

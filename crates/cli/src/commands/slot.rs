@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use slotkeeper_core::domain::{Slot, hash_tag};
 
-use crate::api::Api;
+use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::input;
@@ -44,6 +44,7 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
     let output = settings.output;
     match command {
         SlotCommand::Show(args) => {
+            let settings = &select_cluster(settings)?;
             let api = Api::open(settings)?;
             let slot = api.call(api.cluster.slot(Slot::new(args.slot)?))?;
             if !output.is_human_readable() {
@@ -62,6 +63,7 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
             api.name_servers(settings).prose(&text)
         }
         SlotCommand::Explain(args) => {
+            let settings = &select_cluster(settings)?;
             let api = Api::open(settings)?;
             let explained = api.call(api.cluster.explain(Slot::new(args.slot)?))?;
             if !output.is_human_readable() {

@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{ShardState, Topology};
 use slotkeeper_core::wire::TopologyBody;
 use slotkeeper_render::short_ids::ShortIds;
 
-use crate::api::Api;
+use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::{Format, warn_line};
@@ -78,6 +78,7 @@ impl WatchArgs {
 }
 
 pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     match command {
         TopologyCommand::Show => {

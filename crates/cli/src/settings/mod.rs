@@ -35,7 +35,7 @@ pub struct GlobalArgs {
         value_delimiter = ','
     )]
     pub endpoint: Vec<String>,
-    /// Cluster name [default: default]
+    /// Cluster name [default: the only cluster]
     #[arg(long, global = true, env = "SLOTKEEPER_CLUSTER", hide_env_values = true, value_name = "NAME")]
     pub cluster: Option<String>,
     /// File with the bearer token
@@ -105,10 +105,16 @@ struct ClientConfig {
 
 /// The effective settings of one invocation.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub struct Settings {
     /// Controller URLs; never empty.
     pub endpoints: Vec<String>,
     pub cluster: String,
+    /// Whether `cluster` has been chosen. If not, it is `default`, and [`crate::api::select_cluster`] chooses.
+    pub is_cluster_selected: bool,
+    /// Why no controller could be asked for its clusters. The first call fails with this error, so a command reports
+    /// invalid arguments first and does not wait for a second timeout.
+    pub connection_error: Option<String>,
     pub token: Option<SecretString>,
     pub endpoint_source: EndpointSource,
     pub tls: Tls,
@@ -163,7 +169,7 @@ pub struct SettingsView {
 impl Settings {
     #[must_use]
     pub fn for_cluster(&self, name: &ClusterName) -> Self {
-        Self { cluster: name.to_string(), ..self.clone() }
+        Self { cluster: name.to_string(), is_cluster_selected: true, ..self.clone() }
     }
 
     /// Returns settings whose messages name these servers by address. `-o wide` and JSON keep the IDs.
@@ -217,18 +223,12 @@ impl Settings {
             (None, Some(text)) => duration(text).map_err(|message| invalid("timeout", message))?,
             (None, None) => DEFAULT_TIMEOUT,
         };
-        let or_default = |mut endpoints: Vec<String>| {
-            if endpoints.is_empty() {
-                endpoints.push(DEFAULT_ENDPOINT.to_owned());
-            }
-            endpoints
-        };
         let endpoint_source = match (args.endpoint.is_empty(), file.endpoints.is_empty()) {
             (false, _) => EndpointSource::Given,
             (true, false) => EndpointSource::File,
             (true, true) => EndpointSource::Default,
         };
-        let configured = or_default(file.endpoints);
+        let configured = if file.endpoints.is_empty() { vec![DEFAULT_ENDPOINT.to_owned()] } else { file.endpoints };
         let endpoints = if args.endpoint.is_empty() { configured.clone() } else { args.endpoint.clone() };
         let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
         let given_tls = TlsFiles { cacert: args.cacert.clone(), cert: args.cert.clone(), key: args.key.clone() };
@@ -244,6 +244,7 @@ impl Settings {
         } else {
             ((None, None), Tls::default())
         };
+        let is_cluster_selected = args.cluster.is_some() || file.cluster.is_some();
         let cluster = args.cluster.clone().or(file.cluster.clone()).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
         // Work out which cluster and endpoints a follow-up command suggested by the CLI would use by default. Suggested
         // commands omit `--client-config`, so the configuration file counts only if it would also be loaded without
@@ -261,6 +262,8 @@ impl Settings {
         Ok(Self {
             endpoints,
             cluster,
+            is_cluster_selected,
+            connection_error: None,
             token,
             endpoint_source,
             tls,

@@ -9,5 +9,6 @@ pub mod load;
 pub mod node_spec;
 pub mod zones;
 pub mod cluster_toml;
+pub mod rebalance;
 pub mod seed;
 pub mod session;

@@ -1,4 +1,4 @@
-//! Summarizes the plan that the controller proposes after a command such as `node add` or `shard drain`.
+//! Summarizes the plan that the controller proposes after a command such as `node add` or `node drain`.
 
 use std::fmt::Write as _;
 
@@ -87,6 +87,7 @@ mod tests {
             name: name.parse().unwrap(),
             level,
             message: text.to_owned(),
+            risks: Vec::new(),
             needs_ack: false,
         };
         let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];

@@ -8,7 +8,7 @@ use secrecy::SecretString;
 use slotkeeper_core::domain::{Address, DriverKind, PlanState};
 use slotkeeper_core::wire::{ClusterCreate, ImportRequest, PolicyPatch, ReasonRequest};
 
-use crate::api::Api;
+use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, StartLocal};
 use crate::settings::{EndpointSource, Settings};
@@ -83,6 +83,11 @@ impl Session {
         let seeds = match &args.seed {
             // A command that changes the cluster must not bypass the review of a group that the user has named.
             Some(_) if settings.endpoint_source == EndpointSource::Given && state != StateUse::Ignore => Vec::new(),
+            // A listed seed is empty while it rejoins, and the other servers then lead to the cluster.
+            Some(seed) if listed.contains(&seed.address) => {
+                let others = listed.into_iter().filter(|address| *address != seed.address);
+                std::iter::once(seed.address.clone()).chain(others).collect()
+            }
             Some(seed) => vec![seed.address.clone()],
             None if settings.endpoint_source != EndpointSource::Default => Vec::new(),
             None => listed,
@@ -106,6 +111,7 @@ impl Session {
                 "Redis credentials and --tls need --seed and no --endpoint: a controller group has its own",
             ));
         }
+        let settings = &select_cluster(settings)?;
         let api = Api::open(settings)?;
         if let Some(seed) = args.seed.as_ref().map(|seed| seed.address_for_group(settings.output))
             && let Err(CliError::Exit(Exit::NotFound, _)) = api.node(&seed.to_string())
@@ -124,6 +130,11 @@ impl Session {
     /// Runs `command`, and adapts the advice in its error to the session.
     pub fn run<T>(&self, command: impl FnOnce(&Self) -> Result<T, CliError>) -> Result<T, CliError> {
         command(self).map_err(|error| hints::adapt_error(error, &self.settings))
+    }
+
+    /// Fails early if the controller is local and another slotkeeper holds the cluster.
+    pub fn require_no_holder(&self) -> Result<(), CliError> {
+        Ok(self.local.iter().try_for_each(|local| local.require_no_holder())?)
     }
 
     /// Reads a local controller's topology from the servers again, and keeps its weights and zones. Does nothing

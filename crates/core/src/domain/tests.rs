@@ -259,10 +259,14 @@ fn golden_plan() -> Plan {
         .into(),
         reverts: Some(PlanId::new("p-before").unwrap()),
         intent: Intent {
+            scope: None,
             switchover: false,
+            independent: false,
+            roll: None,
             goal: Goal::Balance { tolerance: Tolerance(5000) },
             add: vec![(b, Weight::new(2).unwrap())],
             drain: vec![],
+            remove: Vec::new(),
             reweight: vec![],
             reason: "golden".into(),
             placement: None,
@@ -315,7 +319,7 @@ fn digest_covers_only_approved_fields() {
     same.created_at = Instant(77);
     same.checks[0].text = "other words".into();
     assert_eq!(Digest::of_plan(&same), digest);
-    let changes: [fn(&mut Plan); 10] = [
+    let changes: [fn(&mut Plan); 11] = [
         |p| p.intent.reason.push('!'),
         |p| p.base.version.epoch.0 += 1,
         |p| p.body.waves.swap(0, 1),
@@ -323,6 +327,7 @@ fn digest_covers_only_approved_fields() {
         |p| p.limits.overlap_ms += 1,
         |p| p.limits.windows = vec!["mon-fri 22:00-06:00".parse().unwrap()],
         |p| p.approvals_required = 0,
+        |p| p.intent.roll = Some("r-1".to_owned()),
         |p| p.author_may_approve = true,
         |p| p.checks.clear(),
         |p| p.body.actions[2].kind = p.body.actions[3].kind.clone(),

@@ -13,7 +13,7 @@ use crate::domain::{Address, Weight, Zone};
 pub const DESIRED_NODES_MAX: usize = 4096;
 
 /// The servers that a cluster should and should not have, by address. The controller derives the changes, so repeating
-/// the request changes nothing more. With the `redis` driver, the plan ends by removing the drained nodes.
+/// the request changes nothing more. The plan ends by removing the drained nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{ClusterView, FieldError, Text};
-use crate::domain::{Address, Host, Zone, ZonePattern};
+use crate::domain::{Address, Host, NodeId, Zone, ZonePattern};
 
 /// Imports a running cluster from `CLUSTER NODES` output or from a seed node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +38,10 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::ZonePatternText>))]
     pub zone_pattern: Option<ZonePattern>,
+    /// IDs of nodes to leave out if they are primaries without slots and replicas. A plan can then add them in any role.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, required = false))]
+    pub omit_empty: Vec<NodeId>,
     /// Whether to replace the topology of a cluster that already has nodes. The cluster ID does not change, so clients
     /// keep working. Zones, weights and draining states are kept; `min_slots`, `max_slots` and pinned slots are
     /// cleared.

@@ -66,6 +66,9 @@ pub struct MaintenanceBegin {
     #[serde(rename = "duration", with = "crate::wire::duration::option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::DurationText>))]
     pub duration_ms: Option<u64>,
+    /// A name that all requests of one roll share. The approval of its first switchover then covers the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roll: Option<Text>,
     /// Reason to record in the maintenance and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
@@ -100,6 +103,9 @@ pub struct MaintenanceEnd {
     /// restart.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub run_ids: Vec<String>,
+    /// A name that all requests of one roll share. The approval of its first switchover then covers the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roll: Option<Text>,
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,

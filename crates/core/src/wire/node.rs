@@ -137,6 +137,10 @@ node_request! {
         /// Whether to also propose a plan. Defaults to `true`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub propose: Option<bool>,
+        /// Whether to start the plan as soon as it is approved.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        #[cfg_attr(feature = "openapi", schema(required = false))]
+        pub start: bool,
         /// Reason to record in the plan and the audit log.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub reason: Option<Text>,
@@ -173,6 +177,14 @@ pub struct DrainRequest {
     /// Marks the node as permanently lost. Its slots are reassigned without migrating its data.
     #[serde(default)]
     pub lost: bool,
+    /// Whether the drained nodes stay in the cluster. By default, the plan ends with their removal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub keep: bool,
+    /// Whether to start the plan as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub start: bool,
     /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
@@ -199,7 +211,7 @@ pub struct NodeResponse {
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
-    /// Warnings from the driver's inspection of the server.
+    /// Warnings about the server and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -268,7 +280,7 @@ impl NodeSpec {
 
 impl From<NodeAdd> for NodeSpec {
     fn from(add: NodeAdd) -> Self {
-        let NodeAdd { name, host, port, zone, weight, shard, replica_of, propose: _, reason: _ } = add;
+        let NodeAdd { name, host, port, zone, weight, shard, replica_of, propose: _, start: _, reason: _ } = add;
         Self { name, host, port, zone, weight, shard, replica_of }
     }
 }

@@ -38,7 +38,7 @@ impl From<NodeRef> for String {
 }
 
 /// A shard ID, or the `HOST:PORT` of one of the shard's nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum ShardRef {
     /// The shard with this ID.
@@ -67,5 +67,11 @@ impl From<ShardRef> for String {
             ShardRef::Id(id) => id.into(),
             ShardRef::Address(address) => address.into(),
         }
+    }
+}
+
+impl std::fmt::Display for ShardRef {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&String::from(self.clone()))
     }
 }

@@ -36,7 +36,11 @@ pub struct PlanSummary {
     /// Lifecycle state.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::plan_state))]
     pub state: PlanState,
-    /// The plan that this one replaces. This plan inherits that plan's node and shard changes, but not its approvals.
+    /// Whether the plan starts as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub starts_on_approval: bool,
+    /// The plan that this one replaces. Its approvals do not carry over.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub supersedes: Option<PlanId>,
     /// Size, duration and minimality of the plan.

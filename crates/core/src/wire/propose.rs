@@ -11,17 +11,16 @@ use super::{
     DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, ShardRef, StatisticsView, Text,
     Timestamp,
 };
-use crate::domain::{
-    Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight,
-};
+use crate::domain::{Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, Weight};
 
 /// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "one field per JSON field")]
 pub struct PlanRequest {
     /// The state that the cluster should reach. Cannot be combined with `add`, `drain`, `drain_shards`, `reweight` or
-    /// `placement`. If an equivalent plan is open, it is returned with its approvals.
+    /// `placement`. It replaces the caller's open plan, unless that is equivalent and so keeps its approvals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub desired: Option<DesiredState>,
     /// Nodes to add.
@@ -36,19 +35,29 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub lost: bool,
-    /// Shards to drain, including all their nodes.
+    /// Shards to drain, including all their nodes, by ID or by the `HOST:PORT` of a node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, max_items = 4096))]
-    pub drain_shards: Vec<ShardId>,
-    /// New weights by shard.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 4096))]
+    pub drain_shards: Vec<ShardRef>,
+    /// Whether the drained nodes stay in the cluster. By default, the plan ends with their removal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub keep: bool,
+    /// Whether to start the plan as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub start: bool,
+    /// New weights, by the shard's ID or the `HOST:PORT` of one of its nodes.
     #[serde(
         default,
         deserialize_with = "super::distinct_keys::deserialize",
         skip_serializing_if = "BTreeMap::is_empty"
     )]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::WeightNumber>))]
-    pub reweight: BTreeMap<ShardId, Weight>,
-    /// Planning goal. Defaults to `balance` with zero tolerance.
+    pub reweight: BTreeMap<ShardRef, Weight>,
+    /// Asks for a rebalance of all shards. Without it, slots move only onto new or empty shards, off draining ones, and
+    /// to or from those whose settings change. If no change is requested or pending, it defaults to `balance`,
+    /// except with `start`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<GoalView>,
     /// What to minimize when choosing which slots to move: the number of slot `ranges` (default), the `bytes` moved or
@@ -76,6 +85,11 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub repair: bool,
+    /// Like `repair`, but only for what an interrupted rollout leaves behind: it closes open slots, and makes the nodes
+    /// forget servers that were reset. Failed nodes and unassigned slots stay as they are.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub clean_up: bool,
     /// Makes a replica the primary of its shard. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub switchover: Option<SwitchoverRequest>,
@@ -119,7 +133,11 @@ pub struct PlanResponse {
     /// Explains why no plan was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
-    /// Warnings about the servers of `desired`.
+    /// Whether the request removes a node or withdraws a plan, although it gets no plan. `notes` says which.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub acts_at_once: bool,
+    /// Warnings about the servers and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The `HOST:PORT` of each node that `desired` neither lists nor drains.
@@ -162,6 +180,10 @@ pub struct PlanItem {
     pub approvals: u32,
     /// Number of approvals required.
     pub approvals_required: u8,
+    /// Whether this repair or switchover waits and runs beside the cluster's other open plans.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub independent: bool,
     /// Principal that proposed the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub author: PrincipalName,
@@ -178,6 +200,25 @@ pub struct PlanItem {
 }
 
 impl PlanRequest {
+    /// Returns whether the request names no change and no special kind of plan. It may have a goal and other options.
+    #[must_use]
+    pub fn has_only_options(&self) -> bool {
+        let is_special = self.revert.is_some()
+            || self.repair
+            || self.clean_up
+            || self.switchover.is_some()
+            || self.balance_primaries;
+        !is_special && self.desired.is_none() && !self.changes_nodes()
+    }
+
+    fn changes_nodes(&self) -> bool {
+        !(self.add.is_empty()
+            && self.drain.is_empty()
+            && self.drain_shards.is_empty()
+            && self.reweight.is_empty()
+            && self.placement.is_none())
+    }
+
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
@@ -192,13 +233,10 @@ impl PlanRequest {
         };
         let drain: Vec<String> = self.drain.iter().cloned().map(String::from).collect();
         check_unique("drain", drain.iter().map(String::as_str).collect())?;
-        check_unique("drain_shards", self.drain_shards.iter().map(ShardId::as_str).collect())?;
+        let shards: Vec<String> = self.drain_shards.iter().map(ToString::to_string).collect();
+        check_unique("drain_shards", shards.iter().map(String::as_str).collect())?;
         check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
-        let changes_nodes = !(self.add.is_empty()
-            && self.drain.is_empty()
-            && self.drain_shards.is_empty()
-            && self.reweight.is_empty()
-            && self.placement.is_none());
+        let changes_nodes = self.changes_nodes();
         if let Some(desired) = &self.desired {
             if changes_nodes {
                 let reason = "cannot be combined with add, drain, drain_shards, reweight or placement";
@@ -218,6 +256,7 @@ impl PlanRequest {
         for (field, is_set) in [
             ("revert", self.revert.is_some()),
             ("repair", self.repair),
+            ("clean_up", self.clean_up),
             ("switchover", self.switchover.is_some()),
             ("balance_primaries", self.balance_primaries),
         ] {

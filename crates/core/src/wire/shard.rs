@@ -73,6 +73,10 @@ pub struct ShardPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<schema::SlotPair>>))]
     pub pinned: Option<Vec<SlotRange>>,
+    /// Whether to start the plan as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub start: bool,
     /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
@@ -86,6 +90,14 @@ pub struct ShardPatch {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ShardDrainRequest {
+    /// Whether the drained nodes stay in the cluster. By default, the plan ends with their removal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub keep: bool,
+    /// Whether to start the plan as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub start: bool,
     /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
@@ -109,6 +121,9 @@ pub struct ShardResponse {
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
+    /// Warnings about the request.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 impl ShardView {

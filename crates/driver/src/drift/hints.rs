@@ -93,7 +93,7 @@ pub const fn for_kind(kind: DriftKind) -> &'static str {
         }
         DriftKind::OtherNode => {
             "if the node moved, run `node set ADDRESS --host HOST --port PORT`; if it is permanently lost, run \
-             `node drain --lost ADDRESS`, complete that plan, run `node remove ADDRESS`, and add the new server"
+             `node drain --lost ADDRESS`, complete that plan, and add the new server"
         }
         // The hint follows from the node's condition.
         DriftKind::UnhealthyNode => "",

@@ -25,7 +25,7 @@ pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
 pub(crate) use self::index::count_recorded_slots;
 pub(super) use self::members::{has_expected_id, live_shards, members};
-pub use self::repairs::node_repairs;
+pub use self::repairs::{find_replaced_nodes, node_repairs};
 use super::nodes::{NodesError, Survey};
 
 /// Changes made by the controller, which drift detection takes into account.
@@ -338,7 +338,11 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
             let Some(role) = index.role(&node.id) else { continue };
             let is_primary = failover.as_ref().map_or(node.id == shard.primary.id, |failover| failover.to == node.id);
             let name = index.name(&node.id);
+            // By default, the servers of an emptied shard follow the primary that took its last slot.
+            let is_kept = (node.state == NodeState::Draining || shard.weight.get() == 0)
+                && index.topology.table.count_of(&shard.id) == 0;
             let message = match role {
+                Role::ReplicaOf(primary) if is_kept && !index.is_unreachable_owner(primary) => continue,
                 Role::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {
                     format!("{name} of shard {} replicates {}", shard.id, index.name(primary))
                 }

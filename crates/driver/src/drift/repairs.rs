@@ -24,6 +24,13 @@ pub fn node_repairs(topology: &Topology, survey: &Survey) -> BTreeSet<(NodeRepai
     repairs
 }
 
+/// Returns the nodes that a peer flags as `noaddr`, because a server with another ID has replied at their address.
+#[must_use]
+pub fn find_replaced_nodes(survey: &Survey) -> BTreeSet<NodeId> {
+    let entries = survey.reports().flat_map(|(_, report)| &report.view.nodes);
+    entries.filter(|node| node.health == Health::Addressless).map(|node| node.id.clone()).collect()
+}
+
 /// Whether it is safe to `CLUSTER FORGET` a node: it is not in the topology, is down, owns no slots, takes part in no
 /// migration and has no running replica.
 pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {

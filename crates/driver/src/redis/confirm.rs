@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use redis::Value;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role};
-use slotkeeper_core::domain::{Ack, CheckName, Checkpoint, Node, NodeState, Slot};
+use slotkeeper_core::domain::{Ack, Checkpoint, Node, NodeState, Risk, Slot};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 use tokio::time::{Instant, sleep};
 
@@ -107,8 +107,8 @@ pub(crate) struct Replicas<'a> {
 
 impl<'a> Replicas<'a> {
     /// Selects the replicas that `primary` lists, except those whose loss an operator has acknowledged. A replica that
-    /// the cluster marks as failed is left out if it is not in the topology, if another one remains, or if the plan
-    /// accepts a less durable target.
+    /// the cluster marks as failed is left out if it is not in the topology, if another one remains, or if the
+    /// reviewers have accepted that this shard goes without it.
     pub(crate) fn of(pool: &'a ConnectionPool, job: &'a Job, primary: &'a NodeProbe) -> Self {
         let role = Role::ReplicaOf(primary.id.clone());
         let entries = primary.view.nodes.iter().filter(|entry| entry.role == role);
@@ -121,9 +121,10 @@ impl<'a> Replicas<'a> {
         let shard = job.topology.shards.iter().find(|shard| members(shard).any(|node| node.id == primary.id));
         let needs_copy = shard.into_iter().flat_map(members).any(|own| nodes.iter().any(|node| node.id == own.id));
         let is_running = |node: &Cow<'_, Node>| primary.sees_as_running(&node.id);
-        if nodes.iter().any(is_running) || job.acks.contains(&CheckName::LessDurable.into()) {
+        if nodes.iter().any(is_running) || shard.is_some_and(|shard| job.accepts(&Risk::NoReplica(shard.id.clone()))) {
             nodes.retain(is_running);
         }
+        nodes.retain(|node| is_running(node) || !job.accepts(&Risk::UnreachableReplica(node.id.clone())));
         Self { pool, job, primary, nodes, needs_copy }
     }
 

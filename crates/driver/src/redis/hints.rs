@@ -58,7 +58,9 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
         }
         ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
         ConnectionError::OtherNode { .. } => abort_and_reimport(),
-        ConnectionError::SteppedDown | ConnectionError::LaterTerm { .. } => Hint::default(),
+        ConnectionError::SteppedDown | ConnectionError::LaterTerm { .. } | ConnectionError::NotHeld { .. } => {
+            Hint::default()
+        }
     }
 }
 

@@ -18,7 +18,12 @@ pub(crate) struct MigrationState {
     pub(crate) batch_sizes: BatchSizes,
     pub(crate) repair_locks: RepairLocks,
     windows: Mutex<BTreeMap<NodeId, Arc<Window>>>,
+    claim_locks: Mutex<BTreeMap<NodeId, Arc<ClaimLock>>>,
 }
+
+/// Lets one action at a time claim slots on a node, because the broadcast of one claim would void the veto of another.
+/// Stores when the node was last made to announce its epoch.
+pub(crate) type ClaimLock = tokio::sync::Mutex<Option<Instant>>;
 
 impl MigrationState {
     /// Forgets the state of the term that has ended.
@@ -27,6 +32,11 @@ impl MigrationState {
         locked(&self.batch_sizes.0).clear();
         locked(&self.repair_locks.0).clear();
         locked(&self.windows).clear();
+        locked(&self.claim_locks).clear();
+    }
+
+    pub(crate) fn claim_lock(&self, target: &NodeId) -> Arc<ClaimLock> {
+        Arc::clone(locked(&self.claim_locks).entry(target.clone()).or_default())
     }
 
     /// Returns the window of unconfirmed keys of `target`.

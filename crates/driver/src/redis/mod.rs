@@ -13,6 +13,7 @@ mod deadline;
 mod failpoints;
 mod hints;
 mod keys;
+mod last_keys;
 mod method;
 mod migration_state;
 mod nodes;
@@ -28,13 +29,14 @@ mod verify;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
     ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
     Topology, TopologyShard,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
@@ -46,7 +48,7 @@ use self::actions::completion::{Completion, Verdict};
 use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
 use self::actions::replica_migration::Suspensions;
-use self::actions::{arrivals, membership, promotion, roles};
+use self::actions::{arrivals, membership, promotion, roles, veto};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls, Trust,
 };
@@ -59,12 +61,13 @@ use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_primaries, probe_primary};
 use self::throttle::ByteRateLimiter;
+use crate::hold::{Hold, HoldRequest};
 use crate::{
     Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
 };
 
-/// How often one attempt hands slots over, if the target keeps losing them in failovers.
-const HAND_OVERS_MAX: u32 = 3;
+/// The delay before slots are handed over again after a failover, in which the former primary can learn of it.
+const HAND_OVER_DELAY: Duration = Duration::from_millis(20);
 
 /// Moves slots with their data between Redis or Valkey servers.
 #[derive(Debug)]
@@ -146,7 +149,7 @@ impl Redis {
                 let owner = find_shard(owner)?;
                 self.recover(job, owner, owner, &[*slot]).await?;
                 self.assignment(job, owner, None).run(AssignmentKind::Repair(*slot)).await?;
-                self.complete(job, owner, &[*slot], &self.loss_check(job)).await?.into_result()
+                self.complete(job, (None, owner), &[*slot], &self.loss_check(job)).await?.into_result()
             }
             ActionKind::Promote { shard: id, from, to } => {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
@@ -189,13 +192,15 @@ impl Redis {
     ) -> Result<(), DriverError> {
         let loss_check = self.loss_check(job);
         self.suspensions.prepare_move(&self.pool, job, from, slots).await;
-        let mut attempts = 0;
+        let mut first_hand_over = None;
         loop {
             self.hand_over(job, (from, to), slots, &loss_check).await?;
-            attempts += 1;
-            match self.complete(job, to, slots, &loss_check).await? {
-                // The target failed over to a replica that had not learned of the slots.
-                Verdict::NotOwned(_) if attempts < HAND_OVERS_MAX => {}
+            let repeating_for = first_hand_over.get_or_insert_with(Instant::now).elapsed();
+            match self.complete(job, (Some(from), to), slots, &loss_check).await? {
+                // The source or the target failed over to a replica that had not learned of the slots.
+                Verdict::NotOwned(_) if repeating_for < hints::stall_timeout(&self.pool, job) => {
+                    sleep(HAND_OVER_DELAY).await;
+                }
                 verdict => return verdict.into_result(),
             }
         }
@@ -222,6 +227,9 @@ impl Redis {
             && let Ok(source) = probe_primary(&self.pool, job.into(), from, &from.primary.id, slots).await
         {
             drop(loss_check.compare(&self.pool, job, &source).await);
+            if !from.replicas.is_empty() {
+                veto::lift_all(&self.pool, job, &source, to, slots).await;
+            }
         }
         result
     }
@@ -229,11 +237,11 @@ impl Redis {
     async fn complete(
         &self,
         job: &Job,
-        owner: &TopologyShard,
+        (former, owner): (Option<&TopologyShard>, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<Verdict, DriverError> {
-        Completion { pool: &self.pool, job, owner, slots, loss_check }.run().await
+        Completion { pool: &self.pool, servers: &self.servers, job, former, owner, slots, loss_check }.run().await
     }
 
     /// Finds those of `slots` that a former primary still owns after a failover, and migrates them to the target.
@@ -268,7 +276,7 @@ impl Redis {
         recovery.prepare(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
         let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
         result.map_err(|error| incomplete(error.reason()))?;
-        let verdict = self.complete(job, &recovery.to, &recovery.slots, &loss_check).await;
+        let verdict = self.complete(job, (None, &recovery.to), &recovery.slots, &loss_check).await;
         loss_check.transit.finish(job);
         verdict.and_then(Verdict::into_result).map_err(|error| incomplete(error.reason()))?;
         if let Err(error) = recovery.reattach(&self.pool, job).await {
@@ -310,7 +318,13 @@ impl Redis {
         };
         let result = match outcome {
             Ok(Outcome::Migrated) => Ok(()),
-            Ok(Outcome::Classic) => self.move_by_key(job, shards, slots, loss_check).await,
+            Ok(Outcome::Classic) => {
+                let result = self.move_by_key(job, shards, slots, loss_check).await;
+                if job.resumed && !matches!(result, Err(DriverError::Incomplete(_))) {
+                    self.dialects.check_earlier_hand_over(&self.pool, job, shards, slots).await;
+                }
+                result
+            }
             Err(error) => Err(error),
         };
         let Err(DriverError::Failed(reason)) = result else { return result };
@@ -388,6 +402,10 @@ impl Redis {
 impl Driver for Redis {
     fn kind(&self) -> DriverKind {
         DriverKind::Redis
+    }
+
+    fn hold(&self, cluster: &ClusterName, request: HoldRequest) -> Option<Hold> {
+        Some(self.pool.hold(cluster, request))
     }
 
     fn fence<'a>(

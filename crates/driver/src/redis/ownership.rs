@@ -94,9 +94,13 @@ pub(crate) async fn withdraw_claim(
     winner: &NodeProbe,
     slots: &[Slot],
 ) -> Result<(), NodeError> {
-    if loser.view.node(&winner.id).is_none_or(|entry| entry.role != Role::Master) {
-        // Wait until `loser` knows `winner` as a primary. Otherwise `SETSLOT NODE` would fail after `DELSLOTS` and
-        // leave the slots unassigned.
+    // A node that is off the cluster bus still knows a promoted `winner` as a replica, and cannot name it in `SETSLOT`.
+    let owner = match loser.view.node(&winner.id).map(|entry| &entry.role) {
+        Some(Role::ReplicaOf(former)) if *former != loser.id => former,
+        _ => &winner.id,
+    };
+    if loser.view.node(owner).is_none_or(|entry| entry.role != Role::Master) {
+        // `SETSLOT NODE` would fail after `DELSLOTS` and leave the slots unassigned.
         return Err(NodeError::Transient(
             format!("{} does not know {} as a primary yet", loser.node, winner.node).into(),
         ));
@@ -105,8 +109,7 @@ pub(crate) async fn withdraw_claim(
     for &slot in slots {
         commands.push(command(&["CLUSTER", "DELSLOTS", &slot.to_string()]));
         commands.extend(
-            [SetSlot::Node(&winner.id), SetSlot::Stable, SetSlot::Importing(&winner.id)]
-                .map(|state| set_slot(slot, state)),
+            [SetSlot::Node(owner), SetSlot::Stable, SetSlot::Importing(owner)].map(|state| set_slot(slot, state)),
         );
     }
     let conn = pool.shared(&job.cluster, &loser.node).await?;

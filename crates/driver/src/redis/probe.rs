@@ -149,8 +149,7 @@ impl NodeProbe {
         let clock_ms =
             field(info, "server_time_usec").and_then(|time| time.parse::<u64>().ok()).map(|time| time / 1000);
         let is_valkey = field(info, "valkey_version").is_some();
-        let version = field(info, "redis_version").unwrap_or_default();
-        let numbers: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
+        let numbers = parse_version(info);
         let broadcasts_claims = numbers >= vec![6, 2];
         let replication = text(value(3, "INFO")?).ok_or_else(|| malformed("INFO"))?;
         let history = format!("{run_id} {}", field(replication, "second_repl_offset").unwrap_or_default());
@@ -368,6 +367,11 @@ impl NodeProbe {
     }
 }
 
+/// Returns the components of `redis_version` in `INFO server`.
+pub(crate) fn parse_version(info: &str) -> Vec<u32> {
+    field(info, "redis_version").unwrap_or_default().split('.').map_while(|part| part.parse().ok()).collect()
+}
+
 /// Builds a checkpoint from the `INFO` sections `server` and `replication`.
 fn parse_checkpoint(node: &NodeId, server: &str, replication: &str, durability: Durability) -> Option<Checkpoint> {
     let number = |info, name| field(info, name)?.parse::<u64>().ok();
@@ -440,11 +444,14 @@ pub async fn probe_primary(
 ) -> Result<NodeProbe, NodeError> {
     let probe_node = async |node: &Node| -> Result<NodeProbe, NodeError> {
         let conn = pool.shared_at(cluster, &node.host, node.port).await?;
-        let probe = NodeProbe::fetch(&conn, node, slots).await?;
+        let mut probe = NodeProbe::fetch(&conn, node, slots).await?;
         if probe.id != node.id {
             let address = node.to_string();
             let expected = node.id.clone();
             return Err(ConnectionError::OtherNode { address, expected, found: probe.id }.into());
+        }
+        if probe.is_primary {
+            pool.last_keys.examine(&conn, &mut probe.checkpoint).await?;
         }
         Ok(probe)
     };

@@ -37,6 +37,19 @@ end
 return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
 );
 
+/// Like [`SCRIPT`], but without a broadcast, which would void the veto for the slots that follow. Valkey allows no
+/// `SETSLOT` in a script, because it waits for the replicas. `ADDSLOTS` ends the import too, but would work on a replica.
+const QUIET_SCRIPT: &str = concat!(
+    deadline_check!("2"),
+    "\
+if not string.find(redis.call('INFO', 'replication'), 'role:master', 1, true) then
+  return redis.error_reply('TRYAGAIN the node is a replica')
+end
+redis.call('CLUSTER', 'BUMPEPOCH')
+redis.call('CLUSTER', 'DELSLOTS', unpack(ARGV, 3))
+return redis.call('CLUSTER', 'ADDSLOTS', unpack(ARGV, 3))"
+);
+
 /// The estimated server time for one `SETSLOT`.
 pub(crate) const SETSLOT_COST: Duration = Duration::from_micros(3);
 /// The estimated server time for a `SETSLOT NODE` that makes the server the owner, including the broadcast to other
@@ -64,23 +77,28 @@ pub(crate) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
     set
 }
 
-/// Makes a server the owner of slots that it imports. Returns one reply per slot.
+/// Makes a server the owner of slots that it imports, and broadcasts that with the last. Returns one reply per slot.
 pub(crate) async fn claim_slots(
     conn: &Connection,
     server: &NodeProbe,
     slots: &[Slot],
     max_block_time: Duration,
 ) -> Result<Vec<Reply>, ConnectionError> {
-    // If the server has no slots yet, claim the first slot separately. A primary that loses all its slots at once to a
-    // previously empty node becomes that node's replica, regardless of `cluster-allow-replica-migration`.
-    let owns_nothing = server.view.myself().is_none_or(|me| me.ranges.is_empty());
-    let (first, rest) = slots.split_at(usize::from(owns_nothing).min(slots.len()));
     // Compute one deadline for all chunks, because a single probe showed that taking these slots is safe, and it
     // becomes outdated.
     let deadline_ms = deadline_ms(server);
-    let mut replies = claim_each(conn, server, deadline_ms, first, max_block_time).await?;
-    for chunk in rest.chunks(pipeline_size(max_block_time, 2 * SETSLOT_COST)) {
-        replies.extend(match claim_in_script(conn, server, deadline_ms, chunk).await? {
+    let chunk_size = pipeline_size(max_block_time, 2 * SETSLOT_COST);
+    let (quiet, last) = slots.split_at(slots.len().saturating_sub(if server.is_valkey { 1 } else { chunk_size }));
+    let mut chunks: Vec<_> = quiet.chunks(chunk_size).map(|chunk| (Some(QUIET_SCRIPT), chunk)).collect();
+    chunks.push(((last.len() > 1).then_some(SCRIPT), last));
+    let mut replies: Vec<Reply> = Vec::new();
+    for (script, chunk) in chunks {
+        let late = replies.last().filter(|reply| reply.as_ref().is_err_and(is_late)).cloned();
+        let reply = match script.filter(|_| late.is_none()) {
+            Some(script) => claim_in_script(conn, server, (script, deadline_ms), chunk).await?,
+            None => late,
+        };
+        replies.extend(match reply {
             Some(reply) => vec![reply; chunk.len()],
             // The batch script was skipped or failed. Send one command per slot, which works without Lua and reports
             // each slot's error separately.
@@ -142,14 +160,10 @@ static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
 async fn claim_in_script(
     conn: &Connection,
     server: &NodeProbe,
-    deadline_ms: u64,
+    (script, deadline_ms): (&str, u64),
     slots: &[Slot],
 ) -> Result<Option<Reply>, ConnectionError> {
-    // Valkey's `SETSLOT` blocks until replicas acknowledge it, which is not allowed in a script.
-    if slots.len() < 2 || server.is_valkey {
-        return Ok(None);
-    }
-    let mut eval = command(&["EVAL", SCRIPT, "0", server.id.as_str()]);
+    let mut eval = command(&["EVAL", script, "0", server.id.as_str()]);
     eval.arg(deadline_ms);
     for slot in slots {
         eval.arg(slot.get());

@@ -7,4 +7,5 @@ pub(super) mod gain;
 pub(super) mod goal;
 pub(super) mod index;
 pub(super) mod quota;
+pub(super) mod scope;
 pub(super) mod targets;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Route, ServerVersion, SlotSet,
+    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Risk, Route, ServerVersion, SlotSet,
 };
 
 use super::facts::Facts;
@@ -74,10 +74,9 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Check> {
     }
     let ranges: Vec<String> = at_risk.ranges().iter().map(ToString::to_string).collect();
     let ranges = format_list(ranges.iter().map(String::as_str));
-    Some(Check::ack(
-        CheckName::SlotLossBug,
-        format!("this plan moves slots {ranges}, which an earlier abort rolled back; {text}"),
-    ))
+    let text = format!("this plan moves slots {ranges}, which an earlier abort rolled back; {text}");
+    let risks = facts.nodes.iter().filter(|(_, node)| is_affected(node)).map(|(id, _)| Risk::SlotLossBug(id.clone()));
+    Some(Check::ack(CheckName::SlotLossBug, text).with_risks(risks))
 }
 
 pub(super) fn unknown_facts(nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Check> {

@@ -391,7 +391,27 @@ fn open_slots(review: &ReviewInput<'_>) -> Option<Check> {
     }
 }
 
+/// Describes the largest deviation from a share that remains after `body`, unless it is only a matter of rounding.
+pub(crate) fn describe_imbalance(body: &PlanBody) -> Option<String> {
+    /// `redis-cli --cluster rebalance` accepts this deviation by default.
+    const ACCEPTED_PERCENT: u64 = 2;
+    let deviations = body.shards.iter().filter_map(|shard| {
+        let count = u64::from(shard.after);
+        let share = count.clamp(shard.quota.floor(), shard.quota.ceil());
+        let slots = count.abs_diff(share);
+        (slots > 1 && slots * 100 > share * ACCEPTED_PERCENT).then_some((slots, count > share))
+    });
+    let (slots, is_above) = deviations.max()?;
+    let side = if is_above { "above" } else { "below" };
+    Some(format!("a shard stays {slots} slots {side} its share, which --rebalance evens out"))
+}
+
 fn off_balance(review: &ReviewInput<'_>) -> Option<Check> {
+    if review.goal == Goal::EXACT_BALANCE && !review.reverts {
+        let is_switchover = review.body.actions.iter().all(|action| matches!(action.kind, ActionKind::Promote { .. }));
+        let text = describe_imbalance(review.body).filter(|_| !is_switchover && !review.body.is_repair())?;
+        return Some(Check::warn(CheckName::OffBalance, text));
+    }
     let deviation = review.body.summary.worst_after;
     let by_goal = matches!(review.goal, Goal::Balance { .. } | Goal::BalanceLoad { .. });
     let is_intended = by_goal && !review.reverts;

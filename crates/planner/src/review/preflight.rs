@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift, DriftKind,
-    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, ServerVersion, Shard, ShardId, ShardState, Slot,
-    max_safe_key_bytes,
+    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, Risk, ServerVersion, Shard, ShardId, ShardState,
+    Slot, max_safe_key_bytes,
 };
 
 use super::facts::Facts;
@@ -28,17 +28,25 @@ pub fn obstacles(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<String
     failing.map(|finding| format!("{}: {}", finding.name, finding.text)).collect()
 }
 
-/// Returns one message per preflight check that requires an acknowledgement missing from `acks`.
+/// Returns one message per preflight check with a risk that `acks` for the `reviewed` checks do not cover.
 #[must_use]
-pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &BTreeSet<Ack>) -> Vec<String> {
+pub fn unacknowledged(
+    body: &PlanBody,
+    shards: &[Shard],
+    facts: &Facts,
+    reviewed: &[Check],
+    acks: &BTreeSet<Ack>,
+) -> Vec<String> {
     let required = findings(body, shards, facts).into_iter().filter(|finding| finding.needs_ack);
     let hint = "run `plan refresh`, then approve it with --ack";
-    let missing = required.filter(|finding| !acks.contains(&finding.name.into()));
+    let missing = required.filter(|finding| {
+        !acks.contains(&finding.name.into()) || finding.risks.iter().any(|risk| !risk.is_accepted(reviewed, acks))
+    });
     missing.map(|Check { name, text, .. }| format!("{name}: {text}: {hint} {name}")).collect()
 }
 
 /// Runs all preflight checks.
-pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
+pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<Check> {
     if body.changes_only_membership() {
         return membership(body, facts).into_iter().chain(orphaned_primaries(body, shards, facts)).collect();
     }
@@ -241,6 +249,7 @@ fn joining_nodes(body: &PlanBody) -> BTreeSet<&NodeId> {
 fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let messages = promotions(body).filter_map(|(from, to)| {
         let from = facts.nodes.get(from).filter(|node| node.lost)?;
+        let risk = Risk::StaleReplica(to.clone());
         let to = facts.nodes.get(to)?;
         let missed_s = to.missed_s?;
         let age = match missed_s {
@@ -251,12 +260,12 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
             "{} takes over from {}, and {age}: restart {} if its data is intact",
             to.address, from.address, from.address
         );
-        Some((std::cmp::Reverse(missed_s), text))
+        Some((std::cmp::Reverse(missed_s), text, risk))
     });
     let mut messages: Vec<_> = messages.collect();
-    messages.sort_by_key(|(gap, _)| *gap);
-    let messages: Vec<String> = messages.into_iter().map(|(_, text)| text).collect();
-    (!messages.is_empty()).then(|| Check::ack(CheckName::StaleReplica, summarize(&messages)))
+    messages.sort_by_key(|(gap, ..)| *gap);
+    let (messages, risks): (Vec<String>, Vec<Risk>) = messages.into_iter().map(|(_, text, risk)| (text, risk)).unzip();
+    (!messages.is_empty()).then(|| Check::ack(CheckName::StaleReplica, summarize(&messages)).with_risks(risks))
 }
 
 /// Joins the first few messages and counts the rest.
@@ -355,9 +364,9 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
 fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
     let replicas = |id: &ShardId| {
         let ids = participants.shards.get(id).map_or(&[][..], |shard| &shard.replicas);
-        ids.iter().filter_map(|id| facts.nodes.get(id)).filter(|node| !node.lost)
+        ids.iter().filter_map(|id| facts.nodes.get_key_value(id)).filter(|(_, node)| !node.lost)
     };
-    let has_replica = |id: &ShardId| replicas(id).any(|node| node.outage().is_none());
+    let has_replica = |id: &ShardId| replicas(id).any(|(_, node)| node.outage().is_none());
     // A server that has yet to join does not protect the source's keys today.
     let joining = joining_nodes(body);
     let has_joined_replica = |id: &ShardId| {
@@ -367,6 +376,7 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
         body.actions.iter().any(|action| matches!(&action.kind, ActionKind::SetReplicaOf { shard, .. } if shard == id))
     };
     let mut messages = BTreeMap::new();
+    let mut risks = BTreeSet::new();
     for (from, to) in body.routes() {
         let (Some(source), Some(target)) = (participants.sources.get(&from), participants.targets.get(&to)) else {
             continue;
@@ -378,17 +388,20 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
         if !has_replica(&to) && !gains_replica(&to) {
             if replicas(&to).next().is_some() {
                 add("has no reachable replica", String::new());
+                risks.extend(replicas(&to).map(|(id, _)| Risk::UnreachableReplica(id.clone())));
             } else if has_replica(&from) && has_joined_replica(&from) {
                 add("has no replica", unlike_source());
+                risks.insert(Risk::NoReplica(to.clone()));
             }
         }
         if source.durability > Durability::None && target.durability == Durability::None {
             add("has no persistence", unlike_source());
+            risks.insert(Risk::NoPersistence(participants.shards[&to].primary.clone()));
         }
     }
     let messages: Vec<String> = messages.into_values().collect();
     let text = || format!("one failure can lose all keys that have moved: {}", summarize(&messages));
-    (!messages.is_empty()).then(|| Check::ack(CheckName::LessDurable, text()))
+    (!messages.is_empty()).then(|| Check::ack(CheckName::LessDurable, text()).with_risks(risks))
 }
 
 /// Warns if a shard that receives its first slots has a server that differs from a source, or if a replica to promote
@@ -553,7 +566,8 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         if facts.sample.keys.values().any(|keys| *keys > 0) {
             let text =
                 format!("key sizes are unknown, so keys above {limit_text} may block both nodes: allow MEMORY USAGE");
-            return Some(Check::ack(CheckName::BigKey, text));
+            let risks = participants.sources.keys().copied().cloned().map(Risk::BigKeys);
+            return Some(Check::ack(CheckName::BigKey, text).with_risks(risks));
         }
         // Add the `big-key` check even though no keys were sampled, so that the operator can acknowledge it if the
         // driver finds a big key during the rollout.
@@ -570,7 +584,10 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
         format_list(names.iter().map(String::as_str)),
         largest.bytes / MIGRATE_BYTES_PER_MS
     );
-    Some(Check::ack(CheckName::BigKey, text))
+    let is_big = |slot: Slot| big.iter().any(|key| key.slot == slot.get());
+    let moves_big_key = |kind: &&ActionKind| kind.ranges().iter().flat_map(|range| range.slots()).any(is_big);
+    let sources = body.actions.iter().map(|action| &action.kind).filter(moves_big_key).filter_map(ActionKind::source);
+    Some(Check::ack(CheckName::BigKey, text).with_risks(sources.cloned().map(Risk::BigKeys)))
 }
 
 /// Checks that each target stays within `maxmemory`, or within the host's memory if that is not set.
@@ -583,6 +600,7 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
     }
     let mut over = Vec::new();
     let mut evicted = Vec::new();
+    let mut risks = Vec::new();
     let mut near_limit = Vec::new();
     let mut bounded = false;
     for (id, slots) in incoming {
@@ -604,6 +622,7 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
         let text = format!("{} would use {} of {}{suffix}", node.address, format_size(after), format_size(capacity));
         if after > capacity && node.max_bytes > 0 && node.eviction_policy.starts_with("allkeys") {
             evicted.push(format!("{text} and evict keys (maxmemory-policy)"));
+            risks.push(Risk::Eviction(id.clone()));
         } else if after > capacity {
             over.push(text);
         } else if after > capacity / 10 * 9 {
@@ -612,7 +631,7 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
     }
     let names = |texts: &[String]| format_list(texts.iter().map(String::as_str));
     match (over.as_slice(), near_limit.as_slice()) {
-        ([], _) if !evicted.is_empty() => Some(Check::ack(CheckName::Memory, names(&evicted))),
+        ([], _) if !evicted.is_empty() => Some(Check::ack(CheckName::Memory, names(&evicted)).with_risks(risks)),
         ([], []) => bounded.then(|| Check::ok(CheckName::Memory, "every target has enough memory, based on a sample")),
         ([], _) => Some(Check::warn(CheckName::Memory, names(&near_limit))),
         _ => Some(Check::fail(CheckName::Memory, names(&over))),
@@ -637,7 +656,8 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
              to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create \
              --repair`"
         );
-        Check::ack(CheckName::StrayKeys, text)
+        let shards = facts.sample.stray_keys.keys().filter(|shard| participants.sources.contains_key(shard));
+        Check::ack(CheckName::StrayKeys, text).with_risks(shards.cloned().map(Risk::StrayKeys))
     })
 }
 

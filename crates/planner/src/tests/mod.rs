@@ -21,6 +21,7 @@ mod prefixes;
 mod review;
 mod ranges;
 mod remedies;
+mod scope;
 mod affinity;
 mod brute_force;
 

@@ -20,6 +20,7 @@ mod costs;
 mod load;
 mod placement;
 mod replay;
+mod scope;
 pub(super) mod share;
 mod waves;
 
@@ -54,6 +55,38 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
             costs::other(input, &replay, &expected.bands, costs, &mut violations);
         }
         costs::curve(goal, &replay, &shares, &body.figures.curve, &mut violations);
+        certificate(input, &replay, &expected, body, &mut violations);
+    }
+    violations.into_result()
+}
+
+/// Verifies a plan from [`plan_scoped`](super::plan_scoped). It may move no slot between two shards outside its scope,
+/// and no such plan may be more even, or as even with fewer moves. The goal-independent rules of [`check`] also apply.
+///
+/// # Errors
+/// Returns one message per violation.
+pub fn check_scoped(
+    input: &Input<'_>,
+    changed: &[ShardId],
+    limits: &Limits,
+    body: &PlanBody,
+) -> Result<(), Vec<String>> {
+    let mut violations = Violations::default();
+    if let Some((replay, shares)) = check_common(input, limits, body, &mut violations) {
+        scope::check(input, changed, &replay, &shares, body, &mut violations);
+        // The certificate is either for the counts that were just verified, or for exact balance.
+        let expected = if body.certificate.bands.iter().all(|band| band.lo == band.hi) {
+            Expected { assigns: true, ..Expected::counts(&replay) }
+        } else {
+            Expected::of(Goal::EXACT_BALANCE, input, &replay, &shares, &mut violations)
+        };
+        if let Some(costs) = &body.figures.costs {
+            costs::cheapest(input, &replay, &expected.bands, costs, &mut violations);
+            costs::other(input, &replay, &expected.bands, costs, &mut violations);
+        }
+        if !body.figures.curve.is_empty() {
+            costs::curve(Goal::EXACT_BALANCE, &replay, &shares, &body.figures.curve, &mut violations);
+        }
         certificate(input, &replay, &expected, body, &mut violations);
     }
     violations.into_result()

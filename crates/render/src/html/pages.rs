@@ -100,7 +100,8 @@ impl NewPlan<'_> {
 
     fn has_options(&self) -> bool {
         ["replica_of", "drain", "tolerance", "slots_per_second"].iter().any(|name| self.form.text(name).is_some())
-            || self.form.text("metric").is_some_and(|metric| metric != "slots")
+            || self.form.text("metric").is_some_and(|metric| metric != "no")
+            || self.form.text("drained") == Some("keep")
     }
 
     fn buttons(&self) -> Buttons {

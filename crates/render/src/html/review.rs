@@ -213,6 +213,7 @@ impl<'a> Review<'a> {
     fn goal(&self) -> String {
         let percent = |ppm: u32| format!("{}.{:02}%", ppm / 10_000, ppm / 100 % 100);
         let goal = match self.plan.intent.goal {
+            _ if self.plan.intent.scope.is_some() => "Move only what the changes need".to_owned(),
             GoalView::Balance { tolerance_ppm: 0 } => "Balance slots exactly".to_owned(),
             GoalView::Balance { tolerance_ppm } => format!("Balance slots within {}", percent(tolerance_ppm)),
             GoalView::BalanceAbove { trigger_ppm } => {
@@ -261,6 +262,9 @@ impl<'a> Review<'a> {
 
     const fn guidance(&self) -> &'static str {
         match self.plan.state {
+            PlanState::Proposed | PlanState::Approved if self.plan.starts_on_approval => {
+                "The rollout starts as soon as this plan is approved."
+            }
             PlanState::Proposed => {
                 "An approval applies to this exact plan. No server changes until an operator starts it."
             }

@@ -36,7 +36,9 @@ impl Screen<'_> {
             text += "\n## Load\n\n";
             text += &code_block(&super::load::loads(load, &plan.shards, names, self.full));
         }
-        text += &self.check_table(names);
+        if !self.shown_checks().is_empty() {
+            text += &self.check_table(names);
+        }
         if !plan.actions.is_empty() {
             text += "\n## Moves\n\n";
             text += &code_block(&self.moves(names));
@@ -68,7 +70,7 @@ impl Screen<'_> {
 
     fn check_table(&self, names: &ShortIds) -> String {
         let mut text = "\n## Checks\n\n| Result | Check | Details |\n|---|---|---|\n".to_owned();
-        for check in &self.plan.checks {
+        for check in self.shown_checks() {
             let result = match check.level {
                 CheckLevel::Ok => "ok",
                 CheckLevel::Warn if self.plan.awaits_ack(check) => "**WARN** (needs ack)",

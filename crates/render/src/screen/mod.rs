@@ -11,8 +11,8 @@ use std::fmt::Write as _;
 
 pub use markdown::inline;
 pub use sections::next;
-use slotkeeper_core::domain::{CheckLevel, CheckName, Instant, PlanState};
-use slotkeeper_core::wire::plan::PlanView;
+use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, Rollback};
+use slotkeeper_core::wire::plan::{CheckView, PlanView};
 
 use crate::short_ids::ShortIds;
 use crate::text::{Style, WIDTH, escape, wrap};
@@ -29,7 +29,7 @@ pub struct Screen<'a> {
     /// Flags to include in suggested commands, such as ` --cluster prod`. May be empty.
     pub global_flags: &'a str,
     pub now: Instant,
-    /// List every shard and range, and show the epochs, waves and lower bounds.
+    /// List every shard, range and check, and show the epochs, waves and lower bounds.
     pub full: bool,
     /// Do not truncate or wrap.
     pub wide: bool,
@@ -54,8 +54,9 @@ impl Screen<'_> {
         let names = self.names();
         let title = wrap(&format!("Plan: {}", sections::title(self.plan, &names)), WIDTH).join("\n");
         let title = self.paint(Style::Bold, &title);
-        let last = if self.stored { sections::describe_undo(self.plan.rollback) } else { DRY_RUN };
-        format!("{title}\n{}{}{last}\n", self.provenance(&names), self.effects(&names))
+        let last = if self.stored { self.undo().unwrap_or_default() } else { DRY_RUN };
+        let text = format!("{title}\n{}{}{last}", self.provenance(&names), self.effects(&names));
+        format!("{}\n", text.trim_end())
     }
 
     fn names(&self) -> ShortIds {
@@ -86,8 +87,10 @@ impl Screen<'_> {
             text.push('\n');
             text += &load::loads(load, &self.plan.shards, names, self.full || self.wide);
         }
-        text.push('\n');
-        text += &self.checks(names);
+        if !self.shown_checks().is_empty() {
+            text.push('\n');
+            text += &self.checks(names);
+        }
         if !self.plan.actions.is_empty() {
             text.push('\n');
             text += &self.moves(names);
@@ -187,6 +190,18 @@ impl Screen<'_> {
         text
     }
 
+    fn shown_checks(&self) -> Vec<&CheckView> {
+        self.plan.checks.iter().filter(|check| self.is_detailed() || check.level != CheckLevel::Ok).collect()
+    }
+
+    /// Says what an abort and a rollback would do. By default, only a plan that cannot be fully undone says so.
+    fn undo(&self) -> Option<&'static str> {
+        let plan = self.plan;
+        let applies = !plan.actions.is_empty() && !plan.state.is_final();
+        let is_shown = self.is_detailed() || plan.rollback != Rollback::Full;
+        (applies && is_shown).then(|| sections::describe_undo(plan.rollback))
+    }
+
     fn checks(&self, names: &ShortIds) -> String {
         let count = |level| self.plan.checks.iter().filter(|check| check.level == level).count();
         let ok = count(CheckLevel::Ok);
@@ -199,14 +214,7 @@ impl Screen<'_> {
             self.paint(warn_style, &format!("WARN {warn}")),
             self.paint(fail_style, &format!("FAIL {fail}"))
         );
-        let shown: Vec<_> = self
-            .plan
-            .checks
-            .iter()
-            .filter(|check| {
-                self.full || self.wide || check.level != CheckLevel::Ok || check.name == CheckName::MigrationMethod
-            })
-            .collect();
+        let shown = self.shown_checks();
         let width = shown.iter().map(|check| check.name.as_str().len()).max().unwrap_or(0);
         let messages = self.plan.checks.iter().map(|check| check.message.as_str());
         let names = names.for_texts(messages);
@@ -230,7 +238,15 @@ impl Screen<'_> {
     }
 
     fn footer(&self) -> String {
-        let mut text = sections::totals(self.plan);
+        let mut text = if self.is_detailed() { sections::totals(self.plan) } else { String::new() };
+        text.extend(self.undo().into_iter().flat_map(|undo| [undo, "\n"]));
+        if self.plan.starts_on_approval {
+            text += "The rollout starts as soon as the plan is approved.\n";
+        }
+        if let Some(failure) = &self.plan.start_failure {
+            let failure = format!("The plan did not start on its approval: {}", escape(failure));
+            let _ = writeln!(text, "{}", wrap(&failure, WIDTH).join("\n"));
+        }
         if !self.stored {
             return format!("{text}{DRY_RUN}\n");
         }
@@ -242,6 +258,10 @@ impl Screen<'_> {
         }
         for line in sections::next(self.plan, self.global_flags) {
             let _ = writeln!(text, "{line}");
+        }
+        if self.is_detailed() && self.plan.state == PlanState::Proposed && self.plan.author.as_str() != "offline" {
+            text += "To reject the plan and discard its changes (operators: use withdraw):\n";
+            let _ = writeln!(text, "      slotkeeper{} plan reject {}", self.global_flags, self.plan.id);
         }
         text
     }

@@ -1,10 +1,11 @@
 //! The summary, shard, move and footer sections of the plan screen.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use slotkeeper_core::domain::{
-    CheckLevel, CheckName, Instant, PlanState, Rollback, ShardId, ShardState, Slot, SlotRange, ranges_of,
+    CheckLevel, CheckName, DriverKind, Instant, PlanState, Rollback, ShardId, ShardState, Slot, SlotRange, ranges_of,
 };
 use slotkeeper_core::wire::plan::{
     ActionKindView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
@@ -20,9 +21,11 @@ use crate::short_ids::{ShortIds, has_redis_id};
 use crate::text::{Style, escape, plural};
 
 /// Maximum number of shards listed without `--full`.
-const SHARDS_SHOWN: usize = 40;
-/// Without `--full`, the MOVES section lists at most this many source-target shard pairs and this many other actions.
-const MOVES_SHOWN: usize = 40;
+const SHARDS_SHOWN: usize = 8;
+/// Maximum number of source-target shard pairs listed without `--full`.
+const MOVES_SHOWN: usize = 5;
+/// Maximum number of other actions listed without `--full`. It is high, because no other section shows their servers.
+const STEPS_SHOWN: usize = 40;
 /// Column width for a shard and its address.
 const SHARD_WIDTH: usize = 44;
 /// Maximum width in characters of a shard or node label in actions other than slot moves, such as promotions.
@@ -45,7 +48,11 @@ impl Screen<'_> {
             describe_keys(self.plan.driver, self.plan.migrates_keys),
             self.plan.driver.as_str()
         );
-        let _ = writeln!(text, "  {}", if self.plan.migrates_keys { keys } else { self.paint(Style::Warn, &keys) });
+        let is_usual = self.plan.driver == DriverKind::Redis && self.plan.migrates_keys;
+        if self.is_detailed() || !is_usual {
+            let keys = if self.plan.migrates_keys { keys } else { self.paint(Style::Warn, &keys) };
+            let _ = writeln!(text, "  {keys}");
+        }
         if summary.assigned > 0 {
             let _ = writeln!(text, "  {} unassigned slots get an owner", summary.assigned);
         }
@@ -120,16 +127,19 @@ impl Screen<'_> {
         Some(format!("ETA {} or more{suffix}", duration(u64::from(summary.slots.div_ceil(rate)))))
     }
 
+    /// Returns the rows of the shard table. A long table keeps only the shards that change most.
     pub(super) fn shown_shards(&self) -> Vec<&ShardChangeView> {
-        let all = self.full || self.wide || self.plan.shards.len() <= SHARDS_SHOWN;
-        let changed = |shard: &&ShardChangeView| shard.before != shard.after || self.is_new(shard);
         let mut shards: Vec<&ShardChangeView> = self.plan.shards.iter().collect();
         // Redis IDs are random, and the table shows addresses in their place.
         shards.sort_by_key(|shard| {
             let address = shard.addresses.first().filter(|_| has_redis_id(shard.id.as_str()));
             (address.is_none(), address)
         });
-        if all { shards } else { shards.into_iter().filter(changed).take(SHARDS_SHOWN).collect() }
+        if !self.is_detailed() && shards.len() > SHARDS_SHOWN {
+            shards.sort_by_key(|shard| Reverse((shard.before.abs_diff(shard.after), self.is_new(shard))));
+            shards.truncate(SHARDS_SHOWN);
+        }
+        shards
     }
 
     pub(super) fn shards(&self, names: &ShortIds) -> String {
@@ -200,8 +210,7 @@ impl Screen<'_> {
     pub(super) fn moves(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let everything = self.full || self.wide;
-        let mut text =
-            if everything { "MOVES\n".to_owned() } else { "MOVES (first ranges; --full lists all)\n".to_owned() };
+        let mut text = "MOVES\n".to_owned();
         let shown = if everything { plan.moves.len() } else { plan.moves.len().min(MOVES_SHOWN) };
         let mut lossy_pairs = BTreeSet::new();
         for action in &plan.actions {
@@ -245,17 +254,18 @@ impl Screen<'_> {
             }
         }
         if shown < plan.moves.len() {
-            let _ = writeln!(text, "  … and {} more pairs", plan.moves.len() - shown);
+            let _ = writeln!(text, "  … and {} more pairs (--full lists all)", plan.moves.len() - shown);
         }
         if !lossy_pairs.is_empty() {
             text += "  => slots are reassigned without their keys\n";
         }
-        text + &self.steps(removals.into_iter().filter_map(describe))
+        let records = plan.intent.remove.iter().map(|node| format!("remove {}", labels.node(node, usize::MAX)));
+        text + &self.steps(removals.into_iter().filter_map(describe).chain(records))
     }
 
     fn steps(&self, steps: impl Iterator<Item = String>) -> String {
         let steps: Vec<String> = steps.collect();
-        let shown = if self.is_detailed() { steps.len() } else { steps.len().min(MOVES_SHOWN) };
+        let shown = if self.is_detailed() { steps.len() } else { steps.len().min(STEPS_SHOWN) };
         let mut text = String::new();
         for line in &steps[..shown] {
             let lines = if self.wide { vec![line.clone()] } else { super::wrap(line, WIDTH - 4) };
@@ -339,6 +349,11 @@ fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String
 /// joins, and skips `AssignSlots` with every driver.
 fn can_be_reverted(plan: &PlanView) -> bool {
     use ActionKindView::{MoveSlots, Promote, SetReplicaOf};
+    let removes =
+        |action: &slotkeeper_core::wire::plan::ActionView| matches!(action.kind, ActionKindView::Remove { .. });
+    if plan.state != PlanState::Aborted && (!plan.intent.remove.is_empty() || plan.actions.iter().any(removes)) {
+        return false;
+    }
     plan.actions.iter().any(|action| matches!(action.kind, MoveSlots { .. } | Promote { .. } | SetReplicaOf { .. }))
 }
 
@@ -385,6 +400,9 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     if words.is_empty() && plan.actions.is_empty() && !plan.intent.reason.is_empty() {
         return names.shorten(&escape(&plan.intent.reason));
     }
+    if let Some(scope) = plan.intent.scope.as_ref().filter(|scope| words.is_empty() && !scope.is_empty()) {
+        return format!("resize {}", list(scope.iter().map(slotkeeper_core::domain::ShardId::as_str).collect()));
+    }
     if words.is_empty() { "rebalance".to_owned() } else { words.join("; ") }
 }
 
@@ -392,17 +410,13 @@ pub(super) fn totals(plan: &PlanView) -> String {
     let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
     let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
     let warnings = plan.checks.iter().filter(|check| check.level == CheckLevel::Warn).count();
-    let mut text = format!(
-        "{}, {}, {}, {}.",
+    format!(
+        "{}, {}, {}, {}.\n",
         plural(u64::from(plan.summary.slots), "slot"),
         plural(sources.len() as u64, "source"),
         plural(targets.len() as u64, "target"),
         plural(warnings as u64, "warning"),
-    );
-    if !plan.actions.is_empty() && !plan.state.is_final() {
-        text.extend([" ", describe_undo(plan.rollback)]);
-    }
-    super::wrap(&text, WIDTH).join("\n") + "\n"
+    )
 }
 
 pub(super) const fn describe_undo(rollback: Rollback) -> &'static str {
@@ -461,8 +475,6 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             vec![
                 format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),
                 format!("        --digest {}", plan.digest),
-                "To reject the plan and discard its changes (operators: use withdraw):".to_owned(),
-                format!("      slotkeeper{global_flags} plan reject {id}"),
             ]
         }
         PlanState::Approved => vec![format!("Next: slotkeeper{global_flags} plan start {id}")],

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::future::join3;
 use slotkeeper_core::domain::{
-    Action, ActionKind, Check, ClusterName, Condition, Drift, DriftKind, DriverKind, Goal, Instant, LoadMetric,
-    NodeFacts, NodeId, NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics, Topology,
-    Version,
+    Action, ActionKind, Check, CheckName, ClusterName, Condition, Drift, DriftKind, DriverKind, Goal, Instant,
+    LoadMetric, NodeFacts, NodeId, NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics,
+    Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -16,8 +16,10 @@ use slotkeeper_driver::{Driver, NodeAdmin};
 use slotkeeper_planner::{self as planner, Facts};
 use tokio::time::{self, sleep};
 
+use super::hold::Lingering;
 use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
+use crate::controller::planning::independent::is_independent;
 use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::raft::off_thread;
 
@@ -102,13 +104,19 @@ impl Controller {
         let nodes = (survey.nodes.len(), survey.reports().count());
         let conditions = survey.nodes.iter().map(|(id, node)| (id.clone(), node.condition())).collect();
         let version = after.version();
+        let is_member = |node: &&NodeSurvey| node.report.as_ref().is_ok_and(|report| report.view.nodes.len() > 1);
+        let holder = match survey.nodes.values().filter(|node| node.report.is_ok()).max_by_key(is_member) {
+            Some(node) => inspector.nodes().find_holder(Some(&after.id), &node.address).await,
+            None => None,
+        };
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
             drift.retain(|drift| !is_planned_outage(&after, drift));
             let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&after, id, node, |_| false));
             let facts = Facts { nodes: survey.nodes.iter().map(facts).collect(), ..Facts::default() };
-            let warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
+            let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
+            warnings.extend(holder.map(|holder| Check::warn(CheckName::OtherMigration, holder.to_string())));
             DriftReport { version, nodes, drift, conditions, warnings }
         });
         Ok(report.await)
@@ -131,36 +139,46 @@ impl Controller {
             && self.previous_receipt(caller, cluster)?.is_none()
             && self.dry_run_op(caller, op.clone()).is_ok()
         {
-            self.repeat_preflight(&current, record).await?;
+            let _hold = self.repeat_preflight(&current, record).await?;
+            return self.submit(caller, op).await;
         }
         self.submit(caller, op).await
     }
 
-    /// Checks an approved plan against the live nodes.
+    /// Takes the hold, and then checks an approved plan against the live nodes. Keep the result until the plan runs.
     pub(in crate::controller) async fn repeat_preflight(
         &self,
         cluster: &Cluster,
         record: &PlanRecord,
-    ) -> Result<(), ControlError> {
+    ) -> Result<Lingering, ControlError> {
         let inspector = self.require_inspector(cluster)?;
+        let refuse = |failed| Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed };
+        let hold = self.take_hold(cluster, Some(&record.plan.id)).await;
+        let hold = hold.map_err(|holder| refuse(vec![format!("{}: {holder}", CheckName::OtherMigration)]))?;
         let body = &record.plan.body;
         let mut observations = collect_observations(&inspector, cluster, &body.moved_slots(), false).await;
+        if record.plan.intent.independent {
+            omit_unjoined(cluster, &mut observations);
+        }
         migration::probe_plan(inspector.nodes(), cluster, body, &mut observations.facts).await;
         let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
         let mut failed = planner::obstacles(body, &shards, &observations.facts);
-        failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.acks));
+        failed.extend(planner::unacknowledged(body, &shards, &observations.facts, &record.plan.checks, &record.acks));
         if failed.is_empty() {
             failed = migration::rehearse(inspector.nodes(), cluster, body, &observations.facts).await;
         }
         if failed.is_empty() {
-            return Ok(());
+            return Ok(hold);
         }
-        Err(Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed }.into())
+        Err(refuse(failed).into())
     }
 
-    /// Queries the state of every node.
+    /// Queries the state of every node that has joined.
     pub(in crate::controller) async fn observe_nodes(&self, cluster: &Cluster) -> Result<Observations, ControlError> {
-        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, &SlotSet::new(), false).await)
+        let mut observations =
+            collect_observations(&self.require_inspector(cluster)?, cluster, &SlotSet::new(), false).await;
+        omit_unjoined(cluster, &mut observations);
+        Ok(observations)
     }
 
     /// Adds statistics from the nodes to a request that needs them and has none. If keys cannot be sampled, the planner
@@ -170,10 +188,10 @@ impl Controller {
         cluster: &Cluster,
         propose: Propose,
     ) -> Result<Propose, ControlError> {
-        let needed = matches!(propose.goal, Goal::BalanceLoad { .. }) || propose.choice.objective.is_some();
+        let needed = matches!(propose.goal, Some(Goal::BalanceLoad { .. })) || propose.choice.objective.is_some();
         let needed = needed && propose.choice.statistics.is_none();
         let Some(inspector) = self.inspector(cluster.driver).filter(|_| needed) else { return Ok(propose) };
-        let needs_ops = matches!(propose.goal, Goal::BalanceLoad { metric: LoadMetric::Ops, .. });
+        let needs_ops = matches!(propose.goal, Some(Goal::BalanceLoad { metric: LoadMetric::Ops, .. }));
         let sample = slot_stats::sample_all(inspector.nodes(), cluster, needs_ops).await;
         if needs_ops {
             slot_stats::require_busy_times(&sample)?;
@@ -201,6 +219,9 @@ impl Controller {
         let moved = first.as_ref().map(|plan| plan.body.moved_slots());
         let mut observations =
             collect_observations(&inspector, &after, &moved.unwrap_or_default(), propose.repair).await;
+        if is_independent(&after, propose) {
+            omit_unjoined(&after, &mut observations);
+        }
         if let Some(plan) = &first {
             migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
         }
@@ -227,17 +248,23 @@ async fn collect_observations(
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
     let cluster = cluster.clone();
-    let (nodes, repairs, node_repairs) = compare_off_thread(move || {
+    let (nodes, repairs, node_repairs, replaced) = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);
         let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
         let node_repairs = if repairs { drift::node_repairs(&topology, &survey) } else { BTreeSet::new() };
+        let replaced = if repairs { drift::find_replaced_nodes(&survey) } else { BTreeSet::new() };
         let repairs = if repairs { drift::repairs(&topology, &survey, &expected_changes) } else { BTreeMap::new() };
-        (survey.nodes.iter().chain(&unjoined).map(facts).collect(), repairs, node_repairs)
+        (survey.nodes.iter().chain(&unjoined).map(facts).collect(), repairs, node_repairs, replaced)
     })
     .await;
     let big_key_bytes = inspector.nodes().big_key_bytes();
     let facts = Facts { nodes, drift, sample, big_key_bytes, other_migrations, ..Facts::default() };
-    Observations { facts, repairs, node_repairs }
+    Observations { facts, repairs, node_repairs, replaced }
+}
+
+/// Drops the servers that another plan joins, so that their state cannot hold up a repair or a switchover.
+fn omit_unjoined(cluster: &Cluster, observations: &mut Observations) {
+    observations.facts.nodes.retain(|node, _| !cluster.unjoined.contains_key(node));
 }
 
 /// Queries the new servers that the next plan joins.

@@ -13,6 +13,7 @@ use slotkeeper_core::domain::{
     Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Weight, Zone, plural,
 };
 
+use crate::controller::ids::name_shard;
 use crate::controller::{Change, Cluster, NodeActions, Place};
 
 /// The servers that a cluster should and should not have.
@@ -64,6 +65,12 @@ pub struct Reconciliation {
     pub changes: Vec<Change>,
     /// The actions that the plan needs besides those for the changes.
     pub node_actions: NodeActions,
+    /// The listed shards that an unrecorded attempt at this request may have been resizing.
+    pub resumable: Vec<ShardId>,
+    /// The servers that the request names.
+    pub named: BTreeSet<NodeId>,
+    /// Whether the request removes a node or withdraws a plan, although it gets no plan.
+    pub acts_at_once: bool,
     /// Warnings for the operator.
     pub notes: Vec<String>,
     /// The nodes that the desired state neither lists nor drains.
@@ -107,7 +114,7 @@ pub(in crate::controller) fn reconcile(
         }
         Members::Pool { nodes, replicas } => comparison.group(nodes, usize::from(*replicas) + 1)?,
     };
-    let mut result = Reconciliation::default();
+    let mut result = Reconciliation { named: ids.values().cloned().collect(), ..Reconciliation::default() };
     let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
     let mut incomplete = Vec::new();
     for group in &mut groups {
@@ -121,6 +128,11 @@ pub(in crate::controller) fn reconcile(
         comparison.form_shard(&group.shard, group.existing, &mut result);
     }
     comparison.drain_nodes(&incomplete, &mut result)?;
+    // Every server joins before the first slot moves. A primary proves nothing: while it is empty, it joins again.
+    let adds_replica = |change: &Change| matches!(change, Change::AddNode { place: Place::ReplicaOf { .. }, .. });
+    if !desired.has_history && !result.changes.iter().any(adds_replica) {
+        result.resumable = kept.into_iter().cloned().collect();
+    }
     Ok(result)
 }
 
@@ -240,7 +252,7 @@ impl<'a> Comparison<'a> {
                     Some(existing.ok_or_else(|| Rejection::conflict(reason()))?)
                 }
             };
-            groups.push(Group { shard: DesiredShard { nodes, weight: shard.weight }, existing });
+            groups.push(Group { shard: DesiredShard { nodes, ..*shard }, existing });
         }
         let mut taken: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
         for Group { shard, existing } in groups.iter_mut().filter(|group| group.existing.is_none()) {
@@ -297,7 +309,7 @@ impl<'a> Comparison<'a> {
         } else {
             // If all of its servers rejoin, the next plan creates the shard.
             let Some(primary) = new.next() else { return };
-            let id = ShardId::new(self.ids[primary].as_str()).expect("a valid node ID is also a valid shard ID");
+            let id = name_shard(&self.ids[primary]);
             let place = Place::NewShard { shard: id.clone(), weight: shard.weight.unwrap_or(Weight::ONE) };
             result.changes.push(self.add_node(primary, place));
             id
@@ -350,6 +362,7 @@ impl<'a> Comparison<'a> {
                 None => result.notes.push(format!("{address} is not in the cluster")),
             }
         }
+        self.check_no_shard_is_left(&unwanted)?;
         if let Some(address) = unwanted.iter().find_map(|id| self.listed.get(id)) {
             return Err(reject_kept_and_drained(address));
         }
@@ -378,9 +391,7 @@ impl<'a> Comparison<'a> {
             if ![state, NodeState::Lost].contains(&cluster.nodes[&node].value.state) {
                 result.changes.push(Change::DrainNode { node: node.clone(), lost });
             }
-            if cluster.needs_plan_to_remove(&node) {
-                result.node_actions.removals.push(node);
-            }
+            result.node_actions.removals.push(node);
         }
         Ok(())
     }
@@ -400,8 +411,24 @@ impl<'a> Comparison<'a> {
         let primary = &cluster.nodes[&shard.primary].value;
         Err(Rejection::conflict(format!(
             "cannot drain the shard of {address}: it is a replica of {primary}, and an earlier drain may have made it \
-             one. To finish that drain, use `--drain {address}` and also name its former replicas. To drain the shard \
-             that it is in now, use `--drain-shard {primary}`"
+             one. To finish that drain, use `--drain {address}` and also name its former replicas. If its shard has \
+             only failed over, or to drain the shard that it is in now, use `--drain-shard {primary}`"
+        )))
+    }
+
+    /// Refuses to give slots to an empty shard if a node that names a shard to drain has already left. After a
+    /// failover, that node is removed before the rest of its shard.
+    fn check_no_shard_is_left(&self, unwanted: &BTreeSet<&NodeId>) -> Result<(), Rejection> {
+        let Self { cluster, desired, .. } = *self;
+        let gone = desired.drain_shards.iter().find(|address| !desired.has_history && self.shard_at(address).is_none());
+        let is_named = |id: &NodeId| unwanted.contains(id) || self.listed.contains_key(id);
+        let mut shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| shard.weight.get() > 0);
+        let empty = shards.find(|shard| cluster.table.count_of(&shard.id) == 0 && !shard.nodes().any(is_named));
+        let Some((address, shard)) = gone.zip(empty) else { return Ok(()) };
+        let primary = &cluster.nodes[&shard.primary].value;
+        Err(Rejection::conflict(format!(
+            "{address} is not in the cluster, and the empty primary {primary} may be the rest of its shard. To finish \
+             that drain, use `--drain-shard {primary}`. To give it slots, use `--add {primary}`"
         )))
     }
 

@@ -78,7 +78,9 @@ fn compare(cluster: &Cluster, desired: &Desired) -> Result<Reconciliation, Rejec
 fn difference(cluster: &Cluster, desired: &Desired) -> String {
     let result = compare(cluster, desired).unwrap();
     let again = compare(&cluster.with_changes(&result.changes).unwrap(), desired).unwrap();
-    assert_eq!((again.changes, &again.node_actions), (Vec::new(), &result.node_actions));
+    assert_eq!(again.changes, Vec::new());
+    assert_eq!(again.node_actions.replica_moves, result.node_actions.replica_moves);
+    assert_eq!(again.node_actions.removals, result.node_actions.removals);
     let changes = result.changes.iter().map(|change| match change {
         Change::AddNode { node, place: Place::NewShard { .. } } => format!("add {}", node.id),
         Change::AddNode { node, place: Place::ReplicaOf { shard } } => format!("add {} to {shard}", node.id),
@@ -212,7 +214,7 @@ fn run_plan(layout: &[Vec<String>], desired: &Desired) -> (Vec<Vec<String>>, boo
     let before = cluster_of(layout);
     let result = compare(&before, desired).unwrap_or_else(|error| panic!("{layout:?} {desired:?}: {error}"));
     let changed = before.with_changes(&result.changes).unwrap();
-    let NodeActions { replica_moves, removals } = &result.node_actions;
+    let NodeActions { replica_moves, removals, .. } = &result.node_actions;
     let stays = |node: &&NodeId| !removals.contains(node) && replica_moves.iter().all(|(moved, _)| moved != *node);
     let members = |shard: &Shard| -> Vec<String> {
         assert!(replica_moves.iter().all(|(moved, _)| *moved != shard.primary), "{layout:?}");

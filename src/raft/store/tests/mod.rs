@@ -406,16 +406,16 @@ async fn torn_wal_tail_is_dropped_and_earlier_corruption_rejected() {
 
 #[tokio::test]
 async fn stored_entry_with_newer_version_is_rejected() {
-    let unknown = r#"{"v":2,"body":{"log_id":{},"payload":{"Normal":{"version":2,"op":{"op":"teleport"}}}}}"#;
+    let unknown = r#"{"v":3,"body":{"log_id":{},"payload":{"Normal":{"version":3,"op":{"op":"teleport"}}}}}"#;
     let mut newer = entry(20);
     let EntryPayload::Normal(request) = &mut newer.payload else { panic!("a command") };
-    *request = Request::new(Command { version: 2, ..request.command().clone() });
+    *request = Request::new(Command { version: 3, ..request.command().clone() });
     for text in [unknown, &codec::encode_entry(&newer).unwrap()] {
         let dir = filled().await;
         let crc = codec::checksum(&20_i64.to_le_bytes(), text.as_bytes());
         execute_sql(&dir, &format!("UPDATE raft_log SET entry = '{text}', crc = {crc} WHERE idx = 20"));
         let error = open_error(&dir);
-        let expected = "raft_log, entry 20: unsupported format version 2; this member supports up to 1";
+        let expected = "raft_log, entry 20: unsupported format version 3; this member supports up to 2";
         assert!(error.ends_with(expected), "{error}");
     }
 }

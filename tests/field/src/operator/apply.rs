@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::Result;
 
+use super::Run;
 use crate::deployment::Deployment;
 use crate::layout::{Shard, list_hosts};
 use crate::network::Host;
@@ -25,6 +26,20 @@ pub fn list_flags(deployment: &Deployment, request: &Request) -> Vec<String> {
         Drain::Shard(host) => ("--drain-shard", address(host)),
     }));
     flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+}
+
+/// Replaces the drain at the end of `flags` with the one that a refusal offers, if there is one.
+pub fn follow_refusal(deployment: &Deployment, request: &Request, refusal: &Run, flags: &mut Vec<String>) {
+    let Some(mut drain) = refusal.find_finishing_flags() else { return };
+    let Some(start) = flags.iter().position(|flag| flag.starts_with("--drain")) else { return };
+    if refusal.asks_for_former_replicas() {
+        for address in request.removals.iter().map(|&host| deployment.address(host)) {
+            if !drain.contains(&address) {
+                drain.extend(["--drain".to_owned(), address]);
+            }
+        }
+    }
+    flags.splice(start.., drain);
 }
 
 /// Writes the goal as a cluster file, and returns the arguments that apply it.

@@ -1,40 +1,52 @@
-//! Makes requests as the guides describe them. The operator never retries and never sends a change to a server.
+//! Makes requests as the guides describe them. The operator retries only after a fault, and never sends a change to a
+//! server.
 
 mod apply;
 mod rest;
+mod run;
+mod submission;
 
 use std::os::unix::fs::symlink;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::process::Signal;
 
 use self::rest::Group;
+pub use self::run::{EXIT_REFUSED, EXIT_UNREACHABLE, Run};
+use self::run::{EXIT_STOPPED, EXIT_UNCONFIRMED};
+pub use self::submission::Submission;
 use crate::deployment::{Deployment, RESTART_COMMAND};
-use crate::draw::Surface;
+use crate::draw::{Step, Surface};
+use crate::faults::draw::Rival;
 use crate::network::Host;
-use crate::process::{log, quote};
 use crate::request::Request;
 use crate::security::{CA_FILE, CERT_FILE, KEY_FILE, SLOTKEEPER_USER};
 
 /// A command or a rollout that takes longer than this hangs.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const BINARY_LINK: &str = "./slotkeeper";
+const ROLL: [&str; 5] = ["maintenance", "roll", "--yes", "--exec", RESTART_COMMAND];
 
 pub struct Operator {
     group: Option<Group>,
     /// The options that lead a command to the cluster.
     connection: Vec<String>,
+    /// The options that lead a command to the servers, past any group.
+    direct_connection: Vec<String>,
+    /// Each kill moves the operator to a new account, with an empty state directory.
+    kill_count: AtomicUsize,
+    rival_count: AtomicUsize,
 }
 
 impl Operator {
     /// Prepares the commands. With `has_group`, also starts a controller and adopts the cluster.
     pub fn start(binary: &Path, deployment: &Deployment, has_group: bool) -> Result<Self> {
         symlink(binary, BINARY_LINK)?;
-        if has_group {
-            return Ok(Self { group: Some(Group::start(deployment)?), connection: rest::list_cli_options() });
-        }
         let access = deployment.site.protection.access(SLOTKEEPER_USER);
         let seed = deployment.address(Host::ENTRY);
         let mut options = vec!["--seed", &seed];
@@ -43,38 +55,102 @@ impl Operator {
         if access.tls {
             options.extend(["--tls", "--cacert", CA_FILE, "--cert", CERT_FILE, "--key", KEY_FILE]);
         }
-        Ok(Self { group: None, connection: options.into_iter().map(str::to_owned).collect() })
+        let direct_connection: Vec<_> = options.into_iter().map(str::to_owned).collect();
+        Ok(Self {
+            group: has_group.then(|| Group::start(deployment)).transpose()?,
+            connection: if has_group { rest::list_cli_options(rest::ADMIN) } else { direct_connection.clone() },
+            direct_connection,
+            kill_count: AtomicUsize::new(0),
+            rival_count: AtomicUsize::new(0),
+        })
     }
 
     /// Makes a request and waits until slotkeeper reports its success.
-    pub fn submit(&self, deployment: &Deployment, request: &Request, surface: Surface) -> Result<()> {
-        if request.goal.is_restarted {
-            return run(&["maintenance", "roll", "--yes", "--exec", RESTART_COMMAND], &self.connection);
-        }
-        let goal = match surface {
-            Surface::Flags => apply::list_flags(deployment, request),
-            Surface::File => apply::write_file(deployment, &request.goal)?,
-            Surface::Rest => return self.group.as_ref().context("REST needs a group")?.submit(deployment, request),
+    pub fn submit(
+        &self,
+        deployment: &Deployment,
+        request: &Request,
+        step: &Step,
+        submission: &Submission,
+    ) -> Result<()> {
+        let mut goal = match (&self.group, step.surface) {
+            (Some(group), _) if request.goal.is_restarted => return group.roll(),
+            (Some(group), _) => return group.submit(deployment, request, step.style, submission),
+            (None, _) if request.goal.is_restarted => return run_once(&self.user(), &ROLL, &self.connection),
+            (None, Surface::Flags) => apply::list_flags(deployment, request),
+            (None, Surface::File) => apply::write_file(deployment, &request.goal)?,
+            (None, Surface::Rest) => bail!("REST needs a group"),
         };
-        let mut arguments = vec!["apply", "--yes"];
-        arguments.extend(goal.iter().map(String::as_str));
-        arguments.extend(request.acks.iter().flat_map(|ack| ["--ack", ack]));
-        run(&arguments, &self.connection)
+        goal.extend(request.goal.is_rebalanced.then(|| "--rebalance".to_owned()));
+        self.apply(deployment, request, goal, submission)
+    }
+
+    /// Makes a request again after it has succeeded.
+    pub fn repeat(&self, deployment: &Deployment, request: &Request, step: &Step) -> Result<()> {
+        match &self.group {
+            Some(group) => group.repeat(deployment, request, step.style),
+            None => self.submit(deployment, request, step, &Submission::default()),
+        }
+    }
+
+    fn apply(
+        &self,
+        deployment: &Deployment,
+        request: &Request,
+        mut goal: Vec<String>,
+        submission: &Submission,
+    ) -> Result<()> {
+        let rate = submission.slots_per_second.map(|rate| rate.to_string());
+        let mut loss_ack: Option<String> = None;
+        let mut retries = 0;
+        loop {
+            let mut arguments = vec!["apply", "--yes"];
+            arguments.extend(goal.iter().map(String::as_str));
+            arguments.extend(request.acks.iter().copied().chain(loss_ack.as_deref()).flat_map(|ack| ["--ack", ack]));
+            arguments.extend(rate.iter().flat_map(|rate| ["--slots-per-second", rate]));
+            let run = Run::execute(&self.user(), &arguments, &self.connection, &submission.process_group)?;
+            submission.reports.lock().unwrap().extend(run.list_reports()?);
+            submission.rollouts.lock().unwrap().extend_from_slice(&run.rollouts);
+            loss_ack = run.find_loss_ack();
+            let failure = format!("`slotkeeper apply` ended with {}", run.status);
+            match run.status.code() {
+                Some(0) => return Ok(()),
+                Some(EXIT_REFUSED) => apply::follow_refusal(deployment, request, &run, &mut goal),
+                Some(EXIT_STOPPED) => {}
+                Some(EXIT_UNCONFIRMED) if loss_ack.is_some() => {}
+                None if run.status.signal() == Some(Signal::KILL.as_raw()) => {
+                    self.kill_count.fetch_add(1, Ordering::Relaxed);
+                }
+                _ => bail!(failure),
+            }
+            submission.wait_to_retry(&mut retries).context(failure)?;
+        }
+    }
+
+    /// Runs a command that conflicts with every request, from an empty state directory.
+    pub fn run_rival(&self, deployment: &Deployment, rival: Rival) -> Result<Run> {
+        let user = format!("rival-{}", self.rival_count.fetch_add(1, Ordering::Relaxed));
+        let weight = format!("{},weight=2", deployment.address(Host::ENTRY));
+        let arguments: &[&str] = match rival {
+            Rival::Reweight => &["apply", "--yes", "--add", &weight, "--ack", "less-durable"],
+            Rival::Roll => &ROLL,
+        };
+        Run::execute(&user, arguments, &self.direct_connection, &Mutex::default())
     }
 
     /// Fails unless `slotkeeper check` exits with 0.
     pub fn check(&self) -> Result<()> {
-        run(&["check"], &self.connection)
+        run_once(&self.user(), &["check"], &self.connection)
+    }
+
+    fn user(&self) -> String {
+        format!("operator-{}", self.kill_count.load(Ordering::Relaxed))
     }
 }
 
-/// Runs slotkeeper, with its output in the transcript. Fails unless it exits with 0.
-fn run(arguments: &[&str], connection: &[String]) -> Result<()> {
-    let mut command = Command::new("timeout");
-    command.args(["-vk10", &REQUEST_TIMEOUT.as_secs().to_string(), BINARY_LINK]).args(arguments).args(connection);
-    command.env("HOME", std::env::current_dir()?);
-    log(format_args!("$ {}", quote(&command)));
-    let status = command.status()?;
+/// Runs slotkeeper. Fails unless it exits with 0.
+fn run_once(user: &str, arguments: &[&str], connection: &[String]) -> Result<()> {
+    let status = Run::execute(user, arguments, connection, &Mutex::default())?.status;
     ensure!(status.success(), "`slotkeeper {}` ended with {status}", arguments[0]);
     Ok(())
 }

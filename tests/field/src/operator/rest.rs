@@ -1,15 +1,20 @@
 //! A controller group of one member, and the calls of `docs/how-to/rest-api.md`.
 
+use std::fmt;
 use std::fs::{self, File};
 use std::process::Command;
-use std::time::Instant;
+use std::sync::Mutex;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 use slotkeeper_test_support::TIMEOUT;
 
-use super::{BINARY_LINK, REQUEST_TIMEOUT, run};
+use super::{BINARY_LINK, EXIT_REFUSED, REQUEST_TIMEOUT, ROLL, Run, Submission, run_once};
 use crate::deployment::Deployment;
+use crate::draw::RestStyle;
+use crate::losses::Report;
 use crate::network::{Host, SUBNET};
 use crate::process::{capture, log, retry};
 use crate::request::{Addition, Drain, Request};
@@ -18,18 +23,23 @@ use crate::security::{CA_FILE, CERT_FILE, KEY_FILE, SLOTKEEPER_USER, write_secre
 const ENDPOINT: &str = "http://127.0.0.1:7373";
 const CLUSTER_NAME: &str = "field";
 const CLUSTER: &str = "/v1/clusters/field";
+pub const ADMIN: &str = "admin";
 const ADMIN_TOKEN: &str = "sk_first_0123456789abcdefghijklmnopqrstuvwxyz";
 const ADMIN_TOKEN_FILE: &str = "admin.token";
 const CONFIG_FILE: &str = "controller.toml";
 const PASSWORD_FILE: &str = "redis.password";
+const REVIEW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// No request asks for this weight.
+const CONFLICTING_WEIGHT: usize = 5;
 
-/// Returns the options that lead a command to the group.
-pub fn list_cli_options() -> Vec<String> {
-    ["--endpoint", ENDPOINT, "--cluster", CLUSTER_NAME, "--token-file", ADMIN_TOKEN_FILE].map(str::to_owned).to_vec()
+/// Returns the options that lead a command of `user` to the group.
+pub fn list_cli_options(user: &str) -> Vec<String> {
+    let token_file = format!("{user}.token");
+    ["--endpoint", ENDPOINT, "--cluster", CLUSTER_NAME, "--token-file", &token_file].map(str::to_owned).to_vec()
 }
 
 pub struct Group {
-    operator: Caller,
+    operators: [Caller; 2],
     approver: Caller,
 }
 
@@ -40,105 +50,258 @@ impl Group {
         let output = File::create("controller.log")?;
         let mut serve = Command::new(BINARY_LINK);
         serve.args(["serve", "--config", CONFIG_FILE]).stdout(output.try_clone()?).stderr(output).spawn()?;
-        let admin = Caller { token: ADMIN_TOKEN.to_owned() };
+        let admin = Caller { name: ADMIN, token: ADMIN_TOKEN.to_owned() };
         retry(TIMEOUT, || admin.get("/v1/clusters"))?;
         admin.post("/v1/clusters", &json!({"name": CLUSTER_NAME, "driver": "redis"}))?;
         admin.post(&format!("{CLUSTER}/import"), &json!({"seed": deployment.address(Host::ENTRY)}))?;
-        // A roll would otherwise wait for the approval of each switchover.
-        run(&["cluster", "set", "--auto-approve-max-slots", "0"], &list_cli_options())?;
-        Ok(Self { operator: admin.create_caller("operator")?, approver: admin.create_caller("approver")? })
+        let operators = [admin.create_caller("alice", "operator")?, admin.create_caller("bob", "operator")?];
+        Ok(Self { operators, approver: admin.create_caller("carol", "approver")? })
     }
 
-    /// Runs the plan of a request, and then one that removes the drained nodes.
-    pub fn submit(&self, deployment: &Deployment, request: &Request) -> Result<()> {
-        self.roll_out(&self.propose(deployment, request)?["plan"], request)?;
-        let mut response = Value::Null;
-        for &host in &request.removals {
-            response = self.operator.call("DELETE", &find_node_path(deployment, host)?, None)?;
+    /// Proposes, approves and follows the plan of a request. The other operator interferes while the plan waits.
+    pub fn submit(
+        &self,
+        deployment: &Deployment,
+        request: &Request,
+        style: RestStyle,
+        submission: &Submission,
+    ) -> Result<()> {
+        let author = &self.operators[style.operator];
+        let colleague = &self.operators[1 - style.operator];
+        let (earlier, last) = list_calls(deployment, request, style);
+        for call in &earlier {
+            author.send(call)?.into_success()?;
         }
-        self.roll_out(&response["plan"], request)
-    }
-
-    /// Uses the route of a node or shard for a single change, and the route of plans for several.
-    fn propose(&self, deployment: &Deployment, request: &Request) -> Result<Value> {
-        let find_shard = |host| read_text(&self.operator.get(&find_node_path(deployment, host)?)?, "shard");
-        if let Some((host, weight)) = request.reweight {
-            let path = format!("{CLUSTER}/shards/{}", find_shard(host)?);
-            return self.operator.call("PATCH", &path, Some(&json!({"weight": weight})));
-        }
-        let describe = |addition: &Addition| {
-            let (host, port) = deployment.operator_endpoint(addition.host);
-            let primary = match addition.replica_of {
-                Some(host) if request.additions.iter().any(|new| new.host == host) => Some(deployment.address(host)),
-                member => member.map(find_shard).transpose()?,
-            };
-            Ok(json!({"host": host, "port": port, "replica_of": primary}))
-        };
-        let nodes = request.additions.iter().map(describe).collect::<Result<Vec<_>>>()?;
-        let plans = format!("{CLUSTER}/plans");
-        let (path, body) = match (nodes.as_slice(), request.drain) {
-            ([node], None) => (format!("{CLUSTER}/nodes"), node.clone()),
-            ([], Some(Drain::Node(host))) => (find_node_path(deployment, host)? + "/drain", json!({})),
-            ([], Some(Drain::Shard(host))) => (format!("{CLUSTER}/shards/{}/drain", find_shard(host)?), json!({})),
-            (_, None) => (plans, json!({"add": nodes})),
-            (_, Some(Drain::Node(host))) => (plans, json!({"add": nodes, "drain": [deployment.read_node_id(host)?]})),
-            (_, Some(Drain::Shard(host))) => (plans, json!({"add": nodes, "drain_shards": [find_shard(host)?]})),
-        };
-        self.operator.post(&path, &body)
-    }
-
-    /// Reviews, approves, starts and follows a plan. A change that needs no action has none.
-    fn roll_out(&self, plan: &Value, request: &Request) -> Result<()> {
+        let plan = &author.send(&last)?.into_success()?["plan"];
         if plan.is_null() {
             return Ok(());
         }
-        let path = read_text(plan, "href")?;
-        log(capture(self.approver.prepare(&path).args(["-H", "Accept: text/plain"]))?);
-        if plan["state"] != "approved" {
-            let required = plan["required_acks"].as_array().into_iter().flatten();
-            let acks: Vec<_> = required.filter(|name| request.acks.iter().any(|ack| *name == ack)).collect();
-            self.approver.post(&format!("{path}/approvals"), &json!({"digest": plan["digest"], "acks": acks}))?;
+        let path = read_text(plan, "href")? + "/rollout";
+        let member = deployment.address(request.goal.shards[0].primary());
+        if !style.starts_on_approval {
+            self.approve(plan, &request.acks)?;
         }
-        let started = Instant::now();
-        let mut rollout = self.operator.post(&format!("{path}/rollout"), &json!({}))?["rollout"].take();
-        while rollout["state"] == "running" && started.elapsed() < REQUEST_TIMEOUT {
-            rollout = self.operator.get(&format!("{path}/rollout?wait=30s&known_state=running"))?;
+        colleague.interfere(plan, &member)?;
+        author.repeat(&last, plan)?;
+        if style.starts_on_approval {
+            self.approve(plan, &request.acks)?;
+        } else {
+            author.post(&path, &json!({}))?;
         }
-        ensure!(rollout["state"] == "succeeded", "the rollout is {}: {rollout}", rollout["state"]);
+        let rollout = retry(TIMEOUT, || author.get(&path)).context("the approved plan did not start")?;
+        if let Some(rate) = submission.slots_per_second
+            && rollout["progress"]["slots_total"] != 0
+        {
+            author.post(&format!("{path}/throttle"), &json!({"slots_per_second": rate}))?;
+        }
+        author.repeat(&last, plan)?;
+        author.follow(&path, submission)
+    }
+
+    /// Repeats the last call of a request that has succeeded.
+    pub fn repeat(&self, deployment: &Deployment, request: &Request, style: RestStyle) -> Result<()> {
+        let (_, last) = list_calls(deployment, request, style);
+        let response = self.operators[style.operator].send(&last)?;
+        ensure!(response.is_satisfied(), "the repeated call returned {response}");
         Ok(())
+    }
+
+    /// Restarts every server. Fails if that needs more than one approval.
+    pub fn roll(&self) -> Result<()> {
+        let user = self.operators[0].name;
+        thread::scope(|scope| {
+            let roll = scope.spawn(|| run_once(user, &ROLL, &list_cli_options(user)));
+            let mut approvals = 0;
+            while !roll.is_finished() {
+                let plans = self.approver.get(&format!("{CLUSTER}/plans"))?;
+                for plan in plans["items"].as_array().into_iter().flatten().filter(|plan| plan["state"] == "proposed") {
+                    self.approve(&self.approver.get(&format!("{CLUSTER}/plans/{}", read_text(plan, "id")?))?, &[])?;
+                    approvals += 1;
+                }
+                thread::sleep(REVIEW_POLL_INTERVAL);
+            }
+            roll.join().unwrap()?;
+            ensure!(approvals == 1, "the roll needed {approvals} approvals");
+            Ok(())
+        })
+    }
+
+    fn approve(&self, plan: &Value, expected_acks: &[&str]) -> Result<()> {
+        let path = format!("{CLUSTER}/plans/{}", read_text(plan, "id")?);
+        log(capture(self.approver.prepare(&path).args(["--fail-with-body", "-H", "Accept: text/plain"]))?);
+        let required = plan["required_acks"].as_array().into_iter().flatten();
+        let acks: Vec<_> = required.filter(|name| expected_acks.iter().any(|ack| *name == ack)).collect();
+        self.approver.post(&format!("{path}/approvals"), &json!({"digest": plan["digest"], "acks": acks})).map(drop)
+    }
+}
+
+/// Returns the earlier calls of a request and the last one, which completes its plan.
+fn list_calls(deployment: &Deployment, request: &Request, style: RestStyle) -> (Vec<Call>, Call) {
+    let address = |host| deployment.address(host);
+    let post = |path: &str, body| Call { method: "POST", path: format!("{CLUSTER}/{path}"), body: Some(body) };
+    let describe = |addition: &Addition| {
+        let (host, number) = deployment.operator_endpoint(addition.host);
+        json!({"host": host, "port": number, "replica_of": addition.replica_of.map(address)})
+    };
+    let nodes: Vec<_> = request.additions.iter().map(describe).collect();
+    let mut calls: Vec<_> = nodes.iter().map(|node| post("nodes", node.clone())).collect();
+    let mut whole = json!({"add": nodes});
+    if let Some(drain) = request.drain {
+        let (collection, field, host) = match drain {
+            Drain::Node(host) => ("nodes", "drain", host),
+            Drain::Shard(host) => ("shards", "drain_shards", host),
+        };
+        calls.push(post(&format!("{collection}/{}/drain", address(host)), json!({})));
+        whole[field] = json!([address(host)]);
+    }
+    if !style.is_split && !calls.is_empty() {
+        calls = vec![post("plans", whole)];
+    }
+    if let Some((host, weight)) = request.reweight {
+        calls.push(Call { method: "PATCH", ..post(&format!("shards/{}", address(host)), json!({"weight": weight})) });
+    }
+    calls.extend(request.goal.is_rebalanced.then(|| post("plans", json!({"goal": {"kind": "balance"}}))));
+    let mut last = calls.pop().expect("a request has a change");
+    if style.starts_on_approval {
+        last.body.get_or_insert_default()["start"] = true.into();
+    }
+    (calls, last)
+}
+
+struct Call {
+    method: &'static str,
+    path: String,
+    body: Option<Value>,
+}
+
+impl Response {
+    /// Returns whether the call has nothing left to do.
+    fn is_satisfied(&self) -> bool {
+        self.status == 200 && self.body["plan"].is_null()
+    }
+}
+
+struct Response {
+    status: u16,
+    body: Value,
+}
+
+impl Response {
+    fn into_success(self) -> Result<Value> {
+        ensure!((200..300).contains(&self.status), "the call returned {self}");
+        Ok(self.body)
+    }
+}
+
+impl fmt::Display for Response {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.status, self.body)
     }
 }
 
 struct Caller {
+    name: &'static str,
     token: String,
 }
 
 impl Caller {
-    fn create_caller(&self, role: &str) -> Result<Self> {
-        let response = self.post("/v1/tokens", &json!({"name": role, "role": role}))?;
-        Ok(Self { token: read_text(&response, "secret")? })
+    /// Makes a satisfied and a conflicting request about the primary at `member`, while another user's plan waits.
+    fn interfere(&self, plan: &Value, member: &str) -> Result<()> {
+        let path = read_text(plan, "href")?;
+        let read = || {
+            let plan = self.get(&path)?;
+            anyhow::Ok(json!([plan["state"], plan["digest"], plan["approvals"], plan["freshness"]["fresh"]]))
+        };
+        let before = read()?;
+        let check_plan = |cause: &str| {
+            let after = read()?;
+            ensure!(after == before, "{cause} changed another user's plan from {before} to {after}");
+            Ok(())
+        };
+        let options = list_cli_options(self.name);
+        run_once(self.name, &["apply", "--yes", "--add", member], &options)?;
+        check_plan("a satisfied request")?;
+
+        let body = Some(json!({"weight": CONFLICTING_WEIGHT}));
+        let response = self.send(&Call { method: "PATCH", path: format!("{CLUSTER}/shards/{member}"), body })?;
+        let names_plan = response.body["code"] == "plan-open" && response.body["plan"] == plan["id"];
+        ensure!(response.status == 409 && names_plan, "a conflicting request returned {response}");
+        let weight = format!("{member},weight={CONFLICTING_WEIGHT}");
+        let status =
+            Run::execute(self.name, &["apply", "--yes", "--add", &weight], &options, &Mutex::default())?.status;
+        ensure!(status.code() == Some(EXIT_REFUSED), "a conflicting `apply` ended with {status}");
+        check_plan("a conflicting request")
+    }
+
+    /// Repeats the POST that has proposed `plan`. It must return the same plan, unless that has ended meanwhile.
+    fn repeat(&self, call: &Call, plan: &Value) -> Result<()> {
+        if call.method != "POST" {
+            return Ok(());
+        }
+        let response = self.send(call)?;
+        if response.is_satisfied() && self.get(&read_text(plan, "href")?)?["state"] == "succeeded" {
+            return Ok(());
+        }
+        let id = &response.into_success().context("the repeated call failed")?["plan"]["id"];
+        ensure!(*id == plan["id"], "the repeated call returned the plan {id} instead of {}", plan["id"]);
+        Ok(())
+    }
+
+    /// Waits for the end of a rollout. An outage needs no operator, so this resumes it only to acknowledge data loss.
+    fn follow(&self, path: &str, submission: &Submission) -> Result<()> {
+        let started = Instant::now();
+        let mut retries = 0;
+        loop {
+            let rollout = self.get(&format!("{path}?wait=30s&known_state=running"))?;
+            for report in rollout["data_loss"].as_array().into_iter().flatten() {
+                let ranges: Vec<[u16; 2]> = serde_json::from_value(report["slots"].clone())?;
+                let slots = ranges.into_iter().flat_map(|[first, last]| first..=last).collect();
+                submission.reports.lock().unwrap().push(Report { slots, text: report.to_string() });
+            }
+            let status = format!("the rollout is {}: {}", rollout["state"], rollout["cause"]);
+            log(&status);
+            match rollout["state"].as_str() {
+                Some("succeeded") => return Ok(()),
+                Some("completed_with_data_loss") if retries > 0 => return Ok(()),
+                Some("running") if started.elapsed() < REQUEST_TIMEOUT => {}
+                Some("blocked") => {
+                    submission.wait_to_retry(&mut retries).context(status)?;
+                    if let Some(ack) = self.get(path)?["required_ack"].as_str() {
+                        self.post(&format!("{path}/resume"), &json!({"acks": [ack]}))?;
+                    }
+                }
+                _ => bail!("{status}: {rollout}"),
+            }
+        }
+    }
+
+    fn create_caller(&self, name: &'static str, role: &str) -> Result<Self> {
+        let token = read_text(&self.post("/v1/tokens", &json!({"name": name, "role": role}))?, "secret")?;
+        write_secret(&format!("{name}.token"), &token)?;
+        Ok(Self { name, token })
     }
 
     fn get(&self, path: &str) -> Result<Value> {
-        self.call("GET", path, None)
+        self.send(&Call { method: "GET", path: path.to_owned(), body: None })?.into_success()
     }
 
     fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        self.call("POST", path, Some(body))
+        self.send(&Call { method: "POST", path: path.to_owned(), body: Some(body.clone()) })?.into_success()
     }
 
-    /// Sends a request and returns the body of the response. Fails on an error status.
-    fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
-        let body = body.map(Value::to_string);
-        log(format_args!("{method} {path} {}", body.as_deref().unwrap_or_default()));
+    fn send(&self, Call { method, path, body }: &Call) -> Result<Response> {
+        let body = body.as_ref().map(Value::to_string);
+        log(format_args!("{}: {method} {path} {}", self.name, body.as_deref().unwrap_or_default()));
         let mut command = self.prepare(path);
-        command.args(["-X", method]).args(body.iter().flat_map(|body| ["--json", body]));
-        Ok(serde_json::from_str(&capture(&mut command)?)?)
+        command.args(["-X", method, "-w", "\n%{http_code}"]).args(body.iter().flat_map(|body| ["--json", body]));
+        let output = capture(&mut command)?;
+        let (body, status) = output.rsplit_once('\n').context("curl printed no status")?;
+        Ok(Response { status: status.parse()?, body: serde_json::from_str(body)? })
     }
 
     fn prepare(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
-        command.args(["-qsS", "--fail-with-body", "--max-time", &REQUEST_TIMEOUT.as_secs().to_string()]);
+        command.args(["-qsS", "--max-time", &REQUEST_TIMEOUT.as_secs().to_string()]);
         command.args(["--oauth2-bearer", &self.token]).arg(format!("{ENDPOINT}{path}"));
         command
     }
@@ -162,10 +325,6 @@ fn write_config(deployment: &Deployment) -> Result<()> {
         lines.push(format!("tls = {{ ca = '{CA_FILE}', cert = '{CERT_FILE}', key = '{KEY_FILE}' }}"));
     }
     Ok(fs::write(CONFIG_FILE, lines.join("\n") + "\n")?)
-}
-
-fn find_node_path(deployment: &Deployment, host: Host) -> Result<String> {
-    Ok(format!("{CLUSTER}/nodes/{}", deployment.read_node_id(host)?))
 }
 
 fn read_text(object: &Value, field: &str) -> Result<String> {

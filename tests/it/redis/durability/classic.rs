@@ -96,7 +96,9 @@ pub async fn add_drain_and_rebalance(server: &str, size: DataSize, options: &Opt
     let plan = fixture.start(json!({"add": [node], "goal": goal, "reason": "scale out"})).await;
     fixture.wait_for_success(&plan).await;
     let id = fixture.cluster.servers[drained].id();
-    let plan = fixture.start(json!({"drain": [id], "goal": {"kind": "drain_only"}, "reason": "decommission"})).await;
+    let plan = fixture
+        .start(json!({"drain": [id], "keep": true, "goal": {"kind": "drain_only"}, "reason": "decommission"}))
+        .await;
     fixture.wait_for_writes(200).await;
     let leader = fixture.group.leader().await;
     fixture.group.members[leader].kill_9();

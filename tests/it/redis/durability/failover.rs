@@ -405,7 +405,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     let steps = [
         (json!({"goal": goal}), SLOTS_PER_ROLLOUT),
         (json!({"goal": goal}), 2 * SLOTS_PER_ROLLOUT),
-        (json!({"drain_shards": [NEW_SHARD], "goal": goal}), SLOTS_PER_ROLLOUT),
+        (json!({"drain_shards": [NEW_SHARD], "keep": true, "goal": goal}), SLOTS_PER_ROLLOUT),
         (json!({"goal": {"kind": "drain_only"}}), 0),
     ];
     let mut failovers = 0;

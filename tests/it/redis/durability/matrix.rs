@@ -48,7 +48,7 @@ pub async fn run_matrix(
         for (victim, request) in [
             (Victim::Controller, json!({"add": [node], "goal": goal})),
             (Victim::Target, json!({"goal": goal})),
-            (Victim::Source, json!({"drain": [id], "goal": {"kind": "drain_only"}})),
+            (Victim::Source, json!({"drain": [id], "keep": true, "goal": {"kind": "drain_only"}})),
         ] {
             let case = Case::new(format!("{server}: {victim:?} killed {}", point.name()), size, number, total);
             fixture.arm_failpoint(point.failpoint()).await;

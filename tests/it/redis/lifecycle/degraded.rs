@@ -385,7 +385,7 @@ async fn empty_server_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shard_is_added_with_its_replica_and_removed_as_hinted() {
+async fn shard_is_added_with_its_replica_then_kept_and_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), Flavor::Redis7, 2, 0).await;
     fixture.import(0).await;
@@ -397,16 +397,13 @@ async fn shard_is_added_with_its_replica_and_removed_as_hinted() {
     wait_until_replicating(replica, primary);
 
     fixture.cluster.wait_for_agreement();
-    follow(member, member.cli_ok(&["shard", "drain", &address, "--yes"]));
+    follow(member, member.cli_ok(&["plan", "create", "--drain-shard", &address, "--keep"]));
     // Replica migration does this on its own, but its target varies.
     for server in [replica, primary] {
         server.query(&["CLUSTER", "REPLICATE", &fixture.cluster.servers[0].id()]);
     }
     fixture.cluster.wait_for_agreement();
-    for _ in added {
-        let output = check_output(member);
-        let proposal = run_printed(member, &output).filter(|result| result.contains("is removed when its plan runs"));
-        follow(member, proposal.unwrap_or_else(|| panic!("{output}")));
-    }
+    member.cli_ok(&["check"]);
+    follow(member, member.cli_ok(&["plan", "create", "--drain-shard", &address]));
     assert_eq!(fixture.cluster.view(0).len(), 2);
 }

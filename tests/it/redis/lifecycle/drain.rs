@@ -18,7 +18,7 @@ async fn drain_promotes_replica_without_moving_slots() {
     servers[1].query(&["SET", "c", "kept"]);
     let before = fixture.topology().await;
 
-    let drained = cli_json(member, &["node", "drain", &primary, "--reason", "the host retires", "--yes"]);
+    let drained = cli_json(member, &["node", "drain", &primary, "--keep", "--reason", "the host retires", "--yes"]);
     assert_eq!(drained["node"]["state"], "draining", "{drained}");
     let plan = cli_json(member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
     assert_eq!(plan["summary"]["slots"], 0, "{}", plan["summary"]);

@@ -91,7 +91,7 @@ async fn routine_plan_has_no_warnings_and_predicts_memory(flavor: Flavor) {
     let (member, servers) = (&fixture.member, &fixture.cluster.servers);
     let before: Vec<u64> = servers.iter().map(used_bytes).collect();
     let add = json!([{"host": "127.0.0.1", "port": servers[2].port}]);
-    let plan = fixture.propose(json!({"add": add, "drain": [servers[0].id()]})).await;
+    let plan = fixture.propose(json!({"add": add, "drain": [servers[0].id()], "keep": true})).await;
     assert!(plan["checks"].as_array().unwrap().iter().all(|check| check["level"] == "ok"), "{:#}", plan["checks"]);
     assert!(plan["summary"]["eta_seconds"][1].as_u64().unwrap() > 0);
     let memory = |index: usize| {

@@ -62,8 +62,8 @@ async fn primary_and_replica_can_be_added_and_removed() {
         assert!(line.contains(&format!("slave {shard}")), "{}: {line}", server.address());
     }
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
-    let twice = fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(409);
-    assert_eq!(twice["code"], "already-exists", "{twice}");
+    let twice = fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(200);
+    assert_eq!(twice["plan"], Value::Null, "{twice}");
 
     let removal = request_removal(&fixture, &new_replica).await.expect(202);
     let repeated = request_removal(&fixture, &new_replica).await.expect(202);
@@ -366,7 +366,7 @@ async fn one_plan_replaces_a_primary_and_one_removes_a_shard() {
     old.query(&["SET", "c", "kept"]);
     let new = Server::start(dir.path(), &Options::default());
     let add = json!([{"host": "127.0.0.1", "port": new.port, "replica_of": old.id()}]);
-    let plan = fixture.propose(json!({"add": add, "drain": [old.id()]})).await;
+    let plan = fixture.propose(json!({"add": add, "drain": [old.id()], "keep": true})).await;
     let kinds: Vec<&Value> = plan["actions"].as_array().unwrap().iter().map(|action| &action["kind"]).collect();
     assert_eq!(kinds, ["join", "promote"]);
     fixture.execute(&plan).await;
@@ -374,7 +374,7 @@ async fn one_plan_replaces_a_primary_and_one_removes_a_shard() {
 
     // The second removal includes the first, which it depends on.
     let ids = [old.id(), new.id()];
-    fixture.apply(&["shard", "drain", &ids[0], "--yes"]).await;
+    fixture.apply(&["plan", "create", "--drain-shard", &ids[0], "--keep"]).await;
     member.cli_ok(&["node", "remove", &ids[0], "--yes", "--reason", "the hosts retire"]);
     let plan = cli_json(member, &["node", "remove", &ids[1], "--yes"])["plan"].clone();
     fixture.execute(&plan).await;

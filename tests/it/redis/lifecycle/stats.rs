@@ -50,7 +50,7 @@ async fn stats_report_keys_and_bytes_per_slot() {
     let nodes = dir.path().join("nodes.txt");
     std::fs::write(&nodes, fixture.member.cli_ok(&["cluster", "export", "--cluster-nodes"])).unwrap();
     let (nodes, file) = (nodes.to_str().unwrap(), file.to_str().unwrap());
-    let plan = ["plan", "create", "--offline", nodes, "--metric", "keys", "--tolerance", "50", "--stats", file];
+    let plan = ["plan", "create", "--offline", nodes, "--rebalance=keys", "--tolerance", "50", "--stats", file];
     let output = fixture.member.cli(&plan);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{text}");
@@ -59,7 +59,7 @@ async fn stats_report_keys_and_bytes_per_slot() {
     assert_eq!(refused.status.code(), Some(3));
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(reason.contains("no CPU statistics for slots 0-16383"), "{reason}");
-    let refused = fixture.member.cli(&["plan", "create", "--metric", "ops"]);
+    let refused = fixture.member.cli(&["plan", "create", "--rebalance=ops"]);
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(reason.contains("no CPU time for slots 0-16383; set cluster-slot-stats-enabled"), "{reason}");
     // If one server rejects the controller, the command must fail instead of printing partial statistics.

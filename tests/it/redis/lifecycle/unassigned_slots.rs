@@ -107,6 +107,5 @@ async fn lost_node_is_drained_despite_new_server_at_its_address() {
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
-    fixture.remove(&lost).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
 }

@@ -8,6 +8,7 @@ use crate::error::CliError;
 use crate::shared::args::{LimitArgs, ReasonArgs, limits_patch};
 use crate::shared::cluster_toml;
 use crate::shared::node_spec::parse_spec;
+use crate::shared::rebalance::Measure;
 use crate::shared::session::ServerArgs;
 
 #[expect(clippy::struct_excessive_bools, reason = "one field per command line flag")]
@@ -22,14 +23,20 @@ pub struct ApplyArgs {
     /// Drain and remove a primary and its replicas
     #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
     drain_shard: Vec<Address>,
+    /// Keep the drained nodes in the cluster
+    #[arg(long, conflicts_with = "file")]
+    keep: bool,
     /// The drained nodes are gone for good: give up the keys that only they have
     #[arg(long)]
     pub lost: bool,
+    /// Even out all shards, by slots unless BY is given
+    #[arg(long, value_enum, value_name = "BY", num_args = 0..=1, require_equals = true, default_missing_value = "slots")]
+    rebalance: Option<Measure>,
     /// Close open slots, and assign those without an owner
-    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "file"])]
+    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "rebalance", "file"])]
     pub repair: bool,
     /// Spread the primaries evenly over zones and hosts, with the fewest switchovers
-    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "file", "repair"])]
+    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "rebalance", "file", "repair"])]
     balance_primaries: bool,
     /// Make the cluster match a file (- for stdin); `cluster export` writes one
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["add", "drain", "drain_shard"])]
@@ -67,7 +74,7 @@ pub struct ApplyArgs {
 }
 
 impl ApplyArgs {
-    /// Reads the file, if there is one, and returns the plan request. Without any change, it asks for a rebalance.
+    /// Reads the file, if there is one, and returns the plan request.
     pub fn request(&self) -> Result<PlanRequest, CliError> {
         let listed = match &self.file {
             Some(path) => cluster_toml::read(path)?,
@@ -83,6 +90,8 @@ impl ApplyArgs {
             desired: Some(desired).filter(|_| !self.repair && !self.balance_primaries),
             balance_primaries: self.balance_primaries,
             repair: self.repair,
+            goal: self.rebalance.map(|measure| measure.goal(None).into()),
+            keep: self.keep,
             limits: limits_patch(&self.limits),
             reason: self.reason.text()?,
             ..PlanRequest::default()

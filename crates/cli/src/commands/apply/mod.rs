@@ -5,8 +5,10 @@
 mod args;
 mod execution;
 mod interrupts;
+mod leftovers;
 mod review;
 mod unfinished;
+mod verification;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,11 +17,11 @@ use std::net::ToSocketAddrs as _;
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::{Address, Goal};
-use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeView, PlanRequest, PlanView, RolloutView};
+use slotkeeper_core::wire::{DesiredShard, DesiredState, DriftItem, NodeView, PlanRequest, PlanView, RolloutView};
 
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
-use super::check;
+use super::check::Health;
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
@@ -65,6 +67,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     Session::open(&args.servers, listed, state, settings, start)?.run(|session| {
+        session.require_no_holder()?;
         let interrupts = Interrupts::listen()?;
         let Session { api, settings, .. } = session;
         let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
@@ -92,10 +95,10 @@ fn omit_drained(desired: &mut DesiredState, removed: &BTreeSet<Address>) {
 }
 
 /// Merges the entries that `--add` has named after different nodes of one shard. Two entries ask for two shards.
-fn merge_entries(desired: &mut DesiredState, nodes: &[NodeView]) {
+fn merge_entries(session: &Session, desired: &mut DesiredState, nodes: &[NodeView]) {
     let mut merged: Vec<(_, DesiredShard)> = Vec::new();
     for entry in desired.shards.drain(..) {
-        let shard = entry.nodes.first().and_then(|address| find_node(nodes, address)).map(|node| &node.shard);
+        let shard = entry.nodes.first().and_then(|address| find_node(session, nodes, address)).map(|node| &node.shard);
         if let Some((_, earlier)) = merged.iter_mut().find(|(other, _)| shard.is_some() && *other == shard) {
             earlier.nodes.extend(entry.nodes);
             earlier.weight = entry.weight.or(earlier.weight);
@@ -106,12 +109,17 @@ fn merge_entries(desired: &mut DesiredState, nodes: &[NodeView]) {
     desired.shards.extend(merged.into_iter().map(|(_, entry)| entry));
 }
 
-/// Returns the node that has or announces `address`, or one of its IP addresses.
-fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
+/// Returns the node that has or announces `address`, or one of its IP addresses. Behind a published port, only the
+/// server can tell, which a local controller asks.
+fn find_node<'a>(session: &Session, nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
     let find = |at: &Address| nodes.iter().find(|node| node.address() == *at || node.announced.as_ref() == Some(at));
-    find(address).or_else(|| {
+    let known = find(address).or_else(|| {
         let mut resolved = address.to_string().to_socket_addrs().ok()?;
         resolved.find_map(|socket| find(&socket.to_string().parse().ok()?))
+    });
+    known.or_else(|| {
+        let id = session.local.as_ref()?.identify(address)?;
+        nodes.iter().find(|node| node.id == id)
     })
 }
 
@@ -124,19 +132,30 @@ impl Apply<'_> {
             Some(plan) if args.abort || args.rollback => return self.end_unfinished(&plan),
             Some(plan) => {
                 let before = self.list_addresses()?;
-                self.finish_unfinished(&plan)?;
+                self.finish_unfinished(&plan, &request)?;
                 removed = &before - &self.list_addresses()?;
             }
             None if args.abort || args.rollback => {
                 let message = format!("cluster {} has no unfinished rollout", self.settings.cluster);
                 return Err(CliError::Exit(Exit::NotFound, message));
             }
-            None => self.read_cluster(&request)?,
+            None => {
+                self.wait_for_atomic_migrations();
+                self.read_cluster(&request)?;
+            }
         }
+        let mut before = Health::read(api)?;
+        if self.clean_up(&request, before.items())? {
+            if args.dry_run {
+                return Ok(());
+            }
+            before = Health::read(api)?;
+        }
+        self.omit_half_joined(&request)?;
         if let Some(desired) =
             request.desired.as_mut().filter(|desired| args.file.is_none() && desired.shards.len() > 1)
         {
-            merge_entries(desired, &api.call(api.cluster.nodes())?);
+            merge_entries(self.session, desired, &api.call(api.cluster.nodes())?);
         }
         let mut no_plan_reason = match self.apply(&request) {
             // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.
@@ -158,9 +177,9 @@ impl Apply<'_> {
         // A repair assigns only a limited number of slots. A plan that moves no other slot assigns the rest.
         if args.repair && !is_previewed && api.call(api.cluster.show())?.unassigned > 0 {
             let goal = Some(Goal::Budget { max_moves: 0 }.into());
-            no_plan_reason = self.apply(&PlanRequest { repair: false, goal, ..request })?;
+            no_plan_reason = self.apply(&PlanRequest { repair: false, goal, ..request.clone() })?;
         }
-        self.summarize(no_plan_reason.as_deref())
+        self.summarize(&request, before.items(), no_plan_reason.as_deref())
     }
 
     fn list_addresses(&self) -> Result<BTreeSet<Address>, CliError> {
@@ -185,6 +204,13 @@ impl Apply<'_> {
             // The servers of a new cluster take their roles from the file.
             return self.session.forget_cluster();
         }
+        if request.desired.as_ref().is_some_and(leftovers::removes_nodes) {
+            return Err(CliError::conflict(format!(
+                "{} belongs to no cluster that has slots. If an earlier run has removed it, run the same command with \
+                 a remaining node as --seed",
+                seed.address
+            )));
+        }
         if self.args.file.is_some() || listed.is_empty() {
             return Err(CliError::conflict(format!(
                 "{} belongs to no cluster that has slots: use another node as the seed, or create a cluster with \
@@ -195,24 +221,32 @@ impl Apply<'_> {
         self.session.read_cluster()
     }
 
-    /// Prints what has changed, and the problems that remain.
-    fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
+    /// Prints what has changed, and the problems that remain. `before` is the drift from before the plans.
+    fn summarize(
+        &self,
+        request: &PlanRequest,
+        before: &[DriftItem],
+        no_plan_reason: Option<&str>,
+    ) -> Result<(), CliError> {
         let changed = self.outcome.borrow().changed;
         let output = self.settings.output;
         if changed && self.args.dry_run {
             return Ok(());
         }
-        let mut health = check::Health::read(self.api)?;
+        self.wait_for_probes()?;
+        let mut health = if changed { self.verify(request, before)? } else { Health::read(self.api)? };
         // The hints must suit the next run, which reads the servers again.
         if let Some(local) = self.session.local.as_ref().filter(|_| changed && !health.is_ok())
             && self.read_cluster_again(&local.seed().address).is_ok()
         {
-            health = check::Health::read(self.api)?;
+            health = Health::read(self.api)?;
         }
         let settings = &health.name_servers(self.settings);
+        let shortfall = self.find_shortfall(request, &health)?;
         if !matches!(output.format, Format::Json | Format::Jsonl) {
             let verdict = match no_plan_reason.filter(|_| !changed) {
                 Some(reason) => format!("No changes: {}.", settings.describe(reason)),
+                None if shortfall.is_some() => "The plan has run.".to_owned(),
                 None => "Done.".to_owned(),
             };
             output.text(&format!("{verdict} The cluster has {}.\n{}", health.size(), health.problems(settings)))?;
@@ -220,6 +254,7 @@ impl Apply<'_> {
         if self.args.repair && !health.is_ok() {
             return Err(CliError::conflict("problems remain that a repair cannot fix"));
         }
-        Ok(())
+        let exit = if changed { Exit::RolloutStopped } else { Exit::Conflict };
+        shortfall.map_or(Ok(()), |reason| Err(CliError::Exit(exit, reason)))
     }
 }

@@ -15,7 +15,6 @@ use crate::error::{CliError, Exit};
 use crate::shared::hints;
 use crate::shared::prompt::confirm;
 use crate::shared::proposal::review_url;
-use crate::shared::session::is_open;
 use crate::term::output::{Format, WIDTH, escape, wrap};
 
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,15 +28,15 @@ impl Apply<'_> {
         if let Some(local) = self.session.local.as_ref().filter(|_| !args.dry_run) {
             local.start_executor();
         }
-        let open = api.call(api.cluster.plans())?.into_iter().find(|plan| is_open(plan.state) && !request.repair);
-        let open = open.map(|plan| api.call(api.cluster.plan(&plan.id).show())).transpose()?;
-        let review = |plan| self.review(plan, open.as_ref());
+        let review = |plan| self.review(plan);
         // Ask before anything is stored, unless the console must show the plan.
         let mut confirmed = None;
         if args.dry_run || !settings.yes && args.console.is_none() {
             let response = self.propose(request, true)?;
             match response.document {
                 Some(plan) => confirmed = Some(review(plan)?),
+                None if response.acts_at_once && args.dry_run => {}
+                None if response.acts_at_once => confirm(settings, "Apply this change?")?,
                 None if args.dry_run => return Ok(Some(response.no_plan_reason.unwrap_or_default())),
                 // The request can still change weights or zones.
                 None => {}
@@ -48,6 +47,7 @@ impl Apply<'_> {
             return Ok(None);
         }
         let response = self.propose(request, false)?;
+        self.outcome.borrow_mut().changed |= response.acts_at_once;
         let Some(summary) = &response.plan else { return Ok(Some(response.no_plan_reason.unwrap_or_default())) };
         let handle = api.cluster.plan(&summary.id);
         let mut plan = api.call(handle.show())?;
@@ -102,7 +102,7 @@ impl Apply<'_> {
     }
 
     /// Prints the notes that have not been printed yet.
-    fn print_notes(&self, mut notes: Vec<String>) -> Result<(), CliError> {
+    pub(super) fn print_notes(&self, mut notes: Vec<String>) -> Result<(), CliError> {
         let output = self.settings.output;
         let printed = &mut self.outcome.borrow_mut().notes;
         notes.retain(|note| !printed.contains(note));
@@ -118,17 +118,21 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Shows the plan and asks for confirmation, unless this is a dry run. The plan supersedes `open`.
-    fn review(&self, plan: PlanView, open: Option<&PlanView>) -> Result<PlanView, CliError> {
-        let Self { args, settings, .. } = *self;
-        if let Some(open) = open.filter(|open| !is_same_proposal(open, &plan)) {
-            let (id, title) = (&open.id, plan_title(open));
-            self.print_notes(vec![format!("this plan replaces the open plan {id} and includes its changes: {title}")])?;
+    /// Shows the plan and asks for confirmation, unless this is a dry run.
+    fn review(&self, plan: PlanView) -> Result<PlanView, CliError> {
+        let Self { api, args, settings, .. } = *self;
+        let earlier = plan.supersedes.as_ref().map(|id| api.call(api.cluster.plan(id).show()));
+        // The controller drops superseded plans first.
+        if let Some(earlier) = earlier.and_then(Result::ok).filter(|earlier| !is_same_proposal(earlier, &plan)) {
+            self.print_notes(vec![format!("this plan replaces plan {}: {}", earlier.id, plan_title(&earlier))])?;
         }
         self.outcome.borrow_mut().plan = Some(plan.clone());
         self.show(&plan)?;
         if plan.has_failures() {
-            return Err(CliError::conflict("the plan cannot run, because a check fails; no server was changed"));
+            return Err(CliError::conflict(format!(
+                "the plan cannot run, because a check fails; {}",
+                self.describe_effect()
+            )));
         }
         if args.dry_run {
             return Ok(plan);
@@ -136,6 +140,11 @@ impl Apply<'_> {
         let is_local = self.session.local.is_some();
         confirm(settings, if is_local { "Apply this plan?" } else { "Propose this plan, and run it once approved?" })?;
         Ok(plan)
+    }
+
+    /// Says what a command that stops before its next plan has done.
+    fn describe_effect(&self) -> &'static str {
+        if self.outcome.borrow().changed { "only the earlier plan has run" } else { "no server was changed" }
     }
 
     fn show(&self, plan: &PlanView) -> Result<(), CliError> {
@@ -175,7 +184,7 @@ impl Apply<'_> {
         if settings.yes && !missing.is_empty() {
             let flags: Vec<String> = missing.iter().map(|ack| format!("--ack {ack}")).collect();
             let message =
-                format!("--yes does not cover the warnings that need {}; no server was changed", flags.join(" "));
+                format!("--yes does not cover the warnings that need {}; {}", flags.join(" "), self.describe_effect());
             return Err(CliError::Exit(Exit::Declined, message));
         }
         for ack in missing {
@@ -230,5 +239,9 @@ fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {
 
 /// Returns whether a user who has confirmed `confirmed` has seen what `plan` does and risks.
 fn is_same_proposal(confirmed: &PlanView, plan: &PlanView) -> bool {
-    confirmed.actions == plan.actions && required_acks(confirmed).eq(required_acks(plan)) && !plan.has_failures()
+    let is_confirmed = |risk| confirmed.checks.iter().any(|check| check.risks.contains(risk));
+    confirmed.actions == plan.actions
+        && plan.checks.iter().flat_map(|check| &check.risks).all(is_confirmed)
+        && required_acks(confirmed).eq(required_acks(plan))
+        && !plan.has_failures()
 }

@@ -2,9 +2,10 @@
 
 use slotkeeper_client::{PlanHandle, Steer};
 use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeState, PlanId, RolloutState};
-use slotkeeper_core::wire::{DriftItem, NodeView, RolloutView, SteerRequest};
+use slotkeeper_core::wire::plan::ActionKindView;
+use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, SteerRequest};
 
-use super::Apply;
+use super::{Apply, find_node};
 use crate::api;
 use crate::commands::rollout;
 use crate::error::{CliError, Exit};
@@ -38,7 +39,7 @@ impl Apply<'_> {
     ///
     /// # Errors
     /// Fails if the user aborts or rolls it back, or if it does not succeed.
-    pub(super) fn finish_unfinished(&self, plan: &PlanId) -> Result<(), CliError> {
+    pub(super) fn finish_unfinished(&self, plan: &PlanId, request: &PlanRequest) -> Result<(), CliError> {
         let Self { api, settings, .. } = *self;
         let handle = api.cluster.plan(plan);
         let before = self.show_unfinished(&handle)?;
@@ -68,17 +69,57 @@ impl Apply<'_> {
                 return Err(CliError::Exit(Exit::RolloutStopped, message.to_owned()));
             }
         } else {
+            if settings.yes && !is_ending {
+                self.require_same_servers(&handle, request)?;
+            }
             self.require_success(&self.carry_out(decision, &handle)?)?;
         }
         self.read_cluster_again(&local.seed().address)
     }
 
+    /// Refuses to continue a rollout that adds or drains a server, if the request asks for another change.
+    fn require_same_servers(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
+        let asks_for_change = |desired: &&DesiredState| **desired != DesiredState::default() || request.goal.is_some();
+        // A pruning file undoes whatever it does not list.
+        let Some(desired) = request.desired.as_ref().filter(asks_for_change).filter(|desired| !desired.prune) else {
+            return Ok(());
+        };
+        let plan = self.api.call(handle.show())?;
+        let nodes = self.api.call(self.api.cluster.nodes())?;
+        let find = |address| find_node(self.session, &nodes, address);
+        let listed: Vec<_> = desired.listed().filter_map(find).map(|node| &node.id).collect();
+        let drained: Vec<_> = desired.drain.iter().filter_map(find).map(|node| &node.id).collect();
+        let shards: Vec<_> = desired.drain_shards.iter().map(find).collect();
+        let is_unasked = |node: &&NodeView| {
+            let mut kinds = plan.actions.iter().map(|action| &action.kind);
+            let joins =
+                kinds.clone().any(|kind| matches!(kind, ActionKindView::Join { node: id, .. } if *id == node.id));
+            let leaves = plan.intent.drain.contains(&node.shard)
+                || kinds.any(|kind| matches!(kind, ActionKindView::Remove { node: id } if *id == node.id));
+            // The rollout may already have removed the node that names a shard.
+            let is_drained = drained.contains(&&node.id)
+                || shards.iter().any(|named| named.is_none_or(|named| named.shard == node.shard));
+            joins && !listed.contains(&&node.id) || leaves && !is_drained
+        };
+        let Some(node) = nodes.iter().find(is_unasked) else { return Ok(()) };
+        Err(CliError::conflict(format!(
+            "the unfinished rollout changes {}, which this command does not ask for\n  to continue it, repeat its \
+             command; to end it, use --abort or --rollback",
+            node.address()
+        )))
+    }
+
     /// Replaces a local controller's topology with that of the servers, after a rollout that may have removed `seed`.
     pub(super) fn read_cluster_again(&self, seed: &Address) -> Result<(), CliError> {
+        self.session.import(&self.choose_seed(seed)?)
+    }
+
+    /// Returns `seed` if it is still a node, and otherwise a primary.
+    pub(super) fn choose_seed(&self, seed: &Address) -> Result<Address, CliError> {
         let nodes = self.api.call(self.api.cluster.nodes())?;
         let is_member = |node: &NodeView| node.address() == *seed;
         let primary = self.primaries()?.into_iter().next().filter(|_| !nodes.iter().any(is_member));
-        self.session.import(primary.as_ref().unwrap_or(seed))
+        Ok(primary.unwrap_or_else(|| seed.clone()))
     }
 
     fn show_unfinished(&self, handle: &PlanHandle) -> Result<RolloutView, CliError> {

@@ -5,13 +5,13 @@ mod stats;
 
 use clap::{Args, Subcommand};
 use slotkeeper_cluster_nodes as cluster_nodes;
-use slotkeeper_core::domain::{ClusterName, DriverKind, ProbeKind, Window, format_millis};
+use slotkeeper_core::domain::{ClusterName, DriverKind, NodeState, ProbeKind, Window, format_millis};
 use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
 use slotkeeper_render::short_ids::has_redis_id;
 
 use self::import::ImportArgs;
 use self::stats::StatsArgs;
-use crate::api::Api;
+use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::local::StartLocal;
 use crate::settings::Settings;
@@ -96,6 +96,13 @@ pub struct ExportArgs {
 }
 
 pub fn run(command: ClusterCommand, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+    let settings = &match &command {
+        ClusterCommand::Show(NameArgs { name: None })
+        | ClusterCommand::Set(SetArgs { name: None, .. })
+        | ClusterCommand::Stats(StatsArgs { name: None, .. })
+        | ClusterCommand::Import(_) => select_cluster(settings)?,
+        _ => settings.clone(),
+    };
     let api = Api::open(settings)?;
     let select = |name: Option<ClusterName>| name.map_or_else(|| api.cluster.clone(), |name| api.client.cluster(&name));
     match command {
@@ -338,13 +345,22 @@ fn windows(windows: &[Window]) -> String {
 
 fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
     let settings = &args.cluster.name.as_ref().map_or_else(|| settings.clone(), |name| settings.for_cluster(name));
-    let topology = Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?.run(|session| {
-        session.read_cluster()?;
-        session.api.call(session.api.cluster.topology_linearizable())
-    })?;
+    let (topology, nodes) =
+        Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?.run(|session| {
+            session.read_cluster()?;
+            let api = &session.api;
+            let topology = api.call(api.cluster.topology_linearizable())?;
+            let is_file = settings.output.is_human_readable() && !args.cluster_nodes;
+            let has_empty_shard = topology.table.counts().contains(&0);
+            Ok((topology, if is_file && has_empty_shard { api.call(api.cluster.nodes())? } else { Vec::new() }))
+        })?;
     if !settings.output.is_human_readable() {
         return settings.output.json(&TopologyBody::from(&topology));
     }
+    // The topology has no node states, and a file that listed a kept node would undrain it.
+    let kept = nodes.iter().filter(|node| node.state != NodeState::Active && topology.table.count_of(&node.shard) == 0);
+    let kept: Vec<_> = kept.map(|node| &node.id).collect();
+    let topology = topology.without(|id| kept.contains(&id));
     let write = if args.cluster_nodes { cluster_nodes::print } else { cluster_toml::write };
     settings.output.text(&write(&topology))
 }

@@ -15,7 +15,7 @@ use slotkeeper_hashing::{
     self as hashing, Comparison, Event, Family, Millionths, Options, Outcome, PlacedNode, Sample, Scenario, Tuning,
 };
 
-use crate::api::Api;
+use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::term::prefix::resolve_prefix;
@@ -300,6 +300,7 @@ type Baseline = (Vec<PlacedNode>, Vec<PlacedNode>, Option<SlotTable>);
 
 /// Fetches the cluster's topology and returns `(shards, shards that are not draining, slot table)`.
 fn current(settings: &Settings) -> Result<Baseline, CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let topology = api.call(api.cluster.topology())?;
     let mut table = topology.table;

@@ -16,6 +16,12 @@ use crate::error::CliError;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Progress {
     pub started_at: Timestamp,
+    /// The name under which a group approves the roll.
+    #[serde(default)]
+    pub id: String,
+    /// The SHA-256 of the command, which may contain a password. Release 0.1.0 did not record it.
+    #[serde(default)]
+    pub command_sha256: String,
     /// The nodes that have restarted and are back in service.
     pub done: BTreeSet<NodeId>,
     /// The step that has begun.
@@ -28,6 +34,9 @@ pub struct CurrentStep {
     pub target: MaintenanceTarget,
     /// The run IDs from before the command, if it has started and is not known to have failed.
     pub run_ids: Option<Vec<String>>,
+    /// Whether `run_ids` are from an abandoned roll, whose restart does not count for this one.
+    #[serde(default)]
+    pub is_abandoned: bool,
 }
 
 /// The file with the progress of one cluster's roll.

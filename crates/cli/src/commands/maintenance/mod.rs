@@ -124,6 +124,7 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
     let request = MaintenanceBegin {
         target: args.target.resolve(&session.api)?.into(),
         duration_ms: args.duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
+        roll: None,
         reason: args.reason.text()?,
     };
     let policy = if args.wait.is_some() { WaitPolicy::AnyObstacle } else { WaitPolicy::Switchovers };
@@ -146,6 +147,7 @@ fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
         restore: args.restore,
         force: args.force,
         run_ids: Vec::new(),
+        roll: None,
         reason: args.reason.text()?,
     };
     let ended = requests.end(&request, args.wait.wait)?;

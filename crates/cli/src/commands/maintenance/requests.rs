@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{CheckLevel, PlanId, PlanState, RolloutState};
+use slotkeeper_core::domain::{CheckLevel, CheckName, PlanId, PlanState, RolloutState};
 use slotkeeper_core::wire::{
     ApprovalRequest, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
 };
@@ -60,17 +60,31 @@ impl<'a> Requests<'a> {
         timeout: Duration,
     ) -> Result<MaintenanceGrant, CliError> {
         let Session { api, settings, .. } = self.0;
-        let grant = self.repeat(policy, timeout, async || api.cluster.begin_maintenance(request).await)?;
+        let send = async || match api.cluster.begin_maintenance(request).await {
+            Err(error) if request.roll.is_some() && may_be_unknown_field(&error) => {
+                api.cluster.begin_maintenance(&MaintenanceBegin { roll: None, ..request.clone() }).await
+            }
+            result => result,
+        };
+        let grant = self.repeat(policy, timeout, send)?;
         // Old plans are pruned, and the grant holds without its plan.
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
-        for check in plan.iter().flat_map(|plan| &plan.checks).filter(|check| check.level == CheckLevel::Warn) {
+        let checks = plan.iter().flat_map(|plan| &plan.checks);
+        for check in checks.filter(|check| check.level == CheckLevel::Warn && check.name != CheckName::Roll) {
             settings.output.note(&format!("warning: {}: {}", check.name, escape(&check.message)));
         }
         Ok(grant)
     }
 
     pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {
-        self.repeat(WaitPolicy::AnyObstacle, timeout, async || self.0.api.cluster.end_maintenance(request).await)
+        let cluster = &self.0.api.cluster;
+        let send = async || match cluster.end_maintenance(request).await {
+            Err(error) if request.roll.is_some() && may_be_unknown_field(&error) => {
+                cluster.end_maintenance(&MaintenanceEnd { roll: None, ..request.clone() }).await
+            }
+            result => result,
+        };
+        self.repeat(WaitPolicy::AnyObstacle, timeout, send)
     }
 
     fn repeat<T>(
@@ -154,6 +168,11 @@ impl<'a> Requests<'a> {
         let CliError::Exit(exit, message) = error else { return error };
         CliError::Exit(exit, self.0.api.addresses(&self.0.api.cluster).replace_ids(&message))
     }
+}
+
+/// Returns whether the request body was rejected, as a member of release 0.1.0 does if it has the field `roll`.
+fn may_be_unknown_field(error: &ClientError) -> bool {
+    matches!(error, ClientError::Problem(problem) if matches!(problem.status, 400 | 422))
 }
 
 /// Limits how often the reason for a wait is printed.

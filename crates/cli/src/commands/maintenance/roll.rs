@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use clap::Args;
 use serde_json::json;
-use slotkeeper_core::domain::{MaintenanceTarget, NodeId, NodeState, ShardId, plural};
-use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, NodeRole, NodeView};
+use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::{MaintenanceTarget, NodeId, NodeState, ShardId, hex, plural};
+use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, NodeRole, NodeView, Text};
 use slotkeeper_render::format::duration;
 
 use super::WaitArgs;
@@ -73,9 +74,31 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
             }
         };
         let unfinished = if args.start_over { None } else { journal.read()? };
-        let new = || Progress { started_at: now().into(), done: BTreeSet::new(), current: None };
-        Roll { args, session, journal, progress: unfinished.unwrap_or_else(new) }.run()
+        let progress = select_progress(&args.exec, unfinished, session)?;
+        Roll { args, session, journal, progress }.run()
     })
+}
+
+/// Continues the `unfinished` roll if it has the same command. Otherwise, returns a new roll that takes over only the
+/// maintenance that is left.
+fn select_progress(command: &str, unfinished: Option<Progress>, session: &Session) -> Result<Progress, CliError> {
+    let Session { api, settings, .. } = session;
+    let command_sha256 = hex(&Sha256::digest(command));
+    let current = match unfinished {
+        Some(same) if same.command_sha256 == command_sha256 => return Ok(same),
+        Some(Progress { started_at, current, .. }) => {
+            settings.output.note(&format!(
+                "The unfinished roll of {started_at} had another command, so this one restarts every node."
+            ));
+            let begun = api.call(api.cluster.show())?.maintenance;
+            let left = current.filter(|step| begun.iter().any(|maintenance| maintenance.target == step.target));
+            left.map(|step| CurrentStep { is_abandoned: step.run_ids.is_some(), ..step })
+        }
+        None => None,
+    };
+    let started_at = now();
+    let id = format!("r-{}", started_at.0);
+    Ok(Progress { started_at: started_at.into(), id, command_sha256, done: BTreeSet::new(), current })
 }
 
 impl RollArgs {
@@ -121,6 +144,7 @@ impl Roll<'_> {
             self.session.read_cluster()?;
             return self.show(&self.plan_steps()?);
         }
+        self.session.require_no_holder()?;
         let requests = Requests::prepare(self.session)?;
         let steps = self.plan_steps()?;
         if settings.output.is_human_readable() {
@@ -177,7 +201,7 @@ impl Roll<'_> {
     }
 
     fn record_current(&mut self, step: &Step, run_ids: Option<Vec<String>>) -> Result<(), CliError> {
-        self.progress.current = Some(CurrentStep { target: step.target.clone(), run_ids });
+        self.progress.current = Some(CurrentStep { target: step.target.clone(), run_ids, is_abandoned: false });
         self.journal.write(&self.progress)
     }
 
@@ -212,9 +236,14 @@ impl Roll<'_> {
         if step.count_primaries() > 0 {
             report("switching over");
         }
-        let begin = MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, reason: reason.clone() };
+        // The command approves the plans of a local controller itself.
+        let roll = self.session.local.is_none().then(|| Text::new(&self.progress.id)).transpose()?;
+        let begin =
+            MaintenanceBegin { target: step.target.clone().into(), duration_ms: None, roll, reason: reason.clone() };
         let earlier = self.find_current(step).and_then(|current| current.run_ids.clone());
-        self.record_current(step, earlier.clone())?;
+        if earlier.is_none() {
+            self.record_current(step, None)?;
+        }
         let running = requests.begin(&begin, WaitPolicy::AnyObstacle, timeout)?.run_ids;
         // The restart of an earlier command can still come. A second command would let it hit a restored primary.
         let run_ids = if let Some(earlier) = earlier {
@@ -230,10 +259,13 @@ impl Roll<'_> {
             running
         };
         report("synchronizing");
-        requests
-            .end(&MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, reason }, timeout)?;
-        self.progress.done.extend(step.ids());
-        self.progress.current = None;
+        requests.end(
+            &MaintenanceEnd { target: begin.target, restore: true, force: false, run_ids, roll: begin.roll, reason },
+            timeout,
+        )?;
+        if self.progress.current.take().is_some_and(|current| !current.is_abandoned) {
+            self.progress.done.extend(step.ids());
+        }
         self.journal.write(&self.progress)
     }
 

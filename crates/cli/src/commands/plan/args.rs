@@ -1,14 +1,15 @@
 //! Arguments of `slotkeeper plan`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use slotkeeper_core::domain::{Ack, LoadMetric, Objective, PlacementGoal, Spread};
+use slotkeeper_core::domain::{Ack, Objective, PlacementGoal, Spread};
 
 use crate::shared::args::{Driver, LimitArgs};
+use crate::shared::rebalance::Measure;
 use crate::shared::zones::ZoneArgs;
 
 /// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert`,
 /// `--repair` or `--balance-primaries`, which determine the plan's actions themselves.
-const GOAL_FLAGS: [&str; 13] = [
+const GOAL_FLAGS: [&str; 12] = [
     "offline",
     "add",
     "drain",
@@ -16,9 +17,8 @@ const GOAL_FLAGS: [&str; 13] = [
     "weight",
     "tolerance",
     "max_moves",
-    "drain_only",
     "trigger_above",
-    "metric",
+    "rebalance",
     "objective",
     "stats",
     "replicas",
@@ -71,21 +71,24 @@ pub struct CreateArgs {
     /// The drained nodes are gone for good: give up the keys that only they have
     #[arg(long, requires = "drain", conflicts_with = "offline")]
     pub lost: bool,
+    /// Keep the drained nodes in the cluster
+    #[arg(long, conflicts_with = "offline")]
+    pub keep: bool,
     /// Drain a shard
     #[arg(long, value_name = "SHARD")]
     pub drain_shard: Vec<String>,
     /// Change a shard's weight, 0..=10000
     #[arg(long, value_name = "SHARD=W")]
     pub weight: Vec<String>,
-    /// Allowed deviation from each shard's share, in percent
-    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "drain_only", "trigger_above"])]
+    /// Even out all shards, by slots unless BY is given; the others need --stats, except with the redis driver
+    #[arg(long, value_enum, value_name = "BY", num_args = 0..=1, require_equals = true, default_missing_value = "slots")]
+    pub rebalance: Option<Measure>,
+    /// Rebalance to within this percentage of each shard's share
+    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "trigger_above"])]
     pub tolerance: Option<String>,
     /// Rebalance only if a shard deviates by more than this percentage (like redis-cli's threshold)
-    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "drain_only", "metric"])]
+    #[arg(long, value_name = "PCT", conflicts_with = "max_moves")]
     pub trigger_above: Option<String>,
-    /// Balance this metric instead of slot counts; needs --stats, except with the redis driver
-    #[arg(long, value_enum, conflicts_with_all = ["max_moves", "drain_only"])]
-    pub metric: Option<Metric>,
     /// What to minimize when choosing slots (ranges by default); bytes needs --stats, except with the redis driver
     #[arg(long, value_enum)]
     pub objective: Option<ObjectiveArg>,
@@ -93,12 +96,9 @@ pub struct CreateArgs {
     /// [{"slot":7,"keys":120}]
     #[arg(long, value_name = "FILE")]
     pub stats: Option<String>,
-    /// Move at most this many slots, for the best achievable balance
-    #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(0..=16384), conflicts_with = "drain_only")]
+    /// Rebalance as far as this many slot moves allow
+    #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(0..=16384))]
     pub max_moves: Option<u32>,
-    /// Only empty draining shards; do not rebalance
-    #[arg(long)]
-    pub drain_only: bool,
     /// Replicas per active shard; reassigns as few nodes as possible, then spreads primaries evenly
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub replicas: Option<u16>,
@@ -175,33 +175,12 @@ impl CreateArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Metric {
-    /// Number of keys
-    Keys,
-    /// Bytes of memory
-    Bytes,
-    /// Load, such as operations per second or CPU time
-    Ops,
-}
-
-impl Metric {
-    #[must_use]
-    pub const fn metric(self) -> LoadMetric {
-        match self {
-            Self::Keys => LoadMetric::Keys,
-            Self::Bytes => LoadMetric::Bytes,
-            Self::Ops => LoadMetric::Ops,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ObjectiveArg {
-    /// Minimize the number of slot ranges; with --metric, moves up to 10% more data to do so
+    /// Minimize the number of slot ranges; when balancing load, moves up to 10% more data to do so
     Ranges,
     /// Minimize the bytes moved
     Bytes,
-    /// With --metric, minimize the slots moved, even if that fragments the slot table
+    /// When balancing load, minimize the slots moved, even if that fragments the slot table
     Moves,
 }
 

@@ -10,7 +10,7 @@ use slotkeeper_render::short_ids::ShortIds;
 
 use super::args::{DiffArgs, is_file};
 use super::verify;
-use crate::api::Api;
+use crate::api::{Api, select_cluster};
 use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::input;
@@ -23,6 +23,7 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
         if is_file(plan) {
             return verify::read_verified(plan);
         }
+        let settings = &select_cluster(settings)?;
         let api = Api::open(settings)?;
         let view = api.call(api.cluster.plan(&PlanId::new(plan)?).show())?;
         let plan = Plan::try_from(view.clone()).map_err(|error| CliError::error(format!("{plan}: {error}")))?;

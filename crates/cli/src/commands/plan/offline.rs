@@ -15,13 +15,11 @@ use super::args::{CreateArgs, ObjectiveArg};
 use super::cluster_file::ClusterFile;
 use super::statistics;
 use crate::error::CliError;
+use crate::shared::rebalance::Measure;
 use crate::term::input;
 use crate::term::output::Output;
 
 const TTL_MS: u64 = 24 * 3600 * 1000;
-/// Default `--tolerance` with `--metric`: a shard's load may differ from its fair share by 5%. An exact balance is
-/// rarely possible, because a slot cannot be split.
-const LOAD_TOLERANCE: Tolerance = Tolerance(50_000);
 /// Maximum shard count for one `--add`.
 const ADD_MAX: u32 = 4096;
 
@@ -34,7 +32,11 @@ pub struct OfflinePlan {
 /// Reads the cluster in `file`, applies the shard additions, drains and weight changes in `args`, and computes a plan
 /// for the changed cluster.
 pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePlan, CliError> {
-    let goal = goal(args)?;
+    let changes =
+        [&args.add, &args.drain, &args.drain_shard, &args.weight, &args.pin, &args.min_slots, &args.max_slots];
+    let has_changes = args.replicas.is_some() || changes.iter().any(|values| !values.is_empty());
+    // As for a controller, a request without a change can only mean a rebalance.
+    let goal = goal(args)?.or((!has_changes).then_some(Goal::EXACT_BALANCE));
     let limits = limits(args)?;
     let files = [args.offline.as_ref(), args.stats.as_ref(), args.zones.zones.as_ref()];
     input::ensure_single_stdin("--offline, --stats and --zones", files)?;
@@ -59,23 +61,20 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
     Ok(OfflinePlan { plan, table })
 }
 
-/// Infers the goal from the flags. The argument parser has rejected flags that conflict.
-pub fn goal(args: &CreateArgs) -> Result<Goal, CliError> {
+/// Returns the goal of the rebalance that the flags ask for, if any.
+pub fn goal(args: &CreateArgs) -> Result<Option<Goal>, CliError> {
     let percent = |text: Option<&str>| text.map(Tolerance::from_percent).transpose();
     let tolerance = percent(args.tolerance.as_deref())?;
     let trigger =
         percent(args.trigger_above.as_deref()).map_err(|error| CliError::from(error).context("--trigger-above"))?;
-    Ok(if args.drain_only {
-        Goal::DrainOnly
-    } else if let Some(max_moves) = args.max_moves {
-        Goal::Budget { max_moves }
-    } else if let Some(metric) = args.metric {
-        Goal::BalanceLoad { metric: metric.metric(), tolerance: tolerance.unwrap_or(LOAD_TOLERANCE) }
-    } else if let Some(trigger) = trigger {
-        Goal::BalanceAbove { trigger }
-    } else {
-        Goal::Balance { tolerance: tolerance.unwrap_or_default() }
-    })
+    let budget = args.max_moves.map(|max_moves| Goal::Budget { max_moves });
+    let limited = budget.or(trigger.map(|trigger| Goal::BalanceAbove { trigger }));
+    match (limited, args.rebalance) {
+        (None, None) => Ok(tolerance.map(|tolerance| Goal::Balance { tolerance })),
+        (None, Some(measure)) => Ok(Some(measure.goal(tolerance))),
+        (Some(goal), None | Some(Measure::Slots)) => Ok(Some(goal)),
+        (Some(_), Some(_)) => Err(CliError::invalid("--max-moves and --trigger-above can only rebalance by slots")),
+    }
 }
 
 fn limits(args: &CreateArgs) -> Result<Limits, CliError> {
@@ -86,7 +85,7 @@ fn limits(args: &CreateArgs) -> Result<Limits, CliError> {
 }
 
 struct Goals {
-    goal: Goal,
+    goal: Option<Goal>,
     objective: Objective,
     placement: Option<PlacementGoal>,
 }
@@ -96,6 +95,8 @@ struct DesiredCluster {
     source: ClusterFile,
     add: Vec<(ShardId, Weight)>,
     reweight: Vec<(ShardId, Weight)>,
+    /// The shards whose bounds or pins change.
+    bounded: BTreeSet<ShardId>,
     promotions: Vec<ActionKind>,
     /// Drained replicas, which require no slot moves.
     replicas: Vec<NodeId>,
@@ -103,7 +104,14 @@ struct DesiredCluster {
 
 impl DesiredCluster {
     fn new(source: ClusterFile) -> Self {
-        Self { source, add: Vec::new(), reweight: Vec::new(), promotions: Vec::new(), replicas: Vec::new() }
+        Self {
+            source,
+            add: Vec::new(),
+            reweight: Vec::new(),
+            bounded: BTreeSet::new(),
+            promotions: Vec::new(),
+            replicas: Vec::new(),
+        }
     }
 
     /// Applies the `--add` values. A number `N` adds `N` shards of weight 1, and `NAME=WEIGHT` adds one named shard.
@@ -225,6 +233,7 @@ impl DesiredCluster {
                 let shard = &mut self.source.shards[shard];
                 let bound = if flag == "--max-slots" { &mut shard.max_slots } else { &mut shard.min_slots };
                 *bound = Some(number);
+                self.bounded.insert(shard.id.clone());
             }
         }
         for range in args.pin.iter().flat_map(|list| list.split(',')) {
@@ -248,6 +257,7 @@ impl DesiredCluster {
                 .find(|shard| shard.id == *owner)
                 .expect("each slot owner is a known shard");
             shard.pinned.insert(slot);
+            self.bounded.insert(shard.id.clone());
         }
         Ok(())
     }
@@ -279,12 +289,18 @@ impl DesiredCluster {
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
         let history = &OwnerHistory::default();
         let promotions = &self.promotions;
-        let assembly = AssemblyInput { input, nodes: &nodes, goal, objective, placement, limits, history, promotions };
+        let mut changed = self.bounded;
+        changed.extend(self.add.iter().chain(&self.reweight).map(|(id, _)| id.clone()));
+        let changed = &Vec::from_iter(changed);
+        let assembly =
+            AssemblyInput { input, nodes: &nodes, goal, changed, objective, placement, limits, history, promotions };
         let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
         }
         body.summary.eta_seconds = planner::eta_seconds(&body, limits, driver);
+        let scope = goal.is_none().then(|| changed.clone());
+        let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
         let checks = planner::checks(&ReviewInput {
             facts: None,
             input,
@@ -315,12 +331,16 @@ impl DesiredCluster {
             reverts: None,
             intent: Intent {
                 goal,
+                scope,
                 add: self.add,
                 drain,
+                remove: Vec::new(),
                 reweight: self.reweight,
                 reason,
                 placement,
                 switchover: false,
+                independent: false,
+                roll: None,
             },
             base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },
             driver,

@@ -14,7 +14,7 @@ use slotkeeper_render::screen::fit;
 
 use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
 use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
-use crate::api::{self, Api, CONTROLLER_WAIT, PLANNING};
+use crate::api::{self, Api, CONTROLLER_WAIT, PLANNING, select_cluster};
 use crate::commands::rollout;
 use crate::error::CliError;
 use crate::settings::Settings;
@@ -62,8 +62,9 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         add,
         repair: args.repair,
         lost: args.lost,
+        keep: args.keep,
         balance_primaries: args.balance_primaries,
-        goal: (args.revert.is_none() && !args.repair && !args.balance_primaries).then(|| GoalView::from(goal)),
+        goal: goal.map(GoalView::from),
         objective: args.objective.map(ObjectiveArg::objective),
         statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
         limits: limits_patch(&args.limits),
@@ -72,6 +73,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         reason: parse_reason(args.reason.as_deref())?,
         ..PlanRequest::default()
     };
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let added: Vec<_> = body.add.iter().map(|node| (node.host.clone(), node.port.get())).collect();
     for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
@@ -84,7 +86,8 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         *primary = ShardRef::Id(shard);
     }
     body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
-    body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
+    body.drain_shards =
+        args.drain_shard.iter().map(|text| api.shard(text).map(Into::into)).collect::<Result<_, _>>()?;
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
     propose(&api, &body, args, settings)
@@ -93,6 +96,9 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
 /// Proposes a plan and shows it as `args` asks.
 pub fn propose(api: &Api, body: &PlanRequest, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let response = api.call_while(PLANNING, api.cluster.propose(body, args.dry_run))?;
+    for note in &response.notes {
+        settings.output.note(&format!("note: {}", escape(note)));
+    }
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let response = PlanOutput::fetch(api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
@@ -125,17 +131,14 @@ fn reject_offline_flags(args: &CreateArgs) -> Result<(), CliError> {
     }
 }
 
-fn reweight(
-    values: &[String],
-    api: &Api,
-) -> Result<BTreeMap<slotkeeper_core::domain::ShardId, slotkeeper_core::domain::Weight>, CliError> {
+fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<ShardRef, slotkeeper_core::domain::Weight>, CliError> {
     let mut weights = BTreeMap::new();
     for value in values {
         let (shard, number) = value
             .rsplit_once('=')
             .ok_or_else(|| CliError::invalid(format!("--weight {value:?}: expected SHARD=NUMBER")))?;
         let number = parse_weight(number).map_err(|error| error.context("--weight"))?;
-        weights.insert(api.shard(shard)?, number);
+        weights.insert(api.shard(shard)?.into(), number);
     }
     Ok(weights)
 }
@@ -158,6 +161,7 @@ fn show_response(
 }
 
 pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let mut plans = api.call(api.cluster.plans())?;
     if let Some(state) = &args.state {
@@ -197,6 +201,7 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
 }
 
 pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
     if args.slot.is_some() || args.shard.is_some() {
@@ -224,6 +229,7 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
 pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> {
     let digest: Digest = args.digest.parse().map_err(|error| CliError::from(error).context("--digest"))?;
     let body = ApprovalRequest { digest, acks: args.ack.clone(), reason: parse_reason(args.reason.as_deref())? };
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response =
@@ -256,6 +262,7 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
 
 pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), CliError> {
     let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = if withdraw { api.call(plan.withdraw(&body)) } else { api.call(plan.reject(&body)) }?;
@@ -284,6 +291,7 @@ fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError
 }
 
 pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = PlanOutput::fetch(&api, api.call_while(PLANNING, plan.refresh(&ReasonRequest::default()))?)?;
@@ -301,6 +309,7 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
 
 pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
     require_interactive(settings)?;
+    let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
     let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };

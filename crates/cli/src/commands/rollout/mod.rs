@@ -18,7 +18,7 @@ use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec, si};
 
 pub use self::watch::{RETRY_TIMEOUT, follow, is_transient, stopped_watching, watch};
-use crate::api::{self, Api, CONTROLLER_WAIT};
+use crate::api::{self, Api, CONTROLLER_WAIT, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::args::{Bound, ReasonArgs, number_or_none};
@@ -98,6 +98,8 @@ pub struct ThrottleArgs {
 }
 
 pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError> {
+    let is_for_all = matches!(&command, RolloutCommand::Pause(args) if args.all);
+    let settings = &if is_for_all { settings.clone() } else { select_cluster(settings)? };
     let api = Api::open(settings)?;
     match command {
         RolloutCommand::Show(args) => {

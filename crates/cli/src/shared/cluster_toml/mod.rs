@@ -127,13 +127,15 @@ pub fn write(topology: &Topology) -> String {
     };
     let shards = topology.shards.iter().map(|shard| {
         let nodes = std::iter::once(&shard.primary).chain(&shard.replicas).filter(is_active);
-        (nodes.map(Address::from).collect::<BTreeSet<_>>(), shard.weight)
+        // With any other weight, the file would ask to fill an empty shard.
+        let stays_empty = topology.table.unassigned_count() == 0 && topology.table.count_of(&shard.id) == 0;
+        (nodes.map(Address::from).collect::<BTreeSet<_>>(), if stays_empty { 0 } else { shard.weight.get() })
     });
     let mut text = String::new();
     for (nodes, weight) in shards.filter(|(nodes, _)| !nodes.is_empty()).collect::<BTreeMap<_, _>>() {
         let _ = writeln!(text, "[[shard]]\nnodes = {}", list(&nodes));
-        if weight != Weight::ONE {
-            let _ = writeln!(text, "weight = {}", weight.get());
+        if weight != 1 {
+            let _ = writeln!(text, "weight = {weight}");
         }
         text.push('\n');
     }

@@ -434,6 +434,27 @@ impl Plan {
         !self.body.is_repair() && !self.body.is_removal() && !self.intent.switchover
     }
 
+    /// Returns the goal that was requested, or `None` if the plan moves only what its changes need.
+    #[must_use]
+    pub fn requested_goal(&self) -> Option<super::Goal> {
+        let goal = self.intent.goal;
+        // Command version 1 drops the scope, but a rebalance would leave no imbalance.
+        let had_scope = goal == super::Goal::EXACT_BALANCE && self.body.summary.worst_after != 0;
+        (self.intent.scope.is_none() && !had_scope).then_some(goal)
+    }
+
+    /// Returns the nodes that are no longer in the topology once the plan has succeeded.
+    pub fn list_removals(&self) -> impl Iterator<Item = &NodeId> {
+        self.body.removed_nodes().chain(&self.intent.remove)
+    }
+
+    /// Describes each check that has failed, as `NAME: TEXT`.
+    #[must_use]
+    pub fn list_failures(&self) -> Vec<String> {
+        let failing = self.checks.iter().filter(|check| check.level == crate::domain::CheckLevel::Fail);
+        failing.map(|check| format!("{}: {}", check.name, check.text)).collect()
+    }
+
     /// Whether every slot that changes its owner takes its keys along.
     #[must_use]
     pub fn migrates_keys(&self) -> bool {

@@ -1,12 +1,13 @@
 //! The checks of a plan, and the acknowledgements with which operators accept a risk.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Invalid, NewerName, NodeId};
+use crate::domain::{Invalid, NewerName, NodeId, Risk};
 
 /// An error quotes at most this many characters of an unknown name.
 const QUOTED_MAX_CHARS: usize = 64;
@@ -76,6 +77,7 @@ check_names! {
     ReplicaLag = "replica-lag",
     ReplicaMigration = "replica-migration",
     ReplicaNotInSync = "replica-not-in-sync",
+    Roll = "roll",
     ServerSettings = "server-settings",
     SingleNodeShard = "single-node-shard",
     SlotLossBug = "slot-loss-bug",
@@ -157,13 +159,16 @@ pub struct Check {
     pub text: String,
     /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
     pub needs_ack: bool,
+    /// What the acknowledgement covers. Empty if the result follows from the plan alone, and in command version 1.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub risks: BTreeSet<Risk>,
 }
 
 impl Check {
     /// Creates a passed check.
     #[must_use]
     pub fn ok(name: CheckName, text: impl Into<String>) -> Self {
-        Self { name, level: CheckLevel::Ok, text: text.into(), needs_ack: false }
+        Self { name, level: CheckLevel::Ok, text: text.into(), needs_ack: false, risks: BTreeSet::new() }
     }
 
     /// Creates a warning.
@@ -176,6 +181,12 @@ impl Check {
     #[must_use]
     pub fn ack(name: CheckName, text: impl Into<String>) -> Self {
         Self { needs_ack: true, ..Self::warn(name, text) }
+    }
+
+    /// Limits the acknowledgement to `risks`.
+    #[must_use]
+    pub fn with_risks(self, risks: impl IntoIterator<Item = Risk>) -> Self {
+        Self { risks: risks.into_iter().collect(), ..self }
     }
 
     /// Creates a failed check.

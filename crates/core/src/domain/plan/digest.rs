@@ -81,6 +81,10 @@ impl Digest {
         if plan.intent.switchover {
             bytes.text("switchover");
         }
+        if let Some(roll) = &plan.intent.roll {
+            bytes.text("roll");
+            bytes.text(roll);
+        }
         Self(bytes.finish())
     }
 }

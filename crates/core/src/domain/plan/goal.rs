@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Invalid, PlacementGoal, ShardId, Weight};
+use crate::domain::{Invalid, NodeId, PlacementGoal, ShardId, Weight};
 
 /// An allowed deviation from a shard's exact share, in parts per million of that share: 1 % is 10 000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -92,15 +92,29 @@ pub enum Goal {
     },
 }
 
+impl Goal {
+    /// Balance the slot counts with zero tolerance.
+    pub const EXACT_BALANCE: Self = Self::Balance { tolerance: Tolerance(0) };
+}
+
 /// A plan's goal and the difference between the desired and the current cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     /// The goal.
     pub goal: Goal,
+    /// The changed shards, sorted by id, if no goal was requested. The plan then approaches `goal` only with moves to
+    /// or from these shards and those that are empty, draining or outside their bounds. The digest omits this field,
+    /// because command version 1 cannot store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Vec<ShardId>>,
     /// Empty shards that will receive slots, with their weights, sorted by id.
     pub add: Vec<(ShardId, Weight)>,
     /// Draining shards, sorted by id.
     pub drain: Vec<ShardId>,
+    /// The drained nodes that leave the topology when the plan succeeds, replicas first. Empty if the driver removes
+    /// nodes with actions. Such a removal changes no server and needs no review, so the digest omits it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remove: Vec<NodeId>,
     /// Shards whose weight changed, sorted by id.
     pub reweight: Vec<(ShardId, Weight)>,
     /// The reason given by the operator. May be empty.
@@ -111,4 +125,10 @@ pub struct Intent {
     /// Whether the plan only switches primaries over. It then ignores `goal` and the cluster's pending changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub switchover: bool,
+    /// Whether this repair or switchover waits and runs beside the cluster's other open plans.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub independent: bool,
+    /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roll: Option<String>,
 }

@@ -7,6 +7,7 @@ mod goal;
 mod limits;
 mod metrics;
 mod placement;
+mod risk;
 mod rollback;
 mod state;
 
@@ -21,5 +22,6 @@ pub use metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
 };
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
+pub use risk::Risk;
 pub use rollback::Rollback;
 pub use state::{PlanState, PlanVerb};

@@ -29,7 +29,7 @@ pub enum CauseCode {
     UnsafeToContinue,
     /// The external program that moves data for the `manual` driver reported that its action failed.
     MoverFailed,
-    /// The driver could not block former Raft leaders from sending commands to the data nodes.
+    /// The driver could not keep former Raft leaders or another slotkeeper from changing the data nodes.
     FencingFailed,
     /// All actions are done, but the nodes disagree with the slot table.
     VerificationFailed,

@@ -46,6 +46,14 @@ pub struct Fork {
     pub offset: u64,
 }
 
+impl Fork {
+    /// Returns the fork of a restarted server that was found to have all keys which the process of `earlier` received.
+    #[must_use]
+    pub fn after(earlier: &Checkpoint) -> Self {
+        Self { replication_id: earlier.replication_id.clone(), offset: u64::MAX }
+    }
+}
+
 impl Checkpoint {
     /// Returns whether the server has neither restarted nor been promoted since `earlier`.
     ///
@@ -70,7 +78,9 @@ impl Checkpoint {
             || self.has_reloaded(earlier)
     }
 
-    fn has_restarted_from_log(&self, earlier: &Self) -> bool {
+    /// Returns whether the server has restarted since `earlier`, and keeps an append-only file.
+    #[must_use]
+    pub fn has_restarted_from_log(&self, earlier: &Self) -> bool {
         self.node == earlier.node && self.run_id != earlier.run_id && self.durability >= Durability::System
     }
 
@@ -98,6 +108,9 @@ pub struct Arrival {
 pub struct Evidence {
     /// The latest arrival of each finished or reverted action.
     pub arrivals: SharedMap<ActionId, Arc<Arrival>>,
+    /// For each unfinished move, the slots that its target has claimed or is about to claim, including empty ones.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub claims: SharedMap<ActionId, Arc<Arrival>>,
     /// For each shard that receives slots, a checkpoint from before its first move and one after each restart or
     /// failover, with the times of their commits.
     checkpoints: SharedMap<ShardId, Arc<Vec<(Instant, Checkpoint)>>>,
@@ -107,7 +120,7 @@ impl Evidence {
     /// Returns whether nothing is recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.arrivals.is_empty() && self.checkpoints.is_empty()
+        self.arrivals.is_empty() && self.claims.is_empty() && self.checkpoints.is_empty()
     }
 
     /// Adds a checkpoint of `shard`, and drops the oldest if there are too many.
@@ -130,12 +143,15 @@ impl Evidence {
     /// Stops tracking the keys of `slots`, so that their loss is reported only once.
     pub fn forget_keys(&mut self, slots: &SlotSet) {
         let is_named = |(slot, _): &(Slot, u64)| slots.contains(*slot);
-        let affected = self.arrivals.iter().filter(|(_, arrival)| arrival.keys.iter().any(is_named));
-        let mut affected: Vec<(ActionId, Arc<Arrival>)> = affected.map(|(id, old)| (*id, Arc::clone(old))).collect();
-        for (_, arrival) in &mut affected {
-            Arc::make_mut(arrival).keys.retain(|entry| !is_named(entry));
+        for records in [&mut self.arrivals, &mut self.claims] {
+            let affected = records.iter().filter(|(_, arrival)| arrival.keys.iter().any(is_named));
+            let mut affected: Vec<(ActionId, Arc<Arrival>)> =
+                affected.map(|(id, old)| (*id, Arc::clone(old))).collect();
+            for (_, arrival) in &mut affected {
+                Arc::make_mut(arrival).keys.retain(|entry| !is_named(entry));
+            }
+            records.extend(affected);
         }
-        self.arrivals.extend(affected);
     }
 
     /// Returns the actions whose keys cannot be shown to be on `current`, the latest checkpoint of `shard`.

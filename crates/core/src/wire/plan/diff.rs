@@ -223,8 +223,22 @@ impl Fields {
         self.add(Group::Actions, "assign without keys", assigned.ranges());
     }
 
-    fn add_intent(&mut self, Intent { goal, add, drain, reweight, reason, placement, switchover }: &Intent) {
+    fn add_intent(&mut self, intent: &Intent) {
+        let Intent {
+            goal,
+            scope,
+            add,
+            drain,
+            remove: _,
+            reweight,
+            reason,
+            placement,
+            switchover,
+            independent: _,
+            roll,
+        } = intent;
         let goal = match *goal {
+            Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
             Goal::BalanceAbove { trigger } => format!("balance slots above a deviation of {}%", trigger.percent()),
             Goal::DrainOnly => "only empty the draining shards".to_owned(),
@@ -243,6 +257,7 @@ impl Fields {
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "placement", placement);
         self.add(Group::Intent, "switchover", switchover.then_some("only promotes replicas"));
+        self.add(Group::Intent, "roll", roll);
     }
 
     fn add_limits(&mut self, limits: &Limits) {

@@ -59,6 +59,13 @@ pub struct PlanView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub superseded_by: Option<PlanId>,
+    /// Whether the plan starts as soon as it is approved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub starts_on_approval: bool,
+    /// Why the plan did not start after its approval, although its request asked for that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_failure: Option<String>,
     /// The plan this one reverts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
@@ -244,6 +251,8 @@ impl PlanView {
             digest: status.digest,
             supersedes: plan.supersedes.clone(),
             superseded_by: status.superseded_by,
+            starts_on_approval: false,
+            start_failure: None,
             reverts: plan.reverts.clone(),
             intent: IntentView::from(&plan.intent),
             base: BaseView {

@@ -100,12 +100,16 @@ impl TryFrom<IntentView> for Intent {
         check_sorted("intent.drain", &intent.drain)?;
         Ok(Self {
             goal: intent.goal.try_into()?,
+            scope: intent.scope,
             add: weights("intent.add", intent.add)?,
             drain: intent.drain,
+            remove: intent.remove,
             reweight: weights("intent.reweight", intent.reweight)?,
             reason: intent.reason,
             placement: intent.placement.map(TryInto::try_into).transpose()?,
             switchover: intent.switchover,
+            independent: intent.independent,
+            roll: intent.roll,
         })
     }
 }
@@ -130,6 +134,8 @@ impl TryFrom<PlanView> for Plan {
             level: check.level,
             text: check.message,
             needs_ack: check.needs_ack,
+            // They are opaque to clients, and the digest does not cover them.
+            risks: [].into(),
         });
         let version = Version { generation: Generation(view.base.generation), epoch: Epoch(view.base.epoch) };
         let plan = Self {

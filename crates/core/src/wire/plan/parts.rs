@@ -16,11 +16,20 @@ use crate::wire::timestamp::Timestamp;
 pub struct IntentView {
     /// The goal.
     pub goal: GoalView,
+    /// The changed shards, if the request had no goal. The plan then approaches `goal` only with moves to or from these
+    /// shards and those that are empty, draining or outside their bounds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
+    pub scope: Option<Vec<ShardId>>,
     /// New shards that own no slots yet.
     pub add: Vec<ShardWeight>,
     /// Shards to drain.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub drain: Vec<ShardId>,
+    /// Drained nodes that leave the topology when the plan succeeds. The `redis` driver has `remove` actions instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub remove: Vec<NodeId>,
     /// Shards with a new weight.
     pub reweight: Vec<ShardWeight>,
     /// Reason given by the author. May be empty.
@@ -32,6 +41,13 @@ pub struct IntentView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub switchover: bool,
+    /// Whether this repair or switchover waits and runs beside the cluster's other open plans.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub independent: bool,
+    /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roll: Option<String>,
 }
 
 /// A shard and its weight.
@@ -381,6 +397,10 @@ pub struct CheckView {
     /// Description of the finding.
     #[serde(default)]
     pub message: String,
+    /// Opaque identifiers of the causes and nodes that an acknowledgement covers. Another one prevents the start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub risks: Vec<String>,
     /// Whether an approver must acknowledge the finding.
     #[serde(default)]
     pub needs_ack: bool,

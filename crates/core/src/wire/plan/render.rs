@@ -27,12 +27,16 @@ impl From<&Intent> for IntentView {
         };
         Self {
             goal: intent.goal.into(),
+            scope: intent.scope.clone(),
             add: weights(&intent.add),
             drain: intent.drain.clone(),
+            remove: intent.remove.clone(),
             reweight: weights(&intent.reweight),
             reason: intent.reason.clone(),
             placement: intent.placement.map(Into::into),
             switchover: intent.switchover,
+            independent: intent.independent,
+            roll: intent.roll.clone(),
         }
     }
 }
@@ -118,7 +122,8 @@ impl From<&Action> for ActionView {
 
 impl From<&Check> for CheckView {
     fn from(check: &Check) -> Self {
-        Self { name: check.name, level: check.level, message: check.text.clone(), needs_ack: check.needs_ack }
+        let risks = check.risks.iter().map(ToString::to_string).collect();
+        Self { name: check.name, level: check.level, message: check.text.clone(), risks, needs_ack: check.needs_ack }
     }
 }
 

@@ -19,11 +19,7 @@ fn hint_commands_contain_the_node_address() {
     let other = survey.nodes[&id(P2)].report.clone();
     survey.nodes.get_mut(&id(R2)).unwrap().report = other;
     let moved = drift(&topology, &survey, &ExpectedChanges::default());
-    let expected = [
-        "node set 127.0.0.1:21011 --host HOST --port PORT",
-        "node drain --lost 127.0.0.1:21011",
-        "node remove 127.0.0.1:21011",
-    ];
+    let expected = ["node set 127.0.0.1:21011 --host HOST --port PORT", "node drain --lost 127.0.0.1:21011"];
     assert_eq!(commands(&moved[0].hint), expected);
 
     let mut forgotten = NodeOutputs::of(HEALTHY);

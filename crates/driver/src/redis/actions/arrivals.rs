@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ActionId, Arrival, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{ActionId, Arrival, Fork, Slot, SlotSet, TopologyShard};
 
 use super::transit::is_mostly_lost;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
-use crate::redis::probe::{NodeError, NodeProbe, find_address, probe_primary};
+use crate::redis::probe::{NodeError, NodeProbe, find_address, member_ids, probe_primary};
 use crate::{Direction, Hint, Loss, Reason, ShardQuery, ShardReport};
 
 /// Probes each shard of `query` once, and reports lost keys to its `progress`.
@@ -28,6 +28,7 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
                     report.checkpoints.push((shard.id.clone(), primary.checkpoint.clone()));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
+                report_taken(query, shard, &primary, &unserved);
                 let Some(reason) = describe_unserved(query, &primary, &unserved) else { continue };
                 (unserved, reason)
             }
@@ -47,7 +48,7 @@ async fn check_shard(
     query: &ShardQuery<'_>,
     shard: &TopologyShard,
 ) -> Result<NodeProbe, NodeError> {
-    let primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
+    let mut primary = probe_primary(pool, query.topology.into(), shard, &shard.primary.id, &[]).await?;
     let Some(finished) = query.finished.get(&shard.id) else { return Ok(primary) };
     let reloaded = query.evidence.reloaded_arrivals(&shard.id, &primary.checkpoint);
     if let Some(count) = KeyCount::read(pool, query, &primary, finished, &reloaded).await?
@@ -56,10 +57,38 @@ async fn check_shard(
         count.report(query);
     }
     let unproven = query.evidence.unproven_arrivals(&shard.id, &primary.checkpoint);
-    if let Some(count) = KeyCount::read(pool, query, &primary, finished, &unproven).await? {
-        count.report(query);
+    let Some(count) = KeyCount::read(pool, query, &primary, finished, &unproven).await? else { return Ok(primary) };
+    // A loss hardly leaves every slot with the very count that it had. The committed checkpoint keeps this finding.
+    let last = unproven.values().map(|arrival| &arrival.checkpoint).max_by_key(|checkpoint| checkpoint.uptime_ms);
+    match last.filter(|last| count.is_unchanged && primary.checkpoint.has_restarted_from_log(last)) {
+        Some(last) => _ = primary.checkpoint.fork.get_or_insert_with(|| Fork::after(last)),
+        None => count.report(query),
     }
     Ok(primary)
+}
+
+/// Reports the slots among `unserved` that another shard owns. A node deletes its keys in a slot that it loses.
+fn report_taken(query: &ShardQuery<'_>, shard: &TopologyShard, primary: &NodeProbe, unserved: &[Slot]) {
+    let own = member_ids(shard);
+    let pending = query.progress.pending_lost_slots();
+    let unreported = unserved.iter().filter(|slot| !query.reported.contains(**slot) && !pending.contains(**slot));
+    let mut taken: BTreeMap<_, SlotSet> = BTreeMap::new();
+    for &slot in unreported {
+        if let Some(owner) = primary.view.owner(slot).filter(|owner| !own.contains(&owner.id)) {
+            taken.entry(&owner.id).or_default().insert(slot);
+        }
+    }
+    for (owner, slots) in taken {
+        let arrivals = query.evidence.arrivals.iter().filter(|(_, arrival)| arrival.shard == shard.id);
+        let first = arrivals.min_by_key(|(_, arrival)| !arrival.keys.iter().any(|(slot, _)| slots.contains(*slot)));
+        let Some((action, _)) = first else { continue };
+        let message = format!(
+            "{} lost the slots to {} after they had moved; their keys are deleted unless another tool migrated them",
+            primary.node,
+            find_address(query.topology, owner)
+        );
+        query.progress.report_data_loss(*action, Direction::Forward, Loss::Possible, &slots, &message);
+    }
 }
 
 /// The keys of several arrivals, then and now.
@@ -70,6 +99,8 @@ struct KeyCount {
     slots: SlotSet,
     expected: u64,
     present: u64,
+    /// Whether each slot has as many keys as it had.
+    is_unchanged: bool,
 }
 
 impl KeyCount {
@@ -86,23 +117,25 @@ impl KeyCount {
         let is_counted = |slot: Slot| finished.contains(slot) && primary.owns(slot) && !reported.contains(slot);
         let mut first = None;
         let mut slots = Vec::new();
-        let mut expected = 0;
+        let mut expected = Vec::new();
         for (action, arrival) in arrivals {
             for (slot, keys) in arrival.keys.iter().filter(|(slot, _)| is_counted(*slot)) {
                 first.get_or_insert((*action, &arrival.checkpoint));
                 slots.push(*slot);
-                expected += keys;
+                expected.push(*keys);
             }
         }
         let Some((first_action, checkpoint)) = first else { return Ok(None) };
         let conn = pool.shared_at(None, &primary.node.host, primary.node.port).await?;
         let counted = NodeProbe::fetch(&conn, &primary.node, &slots).await?;
+        let present: Vec<u64> = slots.iter().map(|slot| counted.slot_state(*slot).keys).collect();
         Ok(Some(Self {
             first_action,
             event: primary.describe_change(query.topology, checkpoint),
-            present: slots.iter().map(|slot| counted.slot_state(*slot).keys).sum(),
+            present: present.iter().sum(),
             slots: slots.into_iter().collect(),
-            expected,
+            expected: expected.iter().sum(),
+            is_unchanged: present == expected,
         }))
     }
 

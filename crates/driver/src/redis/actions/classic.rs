@@ -17,6 +17,8 @@ use tracing::debug;
 
 use super::loss_check::LossCheck;
 use super::step_history::StepHistory;
+use super::veto::{Unready, Veto};
+use super::{claims, membership};
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -30,7 +32,7 @@ use crate::redis::probe::{NodeError, NodeProbe, find_address, has_absorbed, memb
 use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
 use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
 use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
-use crate::redis::{deadline, hints};
+use crate::redis::{Servers, deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
@@ -40,6 +42,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 /// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
 /// gossip.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The minimum time between two requests that the target announce its epoch. A server connects within 100 ms.
+const EPOCH_ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of keys whose sizes are checked in advance, before any slot is set to `IMPORTING` or `MIGRATING`.
 const PRELISTED_KEYS_MAX: u64 = 20_000;
 /// A node may take ownership of slots only if its last probe is at most this old. A failover takes far longer than
@@ -449,9 +453,11 @@ impl<'a> ClassicMigration<'a> {
             return Ok(None);
         }
         self.probed_both = true;
+        claims::check(pool, self.job, &source, &target).await?;
         self.follow_keys(slots, destination, &source, &target);
-        if destination == Destination::Target {
-            self.warn_of_hidden_keys(slots, &source, &target);
+        match destination {
+            Destination::Target => self.warn_of_hidden_keys(slots, &source, &target),
+            Destination::Source => claims::withdraw(self.job).await?,
         }
         self.last_primaries = (source.id.clone(), target.id.clone());
         self.record_target_keys(slots, &target);
@@ -713,14 +719,22 @@ impl<'a> ClassicMigration<'a> {
             let own =
                 if claimed { Vec::new() } else { self.require_winning_epoch(source, target, slots_at(Step::Own)) };
             let own = if mode == Mode::Reverse { self.require_no_opposite_moves(source, target, own) } else { own };
-            let own = self.retain_last_slot(mode, source, own);
+            let mut own = self.retain_last_slot(mode, source, own);
+            // A primary that loses all its slots at once to an empty node becomes that node's replica, regardless of
+            // `cluster-allow-replica-migration`.
+            if target.owned().next().is_none() {
+                own.truncate(1);
+            }
             claimed |= !own.is_empty();
             if !own.is_empty() {
-                self.confirm_keys(target).await?;
+                let recorded = if self.retry_state.rollback_reason.is_none() { &own[..] } else { &[] };
+                let (confirmed, committed) =
+                    futures::join!(self.confirm_keys(target), claims::record(self.job, self.to, target, recorded));
+                confirmed.and(committed)?;
             }
             let release = slots_at(Step::Release);
             authorize_claim(self.pool, self.job, target, &[source], &[&own[..], &release].concat()).await?;
-            let owned = self.set(target, own, SetSlot::Node(&target.id), "own").await?;
+            let owned = self.claim(source, target, &own).await?;
             let mut unannounced = Vec::new();
             if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
                 // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
@@ -771,6 +785,60 @@ impl<'a> ClassicMigration<'a> {
             self.move_keys(source, target, &[non_empty, slots_at(Step::MoveKeys)].concat(), mode).await?;
         }
         Ok(())
+    }
+
+    /// Makes the target the owner of `slots` under a veto, and returns those that it has taken.
+    async fn claim(&mut self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<Vec<Slot>, NodeError> {
+        let Some(&last) = slots.last() else { return Ok(Vec::new()) };
+        let failpoints = &self.pool.settings().failpoints;
+        let lock = self.migrations.claim_lock(&target.id);
+        let mut announced_at = lock.lock().await;
+        let veto = match Veto::prepare(self.pool, self.job, (source, target), last).await {
+            Ok(veto) => veto,
+            Err(Unready::Epoch(reason)) => {
+                if announced_at.is_none_or(|at| at.elapsed() >= EPOCH_ANNOUNCEMENT_INTERVAL) {
+                    self.announce_epoch(target).await?;
+                    *announced_at = Some(Instant::now());
+                }
+                return Ok(self.postpone(slots, &reason));
+            }
+            Err(Unready::Node(error)) => return Ok(self.postpone(slots, error.reason())),
+        };
+        failpoints.reach("before-veto").await;
+        let mut placed = veto.place_early().await;
+        if placed.is_ok() {
+            failpoints.reach("before-own").await;
+            self.job.lease.held().await;
+            placed = require_recent(target);
+        }
+        if let Err(error) = placed {
+            veto.lift(&[]).await;
+            return Ok(self.postpone(slots, error.reason()));
+        }
+        let claiming = self.send_setslot(target, slots, SetSlot::Node(&target.id));
+        let ((), results) = futures::join!(veto.place_with_claim(), claiming);
+        if !results.as_ref().is_ok_and(|rejections| rejections.iter().any(Option::is_none)) {
+            veto.lift(slots).await;
+        }
+        drop(announced_at);
+        let owned = self.record_rejections(slots, results)?;
+        failpoints.reach("after-own").await;
+        Ok(owned)
+    }
+
+    /// Raises the epoch of `target` above all that it knows, and spreads it sooner than gossip would.
+    async fn announce_epoch(&self, target: &NodeProbe) -> Result<(), NodeError> {
+        require_recent(target)?;
+        self.bump_epoch(target).await?;
+        let servers = Servers::new(Arc::clone(self.pool));
+        servers.announce_config(&membership::guard(self.job), &self.job.topology, &target.id).await;
+        Ok(())
+    }
+
+    /// Records why `slots` must wait, and returns no slots.
+    fn postpone(&mut self, slots: &[Slot], reason: &Reason) -> Vec<Slot> {
+        self.rejections.extend(slots.iter().map(|slot| (*slot, reason.clone())));
+        Vec::new()
     }
 
     /// Makes the target give up and import the slots that both nodes claim, unless its config epoch is higher than the
@@ -840,8 +908,7 @@ impl<'a> ClassicMigration<'a> {
         let unknown_epoch = || format!("{} has not learned the config epoch of {} yet", target.node, source.node);
         let reason = target.partition_reason().or_else(|| (!target.would_win_against(source)).then(unknown_epoch));
         let Some(reason) = reason else { return slots };
-        self.rejections.extend(slots.into_iter().map(|slot| (slot, reason.as_str().into())));
-        Vec::new()
+        self.postpone(&slots, &reason.into())
     }
 
     /// Defers a reverse migration while either node has another action's slot open in the opposite direction.
@@ -860,8 +927,7 @@ impl<'a> ClassicMigration<'a> {
             Some(Reason::new(reason, hints::for_open_slot(job, &probe.node, slot)))
         };
         let Some(reason) = find_opposite(source, true).or_else(|| find_opposite(target, false)) else { return slots };
-        self.rejections.extend(slots.into_iter().map(|slot| (slot, reason.clone())));
-        Vec::new()
+        self.postpone(&slots, &reason)
     }
 
     /// Holds back one of `slots` if the source is importing other slots and could otherwise be left without any. Slots
@@ -973,16 +1039,25 @@ impl<'a> ClassicMigration<'a> {
     ) -> Result<Vec<Option<String>>, NodeError> {
         let failpoints = &self.pool.settings().failpoints;
         failpoints.reach(failpoint_before(step)).await;
+        let rejections = self.send_setslot(server, slots, state).await?;
+        failpoints.reach(failpoint_after(step)).await;
+        Ok(rejections)
+    }
+
+    async fn send_setslot(
+        &self,
+        server: &NodeProbe,
+        slots: &[Slot],
+        state: SetSlot<'_>,
+    ) -> Result<Vec<Option<String>>, NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
         self.job.lease.held().await;
-        if step == "own" && server.probed_at.elapsed() > MAX_PROBE_AGE {
-            return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
-        }
         let mut replies = Vec::with_capacity(slots.len());
         let max_block_time = self.pool.settings().max_block_time.saturating_sub(CONFIG_SAVE_COST);
         if let SetSlot::Node(owner) = state
             && *owner == server.id
         {
+            require_recent(server)?;
             replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
         } else {
             // Normally, wait for the node to learn the new owner through gossip. Skip the wait if it is importing for
@@ -1011,7 +1086,6 @@ impl<'a> ClassicMigration<'a> {
                 Err(error_reply) => rejections.push(Some(format!("SETSLOT failed on {}: {error_reply}", server.node))),
             }
         }
-        failpoints.reach(failpoint_after(step)).await;
         Ok(rejections)
     }
 
@@ -1043,6 +1117,13 @@ impl<'a> ClassicMigration<'a> {
     }
 }
 
+fn require_recent(probe: &NodeProbe) -> Result<(), NodeError> {
+    if probe.probed_at.elapsed() > MAX_PROBE_AGE {
+        return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
+    }
+    Ok(())
+}
+
 /// Describes the keys that `target` holds in `slots`, if any.
 fn describe_stray_keys(slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> Option<Reason> {
     let stray: Vec<Slot> = slots.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
@@ -1061,7 +1142,6 @@ fn failpoint_before(step: &str) -> &'static str {
     match step {
         "import" => "before-import",
         "migrate" => "before-migrate",
-        "own" => "before-own",
         "release" => "before-release",
         "close-source" => "before-close-source",
         _ => "before-close-target",
@@ -1072,7 +1152,6 @@ fn failpoint_after(step: &str) -> &'static str {
     match step {
         "import" => "after-import",
         "migrate" => "after-migrate",
-        "own" => "after-own",
         "release" => "after-release",
         "close-source" => "after-close-source",
         _ => "after-close-target",

@@ -12,6 +12,7 @@ use tracing::info;
 
 use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::fence::parse_cluster_id;
+use crate::redis::conn::hold::name::Entry;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{client_field, command, text};
 use crate::{DriverError, Job};
@@ -116,7 +117,8 @@ async fn list_application_hosts(pool: &ConnectionPool, job: &Job, node: &Node) -
 fn is_application(line: &str) -> bool {
     let field = |name| client_field(line, name).unwrap_or_default();
     let is_replication_link = field("flags").contains(['M', 'S']);
-    let is_controller = parse_cluster_id(field("name")).is_some() || field("cmd") == "client|list";
+    let is_controller =
+        parse_cluster_id(field("name")).is_some() || Entry::parse(line).is_some() || field("cmd") == "client|list";
     let last_command = field("cmd").split('|').next().unwrap_or_default();
     !is_replication_link && !is_controller && !ADMINISTRATIVE_COMMANDS.contains(&last_command)
 }

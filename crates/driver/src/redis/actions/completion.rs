@@ -6,21 +6,26 @@ use slotkeeper_core::domain::{Arrival, Checkpoint, Slot, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use super::loss_check::LossCheck;
+use super::membership;
+use super::veto::Straggler;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
-use crate::redis::hints;
 use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
-use crate::{DriverError, Job, Reason};
+use crate::redis::{Servers, hints};
+use crate::{DriverError, Hint, Job, Reason};
 
 /// The minimum and maximum delay between two attempts. A claim usually reaches the other nodes within the first.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
+
+/// A replica of the source that has not heard of a claim after this time has missed it. A closed link is back sooner.
+const GOSSIP_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The result of a completion that reached the shard's primary.
 #[derive(Debug)]
 pub(crate) enum Verdict {
     Confirmed,
-    /// The primary does not own all slots, so they must be handed over again.
+    /// The primary does not own all slots, or may lose them, so they must be handed over again.
     NotOwned(Reason),
 }
 
@@ -36,7 +41,10 @@ impl Verdict {
 /// Completes an action that has given `slots` to the shard `owner`.
 pub(crate) struct Completion<'a> {
     pub(crate) pool: &'a ConnectionPool,
+    pub(crate) servers: &'a Servers,
     pub(crate) job: &'a Job,
+    /// The shard from which a move has taken the slots.
+    pub(crate) former: Option<&'a TopologyShard>,
     pub(crate) owner: &'a TopologyShard,
     pub(crate) slots: &'a [Slot],
     pub(crate) loss_check: &'a LossCheck,
@@ -49,7 +57,7 @@ impl Completion<'_> {
         loop {
             self.job.lease.held().await;
             let is_last = started.elapsed() >= hints::stall_timeout(self.pool, self.job);
-            match self.attempt(is_last && self.job.is_ending()).await {
+            match self.attempt(started, is_last && self.job.is_ending()).await {
                 Ok(verdict) => return Ok(verdict),
                 Err(NodeError::Transient(reason)) if !is_last => hints::report_wait(self.job, started, || reason),
                 Err(error) => return Err(DriverError::Incomplete(error.reason().context("cannot confirm the move"))),
@@ -60,15 +68,23 @@ impl Completion<'_> {
 
     /// If `must_end`, a missing confirmation causes only a warning. The slots have moved, and an abort cannot wait for
     /// a replica forever.
-    async fn attempt(&self, must_end: bool) -> Result<Verdict, NodeError> {
-        let Self { pool, job, owner, slots, loss_check } = *self;
+    async fn attempt(&self, started: Instant, must_end: bool) -> Result<Verdict, NodeError> {
+        let Self { pool, job, owner, slots, loss_check, .. } = *self;
         let primary = probe_primary(pool, job.into(), owner, &owner.primary.id, slots).await?;
         loss_check.transit.follow(job, &primary, []);
         if let Some(slot) = slots.iter().find(|slot| !primary.owns(**slot)) {
             return Ok(Verdict::NotOwned(format!("{} has lost slot {slot} after the hand-over", primary.node).into()));
         }
         loss_check.transit.find_doubtful(pool, job, &[&primary]).await?;
-        let checkpoint = match self.confirm(&primary).await {
+        let (stragglers, confirmation) = futures::join!(self.inform_former(&primary, started), self.confirm(&primary));
+        if let Some(successor) = stragglers.iter().find(|straggler| straggler.outranks_target) {
+            return Ok(Verdict::NotOwned(format!("{} was promoted during the hand-over", successor.node).into()));
+        }
+        let all_know = stragglers.first().map_or(Ok(()), |Straggler { node, .. }| {
+            let hint = Hint::fix(format!("check the cluster bus from {} to {node}", primary.node));
+            Err(NodeError::Transient(Reason::new(format!("{node} has not learned the new owner of the slots"), hint)))
+        });
+        let checkpoint = match confirmation.and_then(|checkpoint| all_know.map(|()| checkpoint)) {
             Ok(checkpoint) => checkpoint,
             Err(error) if must_end => {
                 job.warn(&format!("{} moved unconfirmed: {}", hints::format_slots(slots), error.reason().message));
@@ -82,6 +98,23 @@ impl Completion<'_> {
         let keys = counts.filter(|(_, keys)| *keys > 0 || may_hide_keys).collect();
         job.progress.record_arrival(job.action.id, Arrival { shard: owner.id.clone(), checkpoint, keys });
         Ok(Verdict::Confirmed)
+    }
+
+    /// Returns the nodes of the former shard that have not learned of the claim. Once that is overdue, makes sure that
+    /// they do not inherit the slots.
+    async fn inform_former(&self, primary: &NodeProbe, started: Instant) -> Vec<Straggler<'_>> {
+        let Some(former) = self.former else { return Vec::new() };
+        let is_overdue = started.elapsed() >= GOSSIP_DELAY_MAX;
+        let stragglers = Straggler::find_all(self.pool, self.job, former, primary, self.slots).await;
+        let mut has_disinherited = false;
+        for straggler in stragglers.iter().filter(|_| is_overdue) {
+            has_disinherited |= straggler.disinherit(self.pool, self.job).await;
+        }
+        // Such a replica serves no reads until it hears from the new owner.
+        if has_disinherited {
+            self.servers.announce_config(&membership::guard(self.job), &self.job.topology, &primary.id).await;
+        }
+        stragglers
     }
 
     async fn confirm(&self, primary: &NodeProbe) -> Result<Checkpoint, NodeError> {

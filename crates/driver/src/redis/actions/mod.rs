@@ -3,6 +3,7 @@
 pub(super) mod arrivals;
 pub(super) mod assign;
 pub(super) mod atomic;
+mod claims;
 pub(super) mod classic;
 mod clients;
 pub(super) mod completion;
@@ -15,3 +16,4 @@ pub(super) mod promotion;
 pub(super) mod replica_migration;
 pub(super) mod roles;
 mod step_history;
+pub(super) mod veto;

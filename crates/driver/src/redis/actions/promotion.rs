@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{Health, Role};
-use slotkeeper_core::domain::{CheckName, Node, NodeId, TopologyShard};
+use slotkeeper_core::domain::{Node, NodeId, Risk, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use super::election;
@@ -192,7 +192,7 @@ impl Promotion<'_> {
         }
         let state = replication(pool, job, to).await?;
         if let Some(missed_s) = missed_s(&replica.view, &shard.primary.id, state.link_lost_ms)
-            && !job.acks.contains(&CheckName::StaleReplica.into())
+            && !job.accepts(&Risk::StaleReplica(to.id.clone()))
         {
             return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
         }

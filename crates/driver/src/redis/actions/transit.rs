@@ -11,8 +11,9 @@ use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet};
 
 use crate::redis::conn::error::Reply;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, number};
+use crate::redis::conn::reply::number;
 use crate::redis::keys::listing::KeyBatch;
+use crate::redis::last_keys::look_up;
 use crate::redis::migration_state::locked;
 use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::{Job, Loss};
@@ -111,13 +112,18 @@ impl Transit {
             for batch in batches {
                 sent.slots.insert(batch.slot);
             }
-            let Some(confirmed) = confirmed else {
-                // No offset is known to cover these keys.
-                sent.checkpoint.offset = u64::MAX;
-                return;
-            };
-            if confirmed.continues(&sent.checkpoint) && confirmed.offset > sent.checkpoint.offset {
-                sent.advance(confirmed);
+            match confirmed {
+                Some(confirmed)
+                    if confirmed.continues(&sent.checkpoint) && confirmed.offset > sent.checkpoint.offset =>
+                {
+                    sent.advance(confirmed);
+                }
+                Some(_) => {}
+                None => {
+                    // No offset is known to cover these keys. `last_keys` can vouch for those of acknowledged batches.
+                    sent.checkpoint.offset = u64::MAX;
+                    sent.unconfirmed.clear();
+                }
             }
             for batch in batches {
                 let keys = batch.names().map(|name| SentKey { slot: batch.slot, name: name.to_vec(), expires: None });
@@ -170,13 +176,8 @@ impl Transit {
                 break;
             }
             let conn = pool.shared(&job.cluster, &node.node).await?;
-            let queries = keys.iter().flat_map(|key| {
-                let mut usage = command(&["MEMORY", "USAGE"]);
-                usage.arg(key.name.as_slice()).arg("SAMPLES").arg(1);
-                [command(&["ASKING"]), usage]
-            });
-            let replies = conn.pipeline(queries.collect(), conn.timeout()).await?;
-            let mut replies = replies.into_iter().skip(1).step_by(2);
+            let names: Vec<&[u8]> = keys.iter().map(|key| key.name.as_slice()).collect();
+            let mut replies = look_up(&conn, &names).await?.into_iter();
             keys.retain(|key| {
                 let reply: Option<Reply> = replies.next();
                 // A node answers only for a slot that it owns or imports, and only while the cluster is up.
@@ -219,7 +220,7 @@ fn report_missing(job: &Job, failover: &str, keys: &[SentKey], loss: Loss, state
     let now = Instant::now();
     let keys: Vec<&SentKey> = keys.iter().filter(|key| key.expires.is_none_or(|expires| expires > now)).collect();
     if !keys.is_empty() {
-        let message = format!("{failover}, and {} keys that its replicas had not confirmed {state}", keys.len());
+        let message = format!("{failover}, and {} keys that no replica had confirmed {state}", keys.len());
         job.report_data_loss(loss, &keys.iter().map(|key| key.slot).collect(), &message);
     }
 }

@@ -165,6 +165,12 @@ pub enum ConnectionError {
         /// The other leader's term.
         term: u64,
     },
+    /// This process has lost the hold of the cluster. No command was sent.
+    #[error("{address} does not confirm that this slotkeeper holds the cluster")]
+    NotHeld {
+        /// The server's `host:port`.
+        address: String,
+    },
     /// The server returned an error reply.
     #[error("{address} replied: {reply}")]
     Server {
@@ -180,7 +186,11 @@ impl ConnectionError {
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::Lost { .. } | Self::Timeout { .. } | Self::LaterTerm { .. } => true,
+            Self::Unreachable { .. }
+            | Self::Lost { .. }
+            | Self::Timeout { .. }
+            | Self::LaterTerm { .. }
+            | Self::NotHeld { .. } => true,
             Self::Server { reply, .. } => reply.is_transient(),
             Self::Address { .. } | Self::Denied { .. } | Self::OtherNode { .. } | Self::SteppedDown => false,
         }

@@ -39,28 +39,24 @@ impl Fence {
     }
 
     /// Names a new connection and closes those of earlier terms. `time_limit` applies to the server's first reply.
+    /// Returns the server's clients.
     ///
     /// # Errors
     /// Returns [`ConnectionError::SteppedDown`] if the lease has expired, and [`ConnectionError::LaterTerm`] if a later
     /// leader is connected. The second test does not depend on clocks.
-    pub(crate) async fn apply(&self, conn: &Connection, time_limit: Duration) -> Result<(), ConnectionError> {
-        let named = conn.request(&command(&["CLIENT", "SETNAME", &self.name()]), time_limit).await?;
-        named.map_err(|reply| conn.reply_error(reply))?;
-        let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
-        let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;
+    pub(crate) async fn apply(&self, conn: &Connection, time_limit: Duration) -> Result<String, ConnectionError> {
+        let clients = name_and_list(conn, &self.name(), time_limit).await?;
         let mut kills = Vec::new();
         for (id, term) in clients.lines().filter_map(|line| self.parse_client(line)) {
             if term > self.lease.term() {
                 return Err(ConnectionError::LaterTerm { address: conn.address().to_owned(), term });
             }
             if term < self.lease.term() {
-                kills.push(command(&["CLIENT", "KILL", "ID", id]));
+                kills.push(id);
             }
         }
-        for reply in conn.pipeline(kills, conn.timeout()).await? {
-            reply.map_err(|reply| conn.reply_error(reply))?;
-        }
-        if self.lease.holds() { Ok(()) } else { Err(ConnectionError::SteppedDown) }
+        kill_clients(conn, &kills).await?;
+        if self.lease.holds() { Ok(clients) } else { Err(ConnectionError::SteppedDown) }
     }
 
     /// Returns the client ID and the term if a `CLIENT LIST` line belongs to a leader of this cluster.
@@ -68,4 +64,25 @@ impl Fence {
         let term = client_field(line, "name")?.strip_prefix(&self.prefix)?.parse().ok()?;
         Some((client_field(line, "id")?, term))
     }
+}
+
+/// Names a connection, and then returns the reply to `CLIENT LIST`. `time_limit` applies to the first reply.
+pub(super) async fn name_and_list(
+    conn: &Connection,
+    name: &str,
+    time_limit: Duration,
+) -> Result<String, ConnectionError> {
+    let named = conn.request(&command(&["CLIENT", "SETNAME", name]), time_limit).await?;
+    named.map_err(|reply| conn.reply_error(reply))?;
+    let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
+    text(&clients).map(str::to_owned).ok_or_else(|| conn.unexpected("list of clients"))
+}
+
+/// Closes the connections with these client IDs.
+pub(super) async fn kill_clients(conn: &Connection, ids: &[&str]) -> Result<(), ConnectionError> {
+    let kills = ids.iter().map(|id| command(&["CLIENT", "KILL", "ID", id])).collect();
+    for reply in conn.pipeline(kills, conn.timeout()).await? {
+        reply.map_err(|reply| conn.reply_error(reply))?;
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Connections to Redis and Valkey servers.
 
 pub(super) mod fence;
+pub(crate) mod hold;
 pub(super) mod connection;
 pub(super) mod error;
 mod outages;

@@ -13,10 +13,13 @@ use tracing::warn;
 use super::connection::{Connection, format_address};
 use super::error::ConnectionError;
 use super::fence::Fence;
+use super::hold::Holds;
 use super::outages::Outages;
 use crate::Lease;
+use crate::hold::{Hold, HoldRequest};
 use crate::redis::capabilities::CapabilityCache;
 use crate::redis::config::Settings;
+use crate::redis::last_keys::LastKeys;
 
 /// The cluster and the server's `host:port`.
 type Key = (Option<ClusterName>, String);
@@ -24,10 +27,12 @@ type Key = (Option<ClusterName>, String);
 /// Connections, by cluster and address.
 #[derive(Debug)]
 pub struct ConnectionPool {
-    settings: ArcSwap<Settings>,
+    settings: Arc<ArcSwap<Settings>>,
     term: Mutex<Term>,
     pub(crate) capabilities: CapabilityCache,
     pub(crate) outages: Outages,
+    pub(crate) holds: Holds,
+    pub(crate) last_keys: LastKeys,
 }
 
 /// The connections of the current Raft leader term. They are dropped when the leader steps down.
@@ -62,11 +67,24 @@ impl ConnectionPool {
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self {
-            settings: ArcSwap::from_pointee(settings),
+            settings: Arc::new(ArcSwap::from_pointee(settings)),
             term: Mutex::new(Term::new()),
             capabilities: CapabilityCache::default(),
             outages: Outages::default(),
+            holds: Holds::default(),
+            last_keys: LastKeys::default(),
         }
+    }
+
+    /// Creates the pool of a command, which keeps each hold until it exits. Others see `description` as the holder.
+    #[must_use]
+    pub fn for_command(settings: Settings, description: &str) -> Self {
+        Self { holds: Holds::for_command(description), ..Self::new(settings) }
+    }
+
+    /// Requests the hold of `cluster`. While the request lasts, fenced connections open only under that hold.
+    pub(crate) fn hold(&self, cluster: &ClusterName, request: HoldRequest) -> Hold {
+        self.holds.request(&self.settings, cluster, request)
     }
 
     /// Returns the driver settings.
@@ -222,13 +240,15 @@ impl ConnectionPool {
         let previous = self.locked(|term| std::mem::replace(term, Term::new()));
         previous.ended.send_replace(true);
         self.outages.clear();
+        self.last_keys.forget(None);
     }
 
     async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
         let fence = cluster.and_then(|cluster| self.locked(|term| term.fences.get(cluster).cloned()));
         let conn = self.dial_unfenced(host, port).await?;
-        if let Some(fence) = fence {
-            fence.apply(&conn, self.settings().connect_timeout).await?;
+        if let Some((cluster, fence)) = cluster.zip(fence) {
+            let clients = fence.apply(&conn, self.settings().connect_timeout).await?;
+            self.holds.admit(cluster, &conn, &clients).await?;
         }
         Ok(conn)
     }

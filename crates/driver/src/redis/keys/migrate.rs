@@ -26,7 +26,7 @@ use crate::redis::hints;
 use crate::redis::migration_state::InDoubtSlots;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
-use crate::{Job, Reason};
+use crate::{Direction, Job, Reason};
 
 /// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
 pub(super) const MIGRATE_TIMEOUT_MS: u64 = 500;
@@ -299,6 +299,13 @@ impl KeyMigrator<'_> {
         if text(reply) != Some("NOKEY") {
             self.sent.fetch_add(1, Ordering::Relaxed);
             self.transit.record_reply(self.job, self.target, batch);
+            // A key that returns was on that server moments ago, so its presence would prove nothing.
+            if self.job.direction == Direction::Back || self.job.is_ending() {
+                self.pool.last_keys.forget(Some(&self.target.id));
+            } else {
+                let names: Vec<&[u8]> = batch.names().collect();
+                self.pool.last_keys.record(&self.target.checkpoint, self.job.action.id, &names);
+            }
             self.job.progress.record_migrated(batch.keys.len() as u64, batch.bytes());
         }
     }

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
-use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Role, View};
 use slotkeeper_core::domain::{Address, Durability, Host, NodeFacts, NodeId, ServerVersion, Topology, inflect};
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 
 use super::join::check_duplicate;
-use super::{CONCURRENCY, Servers, other_migrations};
+use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, other_migrations};
 use crate::nodes::{Discovery, NodesError};
+use crate::redis::actions::atomic::list_running_tasks;
 
 const ATTEMPTS_MAX: u32 = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(30);
@@ -117,6 +118,20 @@ impl Servers {
         let (text, facts) = self.client(address).status().await?;
         parse_own_view(self, address, &text, &facts)
     }
+
+    /// Describes an atomic migration that runs in the cluster of `seed`. Skips the servers that do not reply.
+    pub async fn find_atomic_migration(&self, seed: &Address) -> Option<String> {
+        let nodes = self.read_view(seed).await.ok()?.nodes.into_iter();
+        let primaries = nodes.filter(|node| node.role == Role::Master && node.health == Health::Good);
+        let queries = primaries.map(async |node| {
+            let address = Address { host: node.host?, port: node.port };
+            let link = self.client(&address).with_timeout(QUERY_TIMEOUT).link().await.ok()?;
+            let task = list_running_tasks(&link, QUERY_TIMEOUT).await.into_iter().next()?;
+            Some(format!("an atomic migration of slots {} on {address}", task.slots))
+        });
+        let found: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+        found.into_iter().flatten().next()
+    }
 }
 
 pub(super) async fn identify(servers: &Servers, topology: &Topology, address: &Address) -> Result<NodeId, NodesError> {
@@ -124,6 +139,22 @@ pub(super) async fn identify(servers: &Servers, topology: &Topology, address: &A
     let view = parse_own_view(servers, address, &text, &facts)?;
     check_duplicate(servers, topology, address, &view, &facts).await?;
     Ok(view.myself().expect("`parse_own_view` checked the entry").id.clone())
+}
+
+pub(super) async fn check_unused(servers: &Servers, address: &Address) -> Result<(), NodesError> {
+    let (text, facts) = servers.client(address).status().await?;
+    let view = parse_own_view(servers, address, &text, &facts)?;
+    let me = view.myself().expect("`parse_own_view` checked the entry");
+    let usage = if !me.ranges.is_empty() {
+        "serves slots"
+    } else if matches!(me.role, slotkeeper_cluster_nodes::Role::ReplicaOf(_)) {
+        "is a replica"
+    } else if !facts.is_empty() {
+        "may hold keys"
+    } else {
+        return Ok(());
+    };
+    Err(NodesError::Refused(format!("cannot drain {address}: it is not a node of this cluster, but it {usage}")))
 }
 
 pub(super) async fn resolve(address: &Address) -> Result<Vec<Address>, NodesError> {

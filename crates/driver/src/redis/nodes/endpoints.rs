@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use redis::Value;
-use slotkeeper_cluster_nodes::View;
+use slotkeeper_cluster_nodes::{NodeEntry, View};
 use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology, TopologyShard};
 use tokio::time::{Instant, sleep};
 
@@ -109,6 +109,15 @@ impl Servers {
         }
     }
 
+    /// Makes the primary `node` contact the members that have not learned its config epoch or its slots.
+    pub(in crate::redis) async fn announce_config(&self, guard: &LeaseGuard, topology: &Topology, node: &NodeId) {
+        let survey = self.survey_cluster(topology, Depth::Views).await;
+        let Some(report) = survey.report(node) else { return };
+        let is_outdated =
+            |me: &NodeEntry, seen: &NodeEntry| seen.config_epoch < me.config_epoch || seen.ranges != me.ranges;
+        self.announce(guard, (topology, &survey), (&survey.nodes[node].address, &report.view), is_outdated).await;
+    }
+
     /// Makes the node at `address` contact the members that see it in an outdated role.
     ///
     /// A server learns a role only from the node that has it, and gossip can postpone their next ping for much longer
@@ -116,13 +125,28 @@ impl Servers {
     pub(super) async fn announce_role(
         &self,
         guard: &LeaseGuard,
+        cluster: (&Topology, &Survey),
+        node: (&Address, &View),
+    ) {
+        let has_announced = self.announce(guard, cluster, node, |me, seen| seen.role != me.role).await;
+        // A late handshake would close a link during an election, or meet a server that has been reset since.
+        if has_announced {
+            drop(self.client(node.0).status_after_handshakes().await);
+        }
+    }
+
+    /// Returns whether any member was contacted. `is_outdated` compares the node's own entry with that of a member.
+    async fn announce(
+        &self,
+        guard: &LeaseGuard,
         (topology, survey): (&Topology, &Survey),
         (address, view): (&Address, &View),
-    ) {
-        let Some(me) = view.myself() else { return };
+        is_outdated: fn(&NodeEntry, &NodeEntry) -> bool,
+    ) -> bool {
+        let Some(me) = view.myself() else { return false };
         let mut has_announced = false;
         for (id, peer) in members(topology, survey) {
-            let is_outdated = peer.view.node(&me.id).is_some_and(|entry| entry.role != me.role);
+            let is_outdated = peer.view.node(&me.id).is_some_and(|entry| is_outdated(me, entry));
             let Some(link) = view.node(id).filter(|link| is_outdated && link.connected) else { continue };
             let (Some(host), Some(endpoints)) = (&link.host, &peer.facts.endpoints) else { continue };
             // Keep the address of the link, unless Valkey lists one that is meant for clients.
@@ -136,10 +160,7 @@ impl Servers {
             }
             has_announced = true;
         }
-        // A late handshake would close a link during an election, or meet a server that has been reset since.
-        if has_announced {
-            drop(self.client(address).status_after_handshakes().await);
-        }
+        has_announced
     }
 
     /// Asks peers to `CLUSTER MEET` a node at its current address. A peer that already knows the node updates its

@@ -41,7 +41,8 @@ async fn forget(
             // The reset may have failed because the node was just promoted, so check again that it can be removed.
             survey = servers.survey_cluster(topology, Depth::Views).await;
             check(topology, &survey, id)?;
-            warnings.push(format!("{address} was not reset: {error}"));
+            warnings.push(format!("{address} was not reset and keeps its keys ({error}); stop it, and start it with an empty directory if \
+                 you use it again"));
         } else if let Err(error) = servers.client(&address).rewrite_data_files(guard).await {
             warnings.push(format!(
                 "{address} was reset, but its data files may still hold keys ({error}); start it with an empty \

@@ -8,6 +8,7 @@ mod endpoints;
 mod facts;
 mod join;
 mod leave;
+mod marks;
 mod members;
 mod other_migrations;
 mod sample;
@@ -35,7 +36,10 @@ use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::keys::rehearsal;
 use super::{MethodSetting, method};
-use crate::nodes::{Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, Survey};
+use crate::hold::Holder;
+use crate::nodes::{
+    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, Resize, Survey,
+};
 
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -195,6 +199,30 @@ impl NodeAdmin for Servers {
         address: &'a Address,
     ) -> BoxFuture<'a, Result<NodeId, NodesError>> {
         Box::pin(discover::identify(self, topology, address))
+    }
+
+    fn check_unused<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(discover::check_unused(self, address))
+    }
+
+    fn read_resizes<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a [ShardId],
+    ) -> BoxFuture<'a, Result<BTreeMap<ShardId, Resize>, NodesError>> {
+        Box::pin(marks::read(self, topology, shards))
+    }
+
+    fn mark_resizes<'a>(
+        &'a self,
+        topology: &'a Topology,
+        marks: &'a BTreeMap<ShardId, Option<Resize>>,
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(marks::write(self, topology, marks))
+    }
+
+    fn find_holder<'a>(&'a self, own: Option<&'a ClusterId>, address: &'a Address) -> BoxFuture<'a, Option<Holder>> {
+        Box::pin(other_migrations::find_holder(self, own, address))
     }
 
     fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Vec<String>> {

@@ -1,7 +1,7 @@
 //! Detects slot migrations that another tool or controller has in progress.
 //!
 //! An open slot does not show whether a tool is still moving it, and none is open between two moves. The evidence is
-//! therefore a client that keeps sending migration commands, or an atomic migration task that has not ended.
+//! therefore a hold, a client that keeps sending migration commands, or an atomic migration task that has not ended.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use slotkeeper_core::domain::{Address, ClusterId};
 use tokio::time::{Instant, sleep};
 
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
+use crate::hold::{Holder, PATIENCE};
 use crate::redis::actions::atomic::list_running_tasks;
 use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::reply::{client_field, command, text};
@@ -38,7 +39,32 @@ pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primari
     found.into_iter().flatten().collect()
 }
 
+/// Returns another slotkeeper that the server at `address` keeps listing as the holder.
+pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<Holder> {
+    let started = Instant::now();
+    loop {
+        let holder = servers.links.holds.identity(cluster).find_holder(&list_clients(servers, address).await?)?;
+        if started.elapsed() >= PATIENCE {
+            return Some(holder);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn list_clients(servers: &Servers, address: &Address) -> Option<String> {
+    let server = servers.client(address).with_timeout(QUERY_TIMEOUT);
+    let reply = server.pipeline(vec![command(&["CLIENT", "LIST"])]).await.ok()?.pop()?.ok()?;
+    text(&reply).map(str::to_owned)
+}
+
 async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<String> {
+    let (holder, migration) =
+        futures::join!(find_holder(servers, cluster, address), find_migration(servers, cluster, address));
+    holder.map(|holder| holder.to_string()).or(migration)
+}
+
+/// Release 0.1.0 takes no hold, so its connections count as evidence too.
+async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<String> {
     let server = servers.client(address).with_timeout(QUERY_TIMEOUT);
     if let Some(task) = list_running_tasks(&*server.link().await.ok()?, QUERY_TIMEOUT).await.first() {
         return Some(format!("{address} runs an atomic migration of slots {} (task {})", task.slots, task.id));
@@ -46,8 +72,8 @@ async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Addre
     let started = Instant::now();
     while started.elapsed() < OBSERVATION_MAX {
         let is_conclusive = started.elapsed() >= IDLE_RESOLUTION;
-        let reply = server.pipeline(vec![command(&["CLIENT", "LIST"])]).await.ok()?.pop()?.ok()?;
-        let migrators = text(&reply)?.lines().filter_map(|line| parse_migrator(line, cluster));
+        let clients = list_clients(servers, address).await?;
+        let migrators = clients.lines().filter_map(|line| parse_migrator(line, cluster));
         let latest = migrators.min_by_key(|migrator| migrator.idle_s)?;
         if is_conclusive && latest.idle_s == 0 {
             return Some(format!("{} is migrating slots on {address}", latest.description));

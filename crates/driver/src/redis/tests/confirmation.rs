@@ -30,7 +30,7 @@ fn start(flavor: Flavor) -> (Arc<Cluster>, Job) {
     (Arc::new(cluster), job)
 }
 
-fn fill(server: &Server, slot: u16, keys: i64) {
+pub(super) fn fill(server: &Server, slot: u16, keys: i64) {
     let mut writes = pipe();
     for number in 0..usize::try_from(keys).unwrap() {
         writes.cmd("SET").arg(key_in(slot, number)).arg(number);
@@ -63,7 +63,7 @@ fn promote_replica(cluster: &Cluster, option: &[&str]) {
 }
 
 /// Returns settings that run `action` when the driver first reaches `failpoint`.
-fn once_at(
+pub(super) fn once_at(
     cluster: &Arc<Cluster>,
     migration_method: MethodSetting,
     failpoint: &'static str,
@@ -281,6 +281,7 @@ async fn check_arrival(cluster: &Cluster, job: &Job, evidence: &Evidence) -> (Sh
     let progress = ProgressReporter::default();
     let slots = [Slot::new(SLOT).unwrap()].into_iter().collect();
     let query = ShardQuery {
+        reported: slotkeeper_core::domain::SlotSet::new(),
         topology: &job.topology,
         evidence,
         finished: BTreeMap::from([(cluster.shard(TARGET), slots)]),
@@ -341,6 +342,20 @@ async fn restart_without_the_files_is_reported(flavor: Flavor) {
 }
 test_on!(restart_without_the_files_is_reported: redis7, redis8, valkey);
 
+/// A new leader knows no key names, and `appendfsync everysec` proves nothing about a recent action.
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_after_the_action_is_reported_only_if_the_counts_differ() {
+    let mut cluster = Cluster::start(2, 0, 0, &["--appendonly", "yes", "--appendfsync", "everysec"]);
+    fill(&cluster.servers[SOURCE], SLOT, 100);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let evidence = move_with_evidence(&cluster, &job).await;
+    for (lost_bytes, expected) in [(0, None), (500, Some(CauseCode::DataLoss))] {
+        super::hand_over::restart_without_tail(&mut cluster.servers[TARGET], lost_bytes);
+        cluster.settle();
+        assert_eq!(check_arrival(&cluster, &job, &evidence).await.1.map(|loss| loss.evidence.code), expected);
+    }
+}
+
 fn restart(cluster: &mut Cluster, loses_files: bool) {
     let target = &mut cluster.servers[TARGET];
     target.kill_9();
@@ -385,7 +400,8 @@ async fn unserved_slot_of_a_finished_action_is_an_outage() {
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
     let evidence = move_with_evidence(&cluster, &job).await;
     cluster.execute(&cluster.job(&job.topology, TARGET, SOURCE, &[(SLOT, SLOT)])).await.unwrap();
-    let (report, _) = check_arrival(&cluster, &job, &evidence).await;
+    let (report, loss) = check_arrival(&cluster, &job, &evidence).await;
+    assert_eq!(loss.expect("a slot that another shard owns is reported").slots.to_string(), "100");
     assert!(report.outage.unwrap().contains("does not serve the moved slot 100"));
     assert_eq!(report.unchecked.to_string(), "100");
 }

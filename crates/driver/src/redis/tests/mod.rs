@@ -15,6 +15,8 @@ mod fenced;
 mod fixture;
 mod forbidden_commands;
 mod former_primary;
+mod hand_over;
+mod hold;
 mod lease_expiry;
 mod loss_check;
 mod method;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::cmd;
-use slotkeeper_core::domain::{ActionKind, Slot, SlotRange};
+use slotkeeper_core::domain::{ActionKind, Check, CheckName, Risk, Slot, SlotRange};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
@@ -98,6 +98,14 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if is_expected(reason)), "{result:?}");
     assert!(!cluster.servers[4].is_primary());
     job.acks = Arc::new(["stale-replica".parse().unwrap()].into());
+    let warn_about = |index: usize| {
+        let risk = Risk::StaleReplica(cluster.servers[index].id().as_str().parse().unwrap());
+        Arc::new([Check::ack(CheckName::StaleReplica, "").with_risks([risk])])
+    };
+    job.checks = warn_about(3);
+    let result = driver(Settings::default()).execute(&job).await;
+    assert!(matches!(&result, Err(DriverError::Failed(reason)) if is_expected(reason)), "{result:?}");
+    job.checks = warn_about(4);
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_primary());
 }

@@ -5,6 +5,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::*;
+use crate::review::preflight::findings;
 use crate::{unacknowledged, with_leading_waves};
 
 /// Returns the text of the named check.
@@ -17,8 +18,15 @@ fn text_of(cluster: &Cluster, body: &PlanBody, facts: &Facts, name: &str) -> Str
 fn expected_eviction_requires_acknowledgement() {
     let (cluster, mut facts) = healthy_cluster();
     let body = cluster.plan(BALANCE);
-    let missing_acks =
-        |facts: &Facts, ack: &str| unacknowledged(&body, &cluster.shards, facts, &[ack.parse().unwrap()].into());
+    let missing_acks = |facts: &Facts, ack: &str| {
+        unacknowledged(
+            &body,
+            &cluster.shards,
+            facts,
+            &findings(&body, &cluster.shards, facts),
+            &[ack.parse().unwrap()].into(),
+        )
+    };
     assert_eq!(missing_acks(&facts, "big-key"), [""; 0]);
     set_target_memory(&mut facts, 9 << 20, 0, true);
     let reason = missing_acks(&facts, "big-key");
@@ -27,6 +35,38 @@ fn expected_eviction_requires_acknowledgement() {
         "{reason:?}"
     );
     assert_eq!(missing_acks(&facts, "memory"), [""; 0]);
+}
+
+#[test]
+fn acknowledgement_covers_only_the_reviewed_risks() {
+    fn add_big_key(facts: &mut Facts, slot: u16) {
+        facts.sample.largest.push(LargeKey { slot, name: "cart".to_owned(), bytes: 1 << 30 });
+    }
+    let (cluster, healthy) = healthy_cluster();
+    let body = cluster.plan(BALANCE);
+    let assert_scope = |name: &str, first: &dyn Fn(&mut Facts), second: &dyn Fn(&mut Facts)| {
+        let mut facts = healthy_cluster().1;
+        first(&mut facts);
+        let mut reviewed = findings(&body, &cluster.shards, &facts);
+        let acks = [name.parse().unwrap()].into();
+        let count =
+            |facts: &Facts, reviewed: &[_]| unacknowledged(&body, &cluster.shards, facts, reviewed, &acks).len();
+        assert_eq!([count(&healthy, &reviewed), count(&facts, &reviewed)], [0, 0], "{name}");
+        second(&mut facts);
+        assert_eq!(count(&facts, &reviewed), 1, "{name}");
+        for check in &mut reviewed {
+            check.risks.clear();
+        }
+        assert_eq!(count(&facts, &reviewed), 0, "{name} in a plan of command version 1");
+    };
+    assert_scope("less-durable", &|facts| node(facts, 3).durability = Durability::None, &|facts| {
+        let replica = facts.nodes.get_mut(&NodeId::new("r-3").unwrap()).unwrap();
+        replica.diagnosis = Some(Condition::Unreachable.because("refused"));
+    });
+    let add_stray_key = |shard| move |facts: &mut Facts| _ = facts.sample.stray_keys.insert(id(shard), 1);
+    assert_scope("stray-keys", &add_stray_key(0), &add_stray_key(1));
+    let slots: Vec<u16> = body.moved_slots().iter().map(Slot::get).collect();
+    assert_scope("big-key", &|facts| add_big_key(facts, slots[0]), &|facts| add_big_key(facts, slots[4095]));
 }
 
 /// A repair samples no keys, but the operator must be able to acknowledge big keys.
@@ -45,7 +85,7 @@ fn repair_includes_the_big_key_check() {
 fn key_that_blocks_for_half_the_node_timeout_needs_an_ack() {
     let (cluster, mut facts) = healthy_cluster();
     let body = cluster.plan(BALANCE);
-    let missing_acks = |facts: &Facts| unacknowledged(&body, &cluster.shards, facts, &BTreeSet::new());
+    let missing_acks = |facts: &Facts| unacknowledged(&body, &cluster.shards, facts, &[], &BTreeSet::new());
     facts.sample.largest.push(LargeKey { slot: 5, name: "cart".to_owned(), bytes: 50_000_000 });
     assert_eq!(missing_acks(&facts), [""; 0]);
     assert_eq!(text_of(&cluster, &body, &facts, "big-key"), "none of 100 keys sampled is above 64 MiB");

@@ -66,6 +66,7 @@ fn hot() -> PlanView {
         name: CheckName::NotReached,
         level: CheckLevel::Warn,
         message: REASON.to_owned(),
+        risks: Vec::new(),
         needs_ack: false,
     }];
     view

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, Fingerprint, Generation, Goal, Intent, Plan, PlanId,
-    Principal, Role, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
+    Base, Check, CheckLevel, CheckName, ClusterId, Digest, DriverKind, Epoch, Fingerprint, Generation, Goal, Intent,
+    Plan, PlanId, Principal, Role, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
 };
 use slotkeeper_core::wire::plan::{ApprovalView, CheckView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::timestamp::Timestamp;
@@ -54,10 +54,14 @@ fn plan() -> Plan {
         nodes: std::collections::BTreeMap::new(),
         reverts: None,
         intent: Intent {
+            scope: None,
             switchover: false,
+            independent: false,
+            roll: None,
             goal,
             add: vec![("shard-e".parse().unwrap(), Weight::ONE)],
             drain: vec![],
+            remove: Vec::new(),
             reweight: vec![],
             reason: "capacity for spring sale".to_owned(),
             placement: None,
@@ -216,9 +220,12 @@ fn long_shard_list_is_truncated() {
             shard
         })
         .collect();
+    view.shards[200].after = 0;
+    view.moves = vec![view.moves[0].clone(); 299];
     let text = render(&view, Format::Table, false);
-    assert!(text.contains("shard-039") && !text.contains("shard-040"), "{text}");
-    assert!(text.contains("… and 260 more (--full lists all)"), "{text}");
+    assert!(text.contains("shard-200") && text.contains("shard-006") && !text.contains("shard-007"), "{text}");
+    assert!(text.lines().count() <= 35, "{text}");
+    assert!(text.contains("… and 292 more (--full lists all)"), "{text}");
     assert!(render(&view, Format::Table, true).contains("shard-299"));
 }
 

@@ -99,6 +99,18 @@ fn shards_and_nodes_are_shown_with_addresses() {
 }
 
 #[test]
+fn constant_lines_and_passed_checks_appear_only_on_request() {
+    let mut view = view();
+    view.checks.truncate(1);
+    view.checks[0].name = CheckName::MigrationMethod;
+    let brief = render(&view, Format::Table, false);
+    let full = render(&view, Format::Table, true);
+    for text in ["keys are migrated", "CHECKS", "ok   migration-method", "4 sources", "Abort keeps", "plan reject"] {
+        assert!(full.contains(text) && !brief.contains(text), "{text}:\n{brief}{full}");
+    }
+}
+
+#[test]
 fn reason_is_not_truncated() {
     let mut view = view();
     let words: Vec<String> = (0..60).map(|n| format!("word-{n}")).collect();

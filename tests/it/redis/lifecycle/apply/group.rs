@@ -7,7 +7,7 @@ use super::*;
 use crate::redis::lifecycle::{CLUSTER, controller};
 
 /// Returns the word that follows `label` in `text`.
-fn word_after(text: &str, label: &str) -> String {
+pub(super) fn word_after(text: &str, label: &str) -> String {
     text.split_once(label).unwrap().1.split_whitespace().next().unwrap().to_owned()
 }
 
@@ -40,8 +40,8 @@ async fn group_reviews_the_plan_and_a_repeated_command_keeps_its_approvals() {
     assert_eq!(repeated, path);
     assert_removed(&user.cluster.servers[3]);
     let other = format!("apply --endpoint {} --drain {} --dry-run", member.url, user.address(1));
-    assert_contains(&user.run(&other, 0), "replaces the open plan");
-    assert!(!user.run(&format!("{apply} --dry-run"), 0).contains("replaces the open plan"));
+    assert_contains(&user.run(&other, 0), "replaces plan");
+    assert!(!user.run(&format!("{apply} --dry-run"), 0).contains("replaces plan"));
 
     // The offline verifier accepts a plan that ends with a removal.
     let topology = member.get(&format!("{CLUSTER}/topology")).await.expect(200);

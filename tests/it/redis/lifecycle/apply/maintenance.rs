@@ -1,10 +1,11 @@
 //! `maintenance begin` and `maintenance end` with a controller group.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::e2e::cli_json;
 use crate::redis::lifecycle::CLUSTER;
+use crate::redis::restarts;
 use crate::support::harness::{Group, eventually};
 
 /// A group of three controllers that manages the user's cluster.
@@ -14,15 +15,18 @@ struct Team {
 }
 
 impl Team {
-    /// Imports three shards with one replica each, and creates the token files `robot` and `other` for maintainers.
+    /// Imports three shards with one replica each, and creates the token files `robot` and `other` for maintainers,
+    /// and `alice` and `bob` for operators.
     async fn start(policy: &[&str]) -> Self {
         let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
         let group = Group::start(user.home.path(), [0, 1, 2]).await;
         let admin = &group.members[0];
         admin.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
         admin.cli_ok(&[&["cluster", "set"], policy].concat());
-        for name in ["robot", "other"] {
-            let token = admin.post("/v1/tokens", json!({"name": name, "role": "maintainer"})).await.expect(201);
+        for (name, role) in
+            [("robot", "maintainer"), ("other", "maintainer"), ("alice", "operator"), ("bob", "operator")]
+        {
+            let token = admin.post("/v1/tokens", json!({"name": name, "role": role})).await.expect(201);
             let path = user.home.path().join(name);
             std::fs::write(&path, token["secret"].as_str().unwrap()).unwrap();
             std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
@@ -40,6 +44,30 @@ impl Team {
     #[track_caller]
     fn run(&self, verb: &str, server: usize, code: i32) -> String {
         self.spawn("robot", 0, &format!("maintenance {verb} --node {}", self.user.address(server))).finish(code)
+    }
+
+    /// Runs a command that proposes a plan, and returns the plan's ID.
+    #[track_caller]
+    fn propose(&self, token: &str, line: &str) -> String {
+        self.spawn(token, 0, line).finish(0);
+        self.list_plans()[0]["id"].as_str().unwrap().to_owned()
+    }
+
+    /// Returns the plans, newest first.
+    fn list_plans(&self) -> Vec<Value> {
+        serde_json::from_value(cli_json(&self.group.members[0], &["plan", "list"])).unwrap()
+    }
+
+    fn show(&self, id: &str) -> Value {
+        cli_json(&self.group.members[0], &["plan", "show", id])
+    }
+
+    fn approve(&self, id: &str) {
+        self.group.members[0].cli_ok(&["plan", "approve", id, "--digest", self.show(id)["digest"].as_str().unwrap()]);
+    }
+
+    fn execute(&self, id: &str) {
+        self.group.members[0].cli_ok(&["plan", "start", id, "--yes", "--watch"]);
     }
 
     async fn wait_for_metric(&self, prefix: &str, value: &str) {
@@ -157,11 +185,12 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
         team.spawn("robot", 0, line).finish(4);
     }
     let open = cli_json(admin, &["shard", "set", &team.user.address(1), "--weight", "2"])["plan"]["id"].take();
-    assert_contains(&team.run("begin", 0, 3), &format!("while plan {} is open", open.as_str().unwrap()));
+    assert_contains(&team.run("begin", 0, 3), "awaits approval");
+    team.run("end", 0, 0);
     // A replica needs no plan.
     team.run("begin", 5, 0);
     admin.cli_ok(&["plan", "withdraw", open.as_str().unwrap(), "--yes"]);
-    admin.cli_ok(&["shard", "set", &team.user.address(1), "--weight", "2", "--no-propose"]);
+    admin.set_shard_without_plan(&team.user.address(1), json!({"weight": 2})).await;
 
     let begin = format!("maintenance begin --node {} --wait", team.user.address(0));
     let propose = || {
@@ -182,6 +211,81 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
     assert_eq!(team.user.primaries(), [1, 2, 3]);
     assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
     assert_eq!(admin.get(CLUSTER).await.expect(200)["pending_changes"].as_array().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repair_and_maintenance_run_beside_the_plans_of_others() {
+    let mut team = Team::start(&["--approvals", "1"]).await;
+    let new = team.user.add_server();
+    team.propose("alice", &format!("node add {new}"));
+    let change = team.propose("alice", &format!("plan create --drain-shard {}", team.user.address(0)));
+    let changes = team.show(&change)["changes"].take();
+    team.user.cluster.servers[6].kill_9();
+    let switchover = team.propose("alice", &format!("shard switchover {}", team.user.address(1)));
+
+    let servers = &team.user.cluster.servers;
+    servers[1].query(&["CLUSTER", "SETSLOT", "7", "IMPORTING", &servers[0].id()]);
+    servers[0].query(&["CLUSTER", "SETSLOT", "7", "MIGRATING", &servers[1].id()]);
+    let [unreviewed, replaced, repair] = ["alice", "bob", "bob"].map(|name| team.propose(name, "plan create --repair"));
+    assert_eq!(team.show(&replaced)["state"], "superseded");
+    assert!(!team.show(&repair)["checks"].to_string().contains("not-emptied"));
+    team.approve(&repair);
+    team.execute(&repair);
+    assert!(!servers[0].query(&["CLUSTER", "NODES"]).text().contains("[7->-"));
+    assert_eq!(team.show(&change)["freshness"]["fresh"], true);
+
+    assert_contains(&team.run("begin", 0, 3), "awaits approval");
+    team.approve(team.list_plans()[0]["id"].as_str().unwrap());
+    team.run("begin", 0, 0);
+    team.run("end", 0, 0);
+    assert_eq!(servers[3].query(&["ROLE"]).array().remove(0).text(), "master");
+    for waiting in [&change, &switchover, &unreviewed] {
+        assert_eq!(team.show(waiting)["state"], "proposed");
+    }
+
+    assert_eq!(team.show(&change)["freshness"]["fresh"], false);
+    team.user.cluster.servers[6].restart();
+    let refreshed = team.show(&team.propose("alice", &format!("plan refresh {change}")));
+    assert_eq!((&refreshed["changes"], &refreshed["authors"]), (&changes, &json!(["alice"])));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn roll_needs_one_approval_and_keeps_that_of_a_waiting_plan() {
+    let mut team = Team::start(&["--approvals", "1"]).await;
+    let new = team.user.add_server();
+    let join = team.propose("alice", &format!("node add {new} --replica-of {}", team.user.address(0)));
+    team.approve(&join);
+    let roll = |team: &mut Team, wait: &str, code| {
+        let user = &mut team.user;
+        let line =
+            format!("maintenance roll --yes --wait {wait} --token-file robot --endpoint {}", team.group.members[0].url);
+        let mut run = user.spawn(user.command(&line).args(["--exec", restarts::COMMAND]));
+        let order = restarts::serve(&mut user.cluster, user.home.path(), &mut run.child, |server| {
+            server.terminate();
+            server.restart();
+        });
+        (order.len(), run.finish(code))
+    };
+    let (restarted, output) = roll(&mut team, "15s", 3);
+    assert_contains(&output, "awaits approval");
+    assert_eq!(restarted, 3);
+    let first = team.list_plans()[0]["id"].as_str().unwrap().to_owned();
+    assert_contains(&team.group.members[0].cli_ok(&["plan", "show", &first]), "an approval covers the whole roll");
+    team.approve(&first);
+    assert_eq!(roll(&mut team, "60s", 0).0, 3);
+    assert_eq!(team.list_plans().iter().filter(|plan| plan["state"] == "succeeded").count(), 6);
+
+    team.execute(&join);
+    assert_eq!(team.user.primaries(), [0, 1, 2]);
+    team.user.assert_intact();
+
+    // The approval is used up.
+    let request = json!({"target": {"node": team.user.address(1)}, "roll": team.show(&first)["intent"]["roll"]});
+    let token = std::fs::read_to_string(team.user.home.path().join("robot")).unwrap();
+    let url = format!("{}{CLUSTER}/maintenance/begin", team.group.members[0].url);
+    let client = slotkeeper_test_support::http_client().build().unwrap();
+    let response = client.post(url).bearer_auth(token).json(&request).send().await.unwrap();
+    assert_contains(&response.text().await.unwrap(), "awaits approval");
 }
 
 #[test]

@@ -7,9 +7,14 @@ mod interruptions;
 mod maintenance;
 mod refusals;
 mod replace;
+mod requests;
+mod rivals;
+mod retries;
 mod roll;
 mod settings;
+mod surprises;
 mod switchover;
+mod uneven;
 
 use std::fs::File;
 use std::path::PathBuf;

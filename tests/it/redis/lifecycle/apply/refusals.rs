@@ -93,11 +93,15 @@ async fn atomic_migration_by_another_tool_is_not_taken_over(flavor: Flavor) {
     } else {
         target.query(&["CLUSTER", "MIGRATION", "IMPORT", "0", "999"]);
     }
-    assert_contains(
-        &user.run(&format!("apply --seed {seed} --add {new} --yes"), 3),
-        "an atomic migration of slots 0-999",
-    );
+    let add = format!("apply --seed {seed} --add {new} --yes");
+    assert_contains(&user.run(&format!("{add} --dry-run"), 3), "an atomic migration of slots 0-999");
+    // The servers do not show who has started the task, so it may be that of a killed run.
+    let run = user.start(&add);
+    run.wait_for("waiting for an atomic migration of slots 0-999");
     assert_removed(&user.cluster.servers[3]);
-    user.cluster.skip_final_check("the migration is still running");
+    source.query(&["CONFIG", "SET", "rdb-key-save-delay", "0"]);
+    run.finish(0);
+    assert_eq!(user.layout(3), [(4096, 0); 4]);
+    user.assert_intact();
 }
 test_on!(atomic_migration_by_another_tool_is_not_taken_over: redis8, valkey);

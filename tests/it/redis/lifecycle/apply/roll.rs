@@ -8,7 +8,7 @@ impl User {
     /// Runs a roll in which `restart` stands for the user's command. Returns the servers in the order of their
     /// restarts, and the output.
     #[track_caller]
-    fn roll(&mut self, flags: &str, code: i32, restart: impl FnMut(&mut Server)) -> (Vec<usize>, String) {
+    pub(super) fn roll(&mut self, flags: &str, code: i32, restart: impl FnMut(&mut Server)) -> (Vec<usize>, String) {
         let line = format!("maintenance roll --yes {flags}");
         let mut run = self.spawn(self.command(&line).args(["--exec", restarts::COMMAND]));
         let order = restarts::serve(&mut self.cluster, self.home.path(), &mut run.child, restart);
@@ -110,4 +110,24 @@ fn roll_that_is_killed_does_not_run_its_command_again() {
     let (restarted, output) = user.roll(&format!("{seed} --wait 1s"), 3, |_| {});
     assert_contains(&output, "has not restarted");
     assert_eq!(restarted, [0; 0]);
+}
+
+#[test]
+fn roll_with_another_command_restarts_every_node() {
+    let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let seed = format!("--seed {}", user.address(0));
+    let restart = |server: &mut Server| {
+        server.terminate();
+        server.restart();
+    };
+    // The first roll finishes one node, and is killed after it has restarted the second.
+    let exec = format!("{}; mkdir once || kill -KILL $PPID", restarts::COMMAND);
+    let mut run = user.spawn(user.command(&format!("maintenance roll {seed} --yes")).args(["--exec", &exec]));
+    assert_eq!(restarts::serve(&mut user.cluster, user.home.path(), &mut run.child, restart).len(), 2);
+
+    let (mut order, output) = user.roll(&seed, 0, restart);
+    order.sort_unstable();
+    assert_eq!(order, [0, 1, 2, 3, 4, 5]);
+    assert_contains(&output, "had another command");
+    user.assert_intact();
 }

@@ -57,7 +57,7 @@ test_on!(repeated_switchover_is_final_when_it_succeeds: redis7, valkey; matrix: 
 async fn removal_directly_after_a_promotion_waits_for_gossip() {
     let user = User::with_cluster(3, 2, &Options { node_timeout_ms: 15_000, ..options(Flavor::Redis7) });
     let member = import(&user).await;
-    execute(&member, &["node", "drain", &user.address(0), "--yes"]);
+    execute(&member, &["node", "drain", &user.address(0), "--keep", "--yes"]);
     execute(&member, &["node", "remove", &user.address(0), "--yes"]);
     assert_removed(&user.cluster.servers[0]);
 }
@@ -74,7 +74,7 @@ async fn check_reports_primaries_in_one_zone_and_a_plan_spreads_them() {
     assert_contains(&member.cli_ok(&["plan", "create"]), risk);
 
     // A change that awaits its own plan stays out of the switchovers, and outlasts them.
-    member.cli_ok(&["shard", "set", &user.address(0), "--weight", "2", "--no-propose"]);
+    member.set_shard_without_plan(&user.address(0), json!({"weight": 2})).await;
     let topology = member.get(&format!("{CLUSTER}/topology?consistency=linearizable")).await.expect(200);
     let plan = execute(&member, &["plan", "create", "--balance-primaries"]);
     assert_eq!(plan["actions"].as_array().unwrap().len(), 2);
@@ -101,8 +101,10 @@ async fn one_plan_gives_the_slots_of_a_dead_shard_to_a_new_server() {
     member.cli_ok(&["plan", "approve", id, "--digest", digest, "--ack", "data-loss"]);
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);
     assert_eq!(user.cluster.primaries().swap_remove(2).1.slots, slots);
-    member.cli_ok(&["cluster", "set", "--approvals", "0"]);
-    execute(&member, &["node", "remove", &dead, "--yes"]);
+    assert!(!member.cli_ok(&["node", "list"]).contains(&dead));
+    // A script for release 0.1.0 goes on to remove the node.
+    let path = format!("/v1/clusters/default/nodes/{dead}");
+    member.request(reqwest::Method::DELETE, &path, None).await.unwrap().expect(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use slotkeeper_core::domain::{
-    ActionKind, Address, Digest, Fingerprint, Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanNode, SLOT_COUNT,
-    Shard, ShardChange, ShardId, ShardState, SlotSet, Spread, Statistics, plural,
+    ActionKind, Address, Digest, Fingerprint, Goal, Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanNode,
+    SLOT_COUNT, Shard, ShardChange, ShardId, ShardState, SlotSet, Spread, Statistics, plural,
 };
 use slotkeeper_core::wire::plan::{MoveView, PlanView};
 use slotkeeper_planner::{self as planner, Input, PlacementInput};
@@ -83,7 +83,10 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     let checked = match original(&plan, args)? {
         Some(original) => planner::check_revert(&input, &original, &plan.limits, &body),
         None if !plan.implements_desired_state() => planner::check_repair(&input, &plan.limits, &body),
-        None => planner::check(&input, plan.intent.goal, &plan.limits, &body),
+        None => match plan.intent.scope.as_ref().filter(|_| plan.intent.goal == Goal::EXACT_BALANCE) {
+            Some(changed) => planner::check_scoped(&input, changed, &plan.limits, &body),
+            None => planner::check(&input, plan.intent.goal, &plan.limits, &body),
+        },
     };
     match checked {
         Ok(()) => verified.extend(claims(&plan, are_roles_sound)),

@@ -6,6 +6,7 @@
 mod cancel;
 pub(crate) mod capability;
 pub(crate) mod fallback;
+mod late_hand_over;
 pub(crate) mod protocol;
 mod status;
 
@@ -28,6 +29,7 @@ use self::fallback::FailedRoutes;
 use self::protocol::{Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task};
 use self::status::TaskList;
 pub(crate) use self::status::list_running_tasks;
+use super::claims;
 use super::loss_check::LossCheck;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::connection::Connection;
@@ -41,7 +43,7 @@ use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::throttle::ByteRateLimiter;
 use crate::redis::{MethodSetting, method, nodes};
-use crate::{Direction, DriverError, Job, Loss, Reason, Transfer};
+use crate::{Direction, DriverError, Job, Reason, Transfer};
 
 /// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
 /// step.
@@ -424,6 +426,7 @@ impl AtomicMigration<'_> {
             }));
         }
         self.reach("before-ask").await;
+        self.pool.last_keys.forget(Some(&observed.target.id));
         let sent = Instant::now();
         match self.start(observed).await? {
             Ok(()) => {
@@ -511,21 +514,9 @@ impl AtomicMigration<'_> {
         Ok(())
     }
 
-    /// Reports slots that the target took although the source had given up its task. The source stops pausing writes
-    /// when its task fails, and discards them when it learns of the new owner.
     async fn check_hand_over(&self, observed: &Observation, slots: &SlotSet) -> Result<(), NodeError> {
-        let list = self.tasks(&observed.source.node).await?;
-        let exports = if self.dialect == Dialect::Valkey { list.tasks } else { list.others };
-        for (task, slots) in self.dialect.failed_hand_overs(&exports, slots) {
-            let message = format!(
-                "{} took the slots after {} had given up its task ({}); writes to the source in between are lost",
-                observed.target.node,
-                observed.source.node,
-                protocol::describe(task)
-            );
-            self.job.report_data_loss(Loss::Possible, &slots, &message);
-        }
-        Ok(())
+        let nodes = (&observed.source.node, &observed.target.node);
+        late_hand_over::report(self.dialect, self.pool, self.job, nodes, slots).await
     }
 
     /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
@@ -562,6 +553,7 @@ impl AtomicMigration<'_> {
         let (source, target) = match (source, target) {
             (Err(_), Ok(target)) if has_absorbed(&target, self.from, slots.iter()) => {
                 self.loss_check.transit.follow(self.job, &target, slots.iter());
+                late_hand_over::report_for_shard(self.dialect, pool, self.job, (self.from, &target.node), slots).await;
                 return Ok(None);
             }
             (source, target) => (source?, target?),
@@ -574,7 +566,10 @@ impl AtomicMigration<'_> {
         let nodes = [&source.node, &target.node];
         let numbers: Vec<Slot> = slots.iter().collect();
         self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
-        self.loss_check.transit.follow(self.job, &target, slots.iter().filter(|slot| target.owns(*slot)));
+        let claimed: Vec<Slot> = slots.iter().filter(|slot| target.owns(*slot)).collect();
+        self.loss_check.transit.follow(self.job, &target, claimed.iter().copied());
+        claims::check(pool, self.job, &source, &target).await?;
+        claims::record(self.job, self.to, &target, &claimed).await?;
         state.last_primaries = (source.id.clone(), target.id.clone());
         let holder = if self.dialect == Dialect::Valkey { &source } else { &target };
         if holder.node != state.task_holder {

@@ -484,6 +484,7 @@ fn is_complete(state: &State, ending: bool) -> bool {
 }
 
 mod confirmation;
+mod election;
 mod fencing;
 mod servers;
 mod tests;

@@ -287,6 +287,7 @@ fn job(fake: &Shared) -> Job {
         topology: Arc::new(topology),
         limits: DriverKind::Redis.default_limits(),
         acks: Arc::default(),
+        checks: Arc::default(),
         came_from: None,
         resumed: false,
         checkpoint: None,

@@ -1,0 +1,95 @@
+//! Deals with what an interrupted run has left on the servers, for a local controller that has no record of that run.
+
+use std::time::{Duration, Instant};
+
+use slotkeeper_core::domain::{Address, DriftKind, NodeId, Weight};
+use slotkeeper_core::wire::{DesiredState, DriftItem, ImportRequest, NodeView, PlanRequest};
+
+use super::{Apply, find_node};
+use crate::api::PLANNING;
+use crate::error::CliError;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// After this time, the `other-migration` check refuses the plan.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) fn removes_nodes(desired: &DesiredState) -> bool {
+    desired.prune || !desired.drain.is_empty() || !desired.drain_shards.is_empty()
+}
+
+impl Apply<'_> {
+    /// Waits for the atomic migrations that are running. They outlive the process that has started them.
+    pub(super) fn wait_for_atomic_migrations(&self) {
+        let Some(local) = self.session.local.as_ref().filter(|_| !self.args.dry_run) else { return };
+        let Some(migration) = local.find_atomic_migration() else { return };
+        let started = Instant::now();
+        self.settings.output.while_waiting(&format!("waiting for {migration}"), || {
+            while started.elapsed() < MIGRATION_TIMEOUT && local.find_atomic_migration().is_some() {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        });
+    }
+
+    /// Closes open slots and finishes removals, in a plan of its own. Returns whether there was such a plan.
+    pub(super) fn clean_up(&self, request: &PlanRequest, drift: &[DriftItem]) -> Result<bool, CliError> {
+        let Self { api, .. } = *self;
+        let Some(desired) = request.desired.as_ref().filter(|_| self.session.local.is_some()) else { return Ok(false) };
+        let half_joined = self.find_half_joined(desired)?;
+        let is_leftover = |item: &DriftItem| match item.kind {
+            DriftKind::OpenSlot => true,
+            // Such a server may not have met every primary yet. Its join sees to that.
+            DriftKind::Disagreement => item.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
+            DriftKind::UnknownNode => removes_nodes(desired),
+            _ => false,
+        };
+        if !drift.iter().any(is_leftover) {
+            return Ok(false);
+        }
+        let PlanRequest { limits, reason, .. } = request.clone();
+        let repair = PlanRequest { clean_up: true, limits, reason, ..PlanRequest::default() };
+        // The request itself may remove the obstacle, as `--lost` does. Otherwise its checks report it.
+        let preview = api.call_while(PLANNING, api.cluster.propose(&repair, true))?;
+        if preview.document.is_none_or(|plan| plan.has_failures()) {
+            return Ok(false);
+        }
+        let note = "an earlier change was interrupted: a repair comes first, and the request is planned after it";
+        self.print_notes(vec![note.to_owned()])?;
+        Ok(self.apply(&repair)?.is_none())
+    }
+
+    /// Takes the listed servers that have only met the cluster out of the topology, so that the plan joins them.
+    pub(super) fn omit_half_joined(&self, request: &PlanRequest) -> Result<(), CliError> {
+        let (Some(local), Some(desired)) = (&self.session.local, &request.desired) else { return Ok(()) };
+        let omit_empty = self.find_half_joined(desired)?;
+        if omit_empty.is_empty() {
+            return Ok(());
+        }
+        let seed = Some(self.choose_seed(&local.seed().address)?);
+        let import = ImportRequest { seed, omit_empty, replace: true, ..ImportRequest::default() };
+        self.api.call(self.api.cluster.import(&import)).map(drop)
+    }
+
+    /// Returns the listed servers that have only met the cluster.
+    ///
+    /// Every server joins as an empty primary, also one that is to become a replica.
+    fn find_half_joined(&self, desired: &DesiredState) -> Result<Vec<NodeId>, CliError> {
+        let Self { api, .. } = *self;
+        let mut shards = api.call(api.cluster.shards())?;
+        // A recorded weight or zone shows that the join has finished.
+        shards.retain(|shard| shard.slots == 0 && shard.replicas.is_empty() && shard.weight == Weight::ONE);
+        if shards.is_empty() {
+            return Ok(Vec::new());
+        }
+        let nodes = api.call(api.cluster.nodes())?;
+        let is_empty = |node: &&NodeView| node.zone.is_none() && shards.iter().any(|shard| shard.primary == node.id);
+        let stays_empty = |address: &Address| {
+            let mut unweighted =
+                desired.shards.iter().filter(|shard| shard.weight.is_some_and(|weight| weight.get() == 0));
+            unweighted.any(|shard| shard.nodes.first() == Some(address))
+        };
+        let joining = desired.listed().filter(|address| !desired.drain.contains(address) && !stays_empty(address));
+        let joining = joining.filter_map(|address| find_node(self.session, &nodes, address)).filter(is_empty);
+        let found: Vec<_> = joining.map(|node| node.id.clone()).collect();
+        Ok(if found.len() == nodes.len() { Vec::new() } else { found })
+    }
+}

@@ -1,0 +1,31 @@
+//! The values of `--rebalance`.
+
+use clap::ValueEnum;
+use slotkeeper_core::domain::{Goal, LoadMetric, Tolerance};
+
+/// By default, a shard's load may differ from its share by 5%. An exact balance is rarely possible, because a slot
+/// cannot be split.
+const LOAD_TOLERANCE: Tolerance = Tolerance(50_000);
+
+/// What a rebalance evens out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Measure {
+    Slots,
+    Keys,
+    Memory,
+    Ops,
+}
+
+impl Measure {
+    /// Returns the goal that balances this measure within `tolerance`, or within its default tolerance.
+    #[must_use]
+    pub fn goal(self, tolerance: Option<Tolerance>) -> Goal {
+        let metric = match self {
+            Self::Slots => return Goal::Balance { tolerance: tolerance.unwrap_or_default() },
+            Self::Keys => LoadMetric::Keys,
+            Self::Memory => LoadMetric::Bytes,
+            Self::Ops => LoadMetric::Ops,
+        };
+        Goal::BalanceLoad { metric, tolerance: tolerance.unwrap_or(LOAD_TOLERANCE) }
+    }
+}

@@ -1,0 +1,72 @@
+//! The causes and nodes that an acknowledgement covers.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::domain::{Ack, Check, CheckName, NodeId, ShardId};
+
+/// One reason why a check of the servers needs an acknowledgement. A new variant needs a new command version.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Risk {
+    /// This target has no replica.
+    NoReplica(ShardId),
+    /// This replica of a target cannot confirm keys.
+    UnreachableReplica(NodeId),
+    /// This primary of a target does not write its keys to disk.
+    NoPersistence(NodeId),
+    /// This replica takes over, and has missed writes.
+    StaleReplica(NodeId),
+    /// This source has big keys, or keys of unknown size.
+    BigKeys(ShardId),
+    /// This target would evict keys.
+    Eviction(ShardId),
+    /// This source has keys outside its slots.
+    StrayKeys(ShardId),
+    /// This node runs a version that can lose slots.
+    SlotLossBug(NodeId),
+}
+
+impl Risk {
+    /// Returns whether reviewers who saw the `reviewed` checks and gave `acks` have accepted this risk.
+    #[must_use]
+    pub fn is_accepted(&self, reviewed: &[Check], acks: &BTreeSet<Ack>) -> bool {
+        let name = self.check_name();
+        let covers = |check: &Check| {
+            // A plan of command version 1 lists no risks. A sample can miss big keys, so a reviewer may accept them
+            // although the check has passed.
+            let covers_all = check.risks.is_empty() && (check.needs_ack || name == CheckName::BigKey);
+            covers_all || check.risks.contains(self)
+        };
+        acks.contains(&name.into()) && reviewed.iter().filter(|check| check.name == name).any(covers)
+    }
+
+    const fn check_name(&self) -> CheckName {
+        match self {
+            Self::NoReplica(_) | Self::UnreachableReplica(_) | Self::NoPersistence(_) => CheckName::LessDurable,
+            Self::StaleReplica(_) => CheckName::StaleReplica,
+            Self::BigKeys(_) => CheckName::BigKey,
+            Self::Eviction(_) => CheckName::Memory,
+            Self::StrayKeys(_) => CheckName::StrayKeys,
+            Self::SlotLossBug(_) => CheckName::SlotLossBug,
+        }
+    }
+}
+
+/// Writes the identifier that the API uses.
+impl fmt::Display for Risk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoReplica(shard) => write!(f, "no-replica:{shard}"),
+            Self::UnreachableReplica(node) => write!(f, "unreachable-replica:{node}"),
+            Self::NoPersistence(node) => write!(f, "no-persistence:{node}"),
+            Self::StaleReplica(node) => write!(f, "stale-replica:{node}"),
+            Self::BigKeys(shard) => write!(f, "big-keys:{shard}"),
+            Self::Eviction(shard) => write!(f, "eviction:{shard}"),
+            Self::StrayKeys(shard) => write!(f, "stray-keys:{shard}"),
+            Self::SlotLossBug(node) => write!(f, "slot-loss-bug:{node}"),
+        }
+    }
+}

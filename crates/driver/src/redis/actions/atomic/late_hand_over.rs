@@ -1,0 +1,73 @@
+//! Reports slots that the target took although the source had given up its task.
+//!
+//! The source stops pausing writes when its task fails, and discards them when it learns of the new owner.
+
+use futures::future::join_all;
+use slotkeeper_core::domain::{Node, Slot, SlotSet, TopologyShard};
+
+use super::capability::DialectCache;
+use super::protocol::{self, Dialect};
+use super::status;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::probe::{NodeError, members, probe_primary};
+use crate::{Job, Loss};
+
+/// Checks `slots`, which an atomic migration has given to `target`.
+pub(super) async fn report(
+    dialect: Dialect,
+    pool: &ConnectionPool,
+    job: &Job,
+    (source, target): (&Node, &Node),
+    slots: &SlotSet,
+) -> Result<(), NodeError> {
+    let list = status::tasks(dialect, pool, job, source).await?;
+    let exports = if dialect == Dialect::Valkey { list.tasks } else { list.others };
+    for (task, slots) in dialect.failed_hand_overs(&exports, slots) {
+        let message = format!(
+            "{target} took the slots after {source} had given up its task ({}); writes to the source in between are lost",
+            protocol::describe(task)
+        );
+        job.report_data_loss(Loss::Possible, &slots, &message);
+    }
+    Ok(())
+}
+
+/// Like [`report`], if it is not known which slots moved atomically, or from which node. The target's tasks tell. A
+/// source that is gone has taken its last writes with it, as in any failover.
+pub(super) async fn report_for_shard(
+    dialect: Dialect,
+    pool: &ConnectionPool,
+    job: &Job,
+    (from, target): (&TopologyShard, &Node),
+    slots: &SlotSet,
+) {
+    let Ok(list) = status::tasks(dialect, pool, job, target).await else { return };
+    let imports = if dialect == Dialect::Valkey { list.others } else { list.tasks };
+    let mut open = slots.clone();
+    let mut pending = Vec::new();
+    for task in &imports {
+        let taken: SlotSet = task.slots.iter().filter(|slot| open.remove(*slot)).collect();
+        let source = members(from).find(|node| node.id.as_str() == task.source);
+        if let Some(source) = source.filter(|_| dialect.has_succeeded(task) && !taken.is_empty()) {
+            pending.push(async move { report(dialect, pool, job, (source, target), &taken).await });
+        }
+    }
+    join_all(pending).await;
+}
+
+impl DialectCache {
+    /// Checks the atomic hand-over of an earlier attempt, if there was one, after classic migration has ended the move.
+    pub(crate) async fn check_earlier_hand_over(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        (from, to): (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+    ) {
+        let Ok(target) = probe_primary(pool, job.into(), to, &to.primary.id, &[]).await else { return };
+        let node = target.node.clone();
+        if let Ok(Some(dialect)) = self.query_or_cached(pool, job, to, Ok(target)).await {
+            report_for_shard(dialect, pool, job, (from, &node), &slots.iter().copied().collect()).await;
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Commits each claim of an action in flight, and reports the slots that another shard has won back.
+//!
+//! A node deletes its keys in a slot that it loses. Afterwards the servers look as if the move had never begun, so only
+//! the record of the claim shows the loss.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::{Arrival, Slot, SlotSet, TopologyShard};
+
+use super::transit::is_mostly_lost;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::probe::{NodeError, NodeProbe, find_address, member_ids};
+use crate::{Job, Loss};
+
+/// Commits that `target`, the primary of `to`, owns `slots`, or imports them and is about to claim them.
+pub(crate) async fn record(job: &Job, to: &TopologyShard, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
+    let earlier = job.progress.claim(job.action.id).filter(|claim| claim.shard == to.id);
+    let is_current = earlier.as_ref().is_none_or(|claim| target.checkpoint.continues(&claim.checkpoint));
+    let mut keys: BTreeMap<Slot, u64> = earlier.into_iter().flat_map(|claim| claim.keys).collect();
+    if slots.iter().all(|slot| is_current && keys.contains_key(slot)) {
+        return Ok(());
+    }
+    keys.retain(|slot, _| is_current || target.owns(*slot));
+    keys.extend(slots.iter().map(|slot| (*slot, target.slot_state(*slot).keys)));
+    let claim = Arrival { shard: to.id.clone(), checkpoint: target.checkpoint.clone(), keys: Vec::from_iter(keys) };
+    job.progress.commit_claim(job.action.id, Some(claim)).await.map_err(NodeError::Transient)
+}
+
+/// Drops the record, before the driver itself returns the slots to the source.
+pub(crate) async fn withdraw(job: &Job) -> Result<(), NodeError> {
+    if job.progress.claim(job.action.id).is_none() {
+        return Ok(());
+    }
+    job.progress.commit_claim(job.action.id, None).await.map_err(NodeError::Transient)
+}
+
+/// Reports the claimed slots that belong to another shard now, unless `target` still has their keys.
+pub(crate) async fn check(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+) -> Result<(), NodeError> {
+    let Some(mut claim) = job.progress.claim(job.action.id) else { return Ok(()) };
+    // If a restart or a failover may have lost the keys, `transit` reports that.
+    if !target.checkpoint.contains(&claim.checkpoint) {
+        return Ok(());
+    }
+    let shard = job.topology.shards.iter().find(|shard| shard.id == claim.shard);
+    let own = shard.map(member_ids).unwrap_or_default();
+    let is_claimant = target.checkpoint.continues(&claim.checkpoint);
+    let find_winner = |slot: Slot| {
+        // A successor may just not have heard of the claim, so its view proves nothing.
+        let witness = if is_claimant { target } else { source };
+        witness.view.owner(slot).filter(|owner| !own.contains(&owner.id) && !target.owns(slot))
+    };
+    claim.keys.retain(|(slot, keys)| {
+        let is_importing = target.view.flag(*slot).is_some();
+        let is_countable = *keys > 0 && (is_importing || !target.hides_unowned_keys());
+        find_winner(*slot).is_some() && if is_claimant { !is_importing } else { is_countable }
+    });
+    if claim.keys.is_empty() {
+        return Ok(());
+    }
+    let slots: Vec<Slot> = claim.keys.iter().map(|(slot, _)| *slot).collect();
+    let conn = pool.shared(&job.cluster, &target.node).await?;
+    let counted = NodeProbe::fetch(&conn, &target.node, &slots).await?;
+    claim.keys.retain(|(slot, _)| counted.slot_state(*slot).keys == 0);
+    let Some(winner) = claim.keys.first().and_then(|(slot, _)| find_winner(*slot)) else { return Ok(()) };
+    let conn = pool.shared(&job.cluster, &source.node).await?;
+    let on_source = NodeProbe::fetch(&conn, &source.node, &slots).await?;
+    let present = claim.keys.iter().map(|(slot, _)| on_source.slot_state(*slot).keys).sum();
+    let (loss, consequence) = match claim.keys.iter().map(|(_, keys)| keys).sum::<u64>() {
+        0 => (Loss::Possible, "any writes that it took in between are lost".to_owned()),
+        keys if winner.id == source.id && is_mostly_lost(present, keys) => {
+            (Loss::Shown, format!("it has deleted their {keys} keys"))
+        }
+        keys => (Loss::Possible, format!("their {keys} keys are deleted unless another tool migrated them")),
+    };
+    let winner = find_address(&job.topology, &winner.id);
+    let message = format!("{} lost the slots to {winner} after the hand-over, and {consequence}", target.node);
+    let taken: SlotSet = claim.keys.iter().map(|(slot, _)| *slot).collect();
+    job.report_data_loss(loss, &taken, &message);
+    Ok(())
+}

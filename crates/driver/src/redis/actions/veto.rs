@@ -1,0 +1,315 @@
+//! Keeps a replica of the source from winning back the slots of a hand-over. See decision 0057.
+//!
+//! An elected replica claims all slots that it attributes to its primary, with a new and higher epoch. If it has missed
+//! the target's claim, the target then deletes the keys. But a primary does not vote for a replica that asks for a slot
+//! whose owner has a higher epoch (`clusterSendFailoverAuthIfNeeded` in Redis 7.0). Before the claim, the driver
+//! therefore tells enough primaries that the target owns one of the slots. That is the *veto*.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt as _, stream};
+use rand::seq::SliceRandom as _;
+use redis::{Cmd, Value};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role, View};
+use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
+use tokio::time::timeout;
+
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{bytes, command, field, text};
+use crate::redis::ownership::{find_node, is_loss_acknowledged};
+use crate::redis::probe::{NodeError, NodeProbe, member_ids, members, parse_version};
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::{Hint, Job, Reason};
+
+/// Valkey waits up to 2 s for its replicas in `SETSLOT`.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for a node that the action can do without.
+const OPTIONAL_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// From this version on, a primary drops a veto when the target's next message does not claim the slot. See
+/// `owner_not_claiming_slot` in redis/redis#12344.
+const VETO_EXPIRES_SINCE: [u32; 3] = [7, 0, 13];
+
+/// Returns how many primaries other than the source and the target must refuse, so that no majority of `voters` is
+/// left. `harmless` of them cannot help a stale replica: they have failed, or are the target, which claims above the
+/// epoch of any election that it has voted in.
+pub(crate) const fn count_needed(voters: usize, harmless: usize) -> usize {
+    voters.div_ceil(2).saturating_sub(harmless)
+}
+
+/// A primary as it was read before the veto.
+struct Voter<'a> {
+    node: &'a Node,
+    view: View,
+    current_epoch: u64,
+    votes_cast: u64,
+    /// Whether a veto ends by itself if the claim does not follow.
+    lets_veto_expire: bool,
+}
+
+impl Voter<'_> {
+    fn epoch_of(&self, node: &NodeId) -> u64 {
+        self.view.node(node).map_or(0, |entry| entry.config_epoch)
+    }
+}
+
+/// Why a veto would have no effect now.
+pub(crate) enum Unready {
+    /// The target must raise its epoch, or tell the others of it.
+    Epoch(Reason),
+    Node(NodeError),
+}
+
+/// The primaries that will refuse a replica which has missed one claim.
+pub(crate) struct Veto<'a> {
+    pool: &'a ConnectionPool,
+    job: &'a Job,
+    source: &'a NodeProbe,
+    target: &'a NodeProbe,
+    /// The slot that the target claims last. A replica that knows of it knows of all.
+    slot: Slot,
+    voters: Vec<Voter<'a>>,
+}
+
+impl<'a> Veto<'a> {
+    /// Chooses the primaries, and changes nothing. There are none if the source has no replica.
+    pub(crate) async fn prepare(
+        pool: &'a ConnectionPool,
+        job: &'a Job,
+        (source, target): (&'a NodeProbe, &'a NodeProbe),
+        slot: Slot,
+    ) -> Result<Self, Unready> {
+        let mut veto = Self { pool, job, source, target, slot, voters: Vec::new() };
+        if !source.owns(slot) || veto.replicas().next().is_none() {
+            return Ok(veto);
+        }
+        let (own, voters) = futures::join!(veto.read_voter(&source.node), veto.choose_voters());
+        let known_epoch = own?.epoch_of(&target.id);
+        veto.voters = voters?;
+        // A voter that knows a newer epoch would pass the veto on to the source, which would let go of the slot.
+        if veto.voters.iter().any(|voter| voter.epoch_of(&target.id) > known_epoch) {
+            return Err(veto.describe_old_epoch(&source.node));
+        }
+        Ok(veto)
+    }
+
+    /// Places the veto on the primaries on which it expires by itself.
+    ///
+    /// # Errors
+    /// Fails if one of them refuses, or has voted since [`Self::prepare`]. The caller must then not claim.
+    pub(crate) async fn place_early(&self) -> Result<(), NodeError> {
+        self.job.lease.held().await;
+        self.place(true).await
+    }
+
+    /// Places the veto on the other primaries. Run this together with the claim: if the controller died in between,
+    /// they would refuse the source's replicas for good.
+    pub(crate) async fn place_with_claim(&self) {
+        if self.job.lease.holds() {
+            drop(self.place(false).await);
+        }
+    }
+
+    /// Takes the veto back, unless the target has claimed a slot or cannot be asked.
+    pub(crate) async fn lift(&self, claimed: &[Slot]) {
+        if self.voters.is_empty() {
+            return;
+        }
+        if !claimed.is_empty() {
+            let view = read_view(self.pool, self.job, &self.target.node).await;
+            if view.is_none_or(|view| claimed.iter().any(|slot| is_owner(&view, *slot, &self.target.id))) {
+                return;
+            }
+        }
+        self.job.lease.held().await;
+        let commands = vec![set_slot(self.slot, SetSlot::Node(&self.source.id))];
+        join_all(self.voters.iter().map(|voter| send(self.pool, self.job, voter.node, commands.clone()))).await;
+    }
+
+    async fn place(&self, expiring: bool) -> Result<(), NodeError> {
+        let mut pending = Vec::new();
+        for voter in self.voters.iter().filter(|voter| voter.lets_veto_expire == expiring) {
+            pending.push(self.place_on(voter));
+        }
+        join_all(pending).await.into_iter().collect()
+    }
+
+    async fn place_on(&self, voter: &Voter<'_>) -> Result<(), NodeError> {
+        let commands = vec![set_slot(self.slot, SetSlot::Node(&self.target.id)), command(&["CLUSTER", "INFO"])];
+        let replies = send(self.pool, self.job, voter.node, commands).await?;
+        if text(&replies[1]).map(parse_votes_cast) == Some(voter.votes_cast) {
+            return Ok(());
+        }
+        Err(NodeError::Transient(format!("{} has just voted in an election", voter.node).into()))
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = &NodeEntry> {
+        let follows_source = |entry: &&NodeEntry| matches!(&entry.role, Role::ReplicaOf(id) if *id == self.source.id);
+        self.source.view.nodes.iter().filter(follows_source)
+    }
+
+    async fn choose_voters(&self) -> Result<Vec<Voter<'a>>, Unready> {
+        let all: Vec<&NodeEntry> = self.source.view.nodes.iter().filter(|entry| !entry.ranges.is_empty()).collect();
+        let (harmless, mut others): (Vec<&NodeEntry>, Vec<&NodeEntry>) =
+            all.iter().filter(|entry| !entry.myself).partition(|entry| {
+                entry.id == self.target.id
+                    || entry.health >= Health::Failed
+                    || is_loss_acknowledged(self.job, &entry.id)
+            });
+        // A source that is the only voter elects its replica alone.
+        let needed = count_needed(all.len(), harmless.len()).min(others.len());
+        // Vary the choice, so that one primary which refuses the veto does not stop every attempt.
+        others.shuffle(&mut rand::rng());
+        others.sort_by_key(|entry| entry.health != Health::Good);
+        let mut queries = Vec::new();
+        for node in others.into_iter().filter_map(|entry| find_node(self.job, &entry.id)) {
+            queries.push(self.read_voter(node));
+        }
+        let mut replies = stream::iter(queries).buffer_unordered(needed + 1);
+        let mut voters = Vec::new();
+        let mut failure = Unready::Node(NodeError::Transient("most primaries are not in the topology".into()));
+        while voters.len() < needed {
+            match replies.next().await {
+                Some(Ok(voter)) => voters.push(voter),
+                Some(Err(_)) if matches!(failure, Unready::Epoch(_)) => {}
+                Some(Err(unready)) => failure = unready,
+                None => return Err(failure),
+            }
+        }
+        Ok(voters)
+    }
+
+    /// Reads a primary, and checks that it would honor a veto and has not already helped a replica of the source.
+    async fn read_voter(&self, node: &'a Node) -> Result<Voter<'a>, Unready> {
+        let queries = [["CLUSTER", "INFO"], ["CLUSTER", "NODES"], ["INFO", "server"]].map(|words| command(&words));
+        let replies = send(self.pool, self.job, node, queries.into()).await.map_err(Unready::Node)?;
+        let wait = |reason: String| Unready::Node(NodeError::Transient(reason.into()));
+        let voter =
+            parse_voter(node, &replies).ok_or_else(|| wait(format!("{node} sent a malformed cluster state")))?;
+        let primaries = || voter.view.nodes.iter().filter(|entry| entry.role == Role::Master);
+        let source_epoch = self.source.config_epoch().max(voter.epoch_of(&self.source.id));
+        let is_elected = |entry: &NodeEntry| {
+            entry.config_epoch > self.source.config_epoch() && self.replicas().any(|replica| replica.id == entry.id)
+        };
+        if primaries().any(|entry| !entry.ranges.is_empty() && is_elected(entry)) {
+            return Err(wait(format!("{node} reports that {} has failed over", self.source.node)));
+        }
+        if voter.epoch_of(&self.target.id) <= source_epoch {
+            return Err(self.describe_old_epoch(node));
+        }
+        // An epoch that no primary has belongs to an election, which a replica may still win.
+        if primaries().all(|entry| entry.config_epoch < voter.current_epoch) {
+            return Err(Unready::Epoch(format!("{node} has seen an election that has no winner yet").into()));
+        }
+        Ok(voter)
+    }
+
+    fn describe_old_epoch(&self, node: &Node) -> Unready {
+        let target = &self.target.node;
+        let hint = Hint::fix(format!("check the cluster bus from {target} to {node}"));
+        Unready::Epoch(Reason::new(format!("{node} has not learned the config epoch of {target}"), hint))
+    }
+}
+
+/// Takes back the vetoes that any earlier attempt has left for those of `slots` that stay with `source`.
+pub(crate) async fn lift_all(pool: &ConnectionPool, job: &Job, source: &NodeProbe, to: &TopologyShard, slots: &[Slot]) {
+    let targets = &member_ids(to);
+    let voters = source.view.nodes.iter().filter(|entry| !entry.myself && !entry.ranges.is_empty());
+    let mut pending = Vec::new();
+    for node in voters.filter(|entry| !targets.contains(&entry.id)).filter_map(|entry| find_node(job, &entry.id)) {
+        pending.push(async move {
+            let view = read_view(pool, job, node).await?;
+            let has_veto = |slot: &&Slot| targets.iter().any(|target| is_owner(&view, **slot, target));
+            let vetoed = slots.iter().filter(|slot| source.owns(**slot)).filter(has_veto);
+            let commands = vetoed.map(|slot| set_slot(*slot, SetSlot::Node(&source.id))).collect();
+            job.lease.held().await;
+            send(pool, job, node, commands).await.ok()
+        });
+    }
+    join_all(pending).await;
+}
+
+/// A node of the source's shard that has not learned of a claim.
+pub(crate) struct Straggler<'a> {
+    pub(crate) node: &'a Node,
+    /// Whether it is a primary whose epoch the target's does not exceed.
+    pub(crate) outranks_target: bool,
+    /// The slots that it would claim if it were promoted.
+    inherited: Vec<Slot>,
+}
+
+impl<'a> Straggler<'a> {
+    /// Asks the nodes of `from` about `slots`. A node that does not reply is left to the voters.
+    pub(crate) async fn find_all(
+        pool: &ConnectionPool,
+        job: &Job,
+        from: &'a TopologyShard,
+        target: &NodeProbe,
+        slots: &[Slot],
+    ) -> Vec<Self> {
+        let mut pending = Vec::new();
+        for node in members(from).filter(|node| !from.replicas.is_empty() && target.sees_as_running(&node.id)) {
+            pending.push(async move {
+                let view = read_view(pool, job, node).await.filter(|_| !is_loss_acknowledged(job, &node.id))?;
+                // A node that was reset will never learn of the claim.
+                view.node(&target.id).filter(|_| !slots.iter().all(|slot| is_owner(&view, *slot, &target.id)))?;
+                let me = view.myself()?;
+                let is_inherited = |slot: &Slot| matches!(&me.role, Role::ReplicaOf(id) if is_owner(&view, *slot, id));
+                Some(Self {
+                    node,
+                    outranks_target: me.role == Role::Master && me.config_epoch >= target.config_epoch(),
+                    inherited: slots.iter().copied().filter(is_inherited).collect(),
+                })
+            });
+        }
+        join_all(pending).await.into_iter().flatten().collect()
+    }
+
+    /// Makes a replica forget the slots until it hears from the target. It can then be elected again, and even a
+    /// promotion without votes cannot win them back. A replica accepts no `SETSLOT`. Returns whether it forgot any.
+    pub(crate) async fn disinherit(&self, pool: &ConnectionPool, job: &Job) -> bool {
+        if self.inherited.is_empty() {
+            return false;
+        }
+        let mut forget = command(&["CLUSTER", "DELSLOTS"]);
+        for slot in &self.inherited {
+            forget.arg(slot.get());
+        }
+        job.lease.held().await;
+        send(pool, job, self.node, vec![forget]).await.is_ok()
+    }
+}
+
+fn is_owner(view: &View, slot: Slot, node: &NodeId) -> bool {
+    view.node(node).is_some_and(|entry| entry.ranges.iter().any(|range| range.contains(slot)))
+}
+
+fn parse_voter<'a>(node: &'a Node, replies: &[Value]) -> Option<Voter<'a>> {
+    let [state, nodes, server] = replies else { return None };
+    let state = text(state)?;
+    Some(Voter {
+        node,
+        view: cluster_nodes::view(bytes(nodes)?, Some(&node.host)).ok()?,
+        current_epoch: field(state, "cluster_current_epoch")?.parse().ok()?,
+        votes_cast: parse_votes_cast(state),
+        lets_veto_expire: parse_version(text(server)?)[..] >= VETO_EXPIRES_SINCE[..],
+    })
+}
+
+/// `CLUSTER INFO` omits a counter that is zero.
+fn parse_votes_cast(state: &str) -> u64 {
+    field(state, "cluster_stats_messages_auth-ack_sent").and_then(|count| count.parse().ok()).unwrap_or(0)
+}
+
+async fn read_view(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<View> {
+    let query = send(pool, job, node, vec![command(&["CLUSTER", "NODES"])]);
+    let replies = timeout(OPTIONAL_REPLY_TIMEOUT, query).await.ok()?.ok()?;
+    cluster_nodes::view(bytes(replies.first()?)?, Some(&node.host)).ok()
+}
+
+/// Returns one value per command. An error reply is transient, because roles can change at any time.
+async fn send(pool: &ConnectionPool, job: &Job, node: &Node, commands: Vec<Cmd>) -> Result<Vec<Value>, NodeError> {
+    let conn = pool.shared(&job.cluster, node).await?;
+    let values: Result<Vec<Value>, _> = conn.pipeline(commands, REPLY_TIMEOUT).await?.into_iter().collect();
+    values.map_err(|reply| NodeError::Transient(NodeError::from(conn.reply_error(reply)).reason().clone()))
+}

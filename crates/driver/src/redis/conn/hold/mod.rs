@@ -1,0 +1,300 @@
+//! Holds a cluster with one named connection to each of its servers, and writes no key.
+//!
+//! A bidder names its connections first and lists the clients afterwards, so of two bidders at least one sees the
+//! other. The winner renames its connections and closes those of all other slotkeepers. The hold lasts while at least
+//! one connection has been open without a break. A new connection for commands is used only after one of them has
+//! replied, so a former holder is fenced without reliance on a clock.
+
+pub(crate) mod name;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures::StreamExt as _;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use slotkeeper_core::domain::{ClusterId, ClusterName, Node, NodeId};
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tracing::{debug, warn};
+
+use self::name::{Identity, Stage, format_name, name_command};
+use super::connection::Connection;
+use super::error::ConnectionError;
+use super::fence::{kill_clients, name_and_list};
+use super::reply::command;
+use crate::hold::{Hold, HoldRequest, HoldState, Holder, SILENCE_MAX_S};
+use crate::redis::config::Settings;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The range of the random delay before the next bid. Bidders that have seen each other both withdraw.
+const RETRY_DELAY_MS: std::ops::Range<u64> = 50..500;
+/// After this many bids that met another bidder, that bidder counts as a holder. It has probably stalled.
+const COLLISIONS_MAX: u32 = 8;
+
+/// The holds of one process.
+#[derive(Debug, Default)]
+pub(crate) struct Holds {
+    /// The name of this process, if it is a command and not a member of a group.
+    command: Option<String>,
+    keepers: Arc<Mutex<BTreeMap<ClusterName, Arc<Keeper>>>>,
+}
+
+impl Holds {
+    pub(super) fn for_command(description: &str) -> Self {
+        Self { command: Some(name_command(description)), keepers: Arc::default() }
+    }
+
+    pub(crate) fn identity<'a>(&'a self, cluster: Option<&'a ClusterId>) -> Identity<'a> {
+        Identity { cluster, command: self.command.as_deref() }
+    }
+
+    /// Begins to hold `cluster`, or updates the hold that exists.
+    pub(super) fn request(
+        &self,
+        settings: &Arc<ArcSwap<Settings>>,
+        cluster: &ClusterName,
+        request: HoldRequest,
+    ) -> Hold {
+        let mut keepers = lock(&self.keepers);
+        if let Some(keeper) = keepers.get(cluster) {
+            keeper.request.send_if_modified(|known| std::mem::replace(known, request) != *known);
+            return Hold::new(keeper.state.subscribe());
+        }
+        let (state, receiver) = watch::channel(HoldState::Pending);
+        let keeper = Arc::new(Keeper {
+            settings: Arc::clone(settings),
+            command: self.command.clone(),
+            request: watch::Sender::new(request),
+            state,
+            links: Mutex::default(),
+            term_ended: watch::Sender::new(false),
+        });
+        keepers.insert(cluster.clone(), Arc::clone(&keeper));
+        let keepers = Arc::clone(&self.keepers);
+        let cluster = cluster.clone();
+        tokio::spawn(async move {
+            let released = async {
+                loop {
+                    keeper.state.closed().await;
+                    // A new request can have come in before this task has the lock.
+                    let mut keepers = lock(&keepers);
+                    if keeper.state.is_closed() {
+                        return drop(keepers.remove(&cluster));
+                    }
+                }
+            };
+            tokio::select! {
+                // A command holds the cluster between its plans too.
+                () = released, if keeper.command.is_none() => {}
+                () = keeper.run() => {}
+            }
+        });
+        Hold::new(receiver)
+    }
+
+    /// Checks that the hold of `cluster`, if one is requested, covers a new connection. `clients` is what the server
+    /// listed after the connection was named.
+    pub(super) async fn admit(
+        &self,
+        cluster: &ClusterName,
+        conn: &Connection,
+        clients: &str,
+    ) -> Result<(), ConnectionError> {
+        let Some(keeper) = lock(&self.keepers).get(cluster).cloned() else { return Ok(()) };
+        let has_rival = keeper.with_identity(|identity| identity.find_holder(clients)).is_some();
+        if has_rival || !keeper.is_unbroken(conn.address()).await {
+            return Err(ConnectionError::NotHeld { address: conn.address().to_owned() });
+        }
+        Ok(())
+    }
+}
+
+/// Takes and keeps the hold of one cluster.
+#[derive(Debug)]
+struct Keeper {
+    settings: Arc<ArcSwap<Settings>>,
+    command: Option<String>,
+    request: watch::Sender<HoldRequest>,
+    state: watch::Sender<HoldState>,
+    /// The connections that carry the hold. Empty while this process does not have it.
+    links: Mutex<BTreeMap<NodeId, Arc<Connection>>>,
+    /// Stays false, because a hold outlasts leader terms.
+    term_ended: watch::Sender<bool>,
+}
+
+enum Bid {
+    Won,
+    Met(Stage, Holder),
+    Unanswered,
+}
+
+impl Keeper {
+    async fn run(&self) {
+        let mut was_interrupted = false;
+        let mut collisions = 0;
+        loop {
+            let state = match self.bid().await {
+                Bid::Won => {
+                    collisions = 0;
+                    self.state.send_replace(HoldState::Held { was_interrupted });
+                    self.keep().await;
+                    lock(&self.links).clear();
+                    warn!(cluster = %self.request.borrow().cluster, "lost the hold of the cluster");
+                    Some(HoldState::Pending)
+                }
+                Bid::Met(Stage::Bid, _) if collisions < COLLISIONS_MAX => {
+                    collisions += 1;
+                    None
+                }
+                Bid::Met(_, holder) => Some(HoldState::Refused(holder)),
+                Bid::Unanswered => Some(HoldState::Unreachable),
+            };
+            was_interrupted = true;
+            if let Some(state) = state {
+                self.publish(state);
+            }
+            sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
+        }
+    }
+
+    fn publish(&self, state: HoldState) {
+        self.state.send_if_modified(|known| match (std::mem::replace(known, state), &*known) {
+            (HoldState::Refused(old), HoldState::Refused(new)) => old.command != new.command || old.plan != new.plan,
+            (old, new) => old != *new,
+        });
+    }
+
+    async fn bid(&self) -> Bid {
+        let nodes = self.request.borrow().nodes.clone();
+        // Connect first, so that a dead server does not prolong the time in which two bids can collide.
+        let conns = join_all(nodes.iter().map(|node| self.connect(node))).await;
+        let mut links: Vec<_> =
+            nodes.into_iter().zip(conns).filter_map(|(node, conn)| Some((node.id, conn?))).collect();
+        let mut lists = Vec::new();
+        for stage in [Stage::Bid, Stage::Hold] {
+            let replies = join_all(links.iter().map(|(_, conn)| self.announce(stage, conn))).await;
+            (links, lists) = links.into_iter().zip(replies).filter_map(|(link, list)| Some((link, list?))).unzip();
+            let rivals = lists.iter().filter_map(|list| self.with_identity(|identity| identity.find_rival(list)));
+            // A later bidder sees this one and withdraws.
+            if let Some((theirs, holder)) = rivals.filter(|(theirs, _)| *theirs >= stage).max_by_key(|rival| rival.0) {
+                return Bid::Met(theirs, holder);
+            }
+        }
+        let fenced = join_all(links.iter().zip(&lists).map(|((_, conn), list)| self.fence(conn, list))).await;
+        let mut held = lock(&self.links);
+        held.extend(links.into_iter().zip(fenced).filter_map(|(link, is_fenced)| is_fenced.then_some(link)));
+        if held.is_empty() { Bid::Unanswered } else { Bid::Won }
+    }
+
+    /// Sends heartbeats, and extends the hold to servers that are new or back. Returns when the hold is lost.
+    async fn keep(&self) {
+        let mut requests = self.request.subscribe();
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut visits = FuturesUnordered::<BoxFuture<'_, _>>::new();
+        let mut visited = BTreeSet::new();
+        loop {
+            tokio::select! {
+                Some((id, rival)) = visits.next() => {
+                    visited.remove(&id);
+                    if Option::is_some(&rival) || lock(&self.links).is_empty() {
+                        return;
+                    }
+                    continue;
+                }
+                _ = ticks.tick() => {}
+                _ = requests.changed() => {}
+            }
+            let nodes = requests.borrow_and_update().nodes.clone();
+            let ids: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).collect();
+            lock(&self.links).retain(|id, _| ids.contains(id));
+            for node in nodes.into_iter().filter(|node| visited.insert(node.id.clone())) {
+                visits.push(Box::pin(async move { (node.id.clone(), self.visit(&node).await) }));
+            }
+        }
+    }
+
+    /// Sends a heartbeat to `node`, or connects to it. Returns the rival that holds it, if any.
+    async fn visit(&self, node: &Node) -> Option<Holder> {
+        let link = lock(&self.links).get(&node.id).cloned();
+        if let Some(link) = link {
+            if self.send_heartbeat(&link).await {
+                return None;
+            }
+            lock(&self.links).remove(&node.id);
+        }
+        let conn = self.connect(node).await?;
+        // Without the first test, a fenced holder would disturb its successor. Without the second, it could return.
+        self.is_unbroken(conn.address()).await.then_some(())?;
+        let clients = self.announce(Stage::Hold, &conn).await?;
+        let rival = self.with_identity(|identity| identity.find_holder(&clients));
+        if rival.is_none() && self.is_unbroken(conn.address()).await && self.fence(&conn, &clients).await {
+            lock(&self.links).insert(node.id.clone(), conn);
+        }
+        rival
+    }
+
+    /// Returns whether a connection of the hold still replies, which shows that nobody has taken over. Tries the one to
+    /// `address` first.
+    async fn is_unbroken(&self, address: &str) -> bool {
+        let (near, far): (Vec<_>, Vec<_>) =
+            lock(&self.links).values().cloned().partition(|link| link.address() == address);
+        let mut heartbeats = FuturesUnordered::new();
+        for links in [&near, &far] {
+            heartbeats.extend(links.iter().map(|link| self.send_heartbeat(link)));
+            // After a partition, the old connection to that server can take long to recover.
+            while let Ok(Some(has_replied)) = timeout(self.settings.load().connect_timeout, heartbeats.next()).await {
+                if has_replied {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Checks the node ID, because a server of another cluster can have taken over the address.
+    async fn connect(&self, node: &Node) -> Option<Arc<Connection>> {
+        let settings = self.settings.load_full();
+        let connecting = async {
+            let (credentials, _) = settings.access(&node.host, node.port);
+            let conn = Connection::dial(&settings, credentials, (&node.host, node.port), self.term_ended.subscribe());
+            let conn = conn.await?;
+            conn.check_node_id(&node.id).await.map(|()| Arc::new(conn))
+        };
+        let result = timeout(settings.connect_timeout, connecting).await.ok()?;
+        result.inspect_err(|error| debug!(%error, "could not connect for the hold")).ok()
+    }
+
+    /// Names the connection, and returns the server's clients.
+    async fn announce(&self, stage: Stage, conn: &Connection) -> Option<String> {
+        name_and_list(conn, &self.name(stage), conn.timeout()).await.ok()
+    }
+
+    /// Returns whether the connections of other slotkeepers among `clients` are closed.
+    async fn fence(&self, conn: &Connection, clients: &str) -> bool {
+        let ids = self.with_identity(|identity| identity.list_fenced(clients));
+        let result = kill_clients(conn, &ids).await;
+        result.inspect_err(|error| warn!(%error, "could not fence the former holder of the cluster")).is_ok()
+    }
+
+    /// Returns whether the server has replied. An error reply, such as `BUSY`, also resets the idle time.
+    async fn send_heartbeat(&self, link: &Connection) -> bool {
+        let rename = command(&["CLIENT", "SETNAME", &self.name(Stage::Hold)]);
+        link.request(&rename, Duration::from_secs(SILENCE_MAX_S)).await.is_ok()
+    }
+
+    fn name(&self, stage: Stage) -> String {
+        format_name(stage, &self.request.borrow(), self.command.as_deref())
+    }
+
+    fn with_identity<T>(&self, read: impl FnOnce(Identity<'_>) -> T) -> T {
+        read(Identity { cluster: Some(&self.request.borrow().cluster), command: self.command.as_deref() })
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

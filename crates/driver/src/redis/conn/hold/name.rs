@@ -1,0 +1,159 @@
+//! The connection names with which a slotkeeper bids for a cluster and holds it: `STAGE:CLUSTER:PLAN:COMMAND`.
+//!
+//! Different releases must recognize each other, so the format may only gain fields at its end.
+
+use slotkeeper_core::domain::{ClusterId, PlanId};
+
+use crate::hold::{HoldRequest, Holder, SILENCE_MAX_S};
+use crate::redis::conn::fence::parse_cluster_id;
+use crate::redis::conn::reply::client_field;
+
+/// Precedes the random part of a command's name, which tells apart containers with the same host name and process ID.
+const NONCE_SEPARATOR: char = '#';
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    Bid,
+    Hold,
+}
+
+impl Stage {
+    const fn prefix(self) -> &'static str {
+        match self {
+            Self::Bid => "slotkeeper-bid",
+            Self::Hold => "slotkeeper-hold",
+        }
+    }
+}
+
+/// Returns a unique and valid name for the command that `description` describes.
+pub(super) fn name_command(description: &str) -> String {
+    let valid = description.replace(|c: char| !c.is_ascii_graphic() || [':', NONCE_SEPARATOR].contains(&c), "_");
+    format!("{valid}{NONCE_SEPARATOR}{:08x}", rand::random::<u32>())
+}
+
+pub(super) fn format_name(stage: Stage, request: &HoldRequest, command: Option<&str>) -> String {
+    let plan = request.plan.as_ref().map_or("", PlanId::as_str);
+    format!("{}:{}:{plan}:{}", stage.prefix(), request.cluster, command.unwrap_or_default())
+}
+
+/// A connection that bids or holds.
+pub(crate) struct Entry<'a> {
+    stage: Stage,
+    cluster: &'a str,
+    plan: &'a str,
+    command: Option<&'a str>,
+    address: &'a str,
+    idle_s: u64,
+}
+
+impl<'a> Entry<'a> {
+    /// Parses a line of `CLIENT LIST`.
+    pub(crate) fn parse(line: &'a str) -> Option<Self> {
+        let mut fields = client_field(line, "name")?.split(':');
+        let prefix = fields.next()?;
+        Some(Self {
+            stage: [Stage::Bid, Stage::Hold].into_iter().find(|stage| stage.prefix() == prefix)?,
+            cluster: fields.next()?,
+            plan: fields.next()?,
+            command: fields.next().filter(|command| !command.is_empty()),
+            address: client_field(line, "addr")?,
+            idle_s: client_field(line, "idle")?.parse().ok()?,
+        })
+    }
+
+    fn to_holder(&self) -> Holder {
+        let description = self.command.and_then(|command| command.split(NONCE_SEPARATOR).next());
+        Holder {
+            command: description.map(|text| text.escape_debug().to_string()),
+            plan: PlanId::new(self.plan).ok(),
+            ip: self.address.rsplit_once(':').map_or(self.address, |(ip, _)| ip).escape_debug().to_string(),
+            silent_s: self.idle_s,
+        }
+    }
+}
+
+/// Tells own connections from those of rivals. The members of a group share their hold. A command does not, because its
+/// state directory, and thus its cluster ID, can have been copied.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Identity<'a> {
+    pub(super) cluster: Option<&'a ClusterId>,
+    pub(super) command: Option<&'a str>,
+}
+
+impl Identity<'_> {
+    /// Returns a living rival in a reply to `CLIENT LIST`, preferring a holder to a bidder.
+    pub(super) fn find_rival(self, clients: &str) -> Option<(Stage, Holder)> {
+        let rivals = clients.lines().filter_map(|line| self.parse_rival(line));
+        let living = rivals.filter(|entry| entry.idle_s <= SILENCE_MAX_S);
+        let first = living.max_by_key(|entry| (entry.stage, std::cmp::Reverse(entry.idle_s)))?;
+        Some((first.stage, first.to_holder()))
+    }
+
+    /// Returns a living rival that holds the cluster.
+    pub(crate) fn find_holder(self, clients: &str) -> Option<Holder> {
+        self.find_rival(clients).filter(|(stage, _)| *stage == Stage::Hold).map(|(_, holder)| holder)
+    }
+
+    /// Returns the client IDs that a new holder closes: the holds of others, and every connection on which another
+    /// slotkeeper could send a change.
+    pub(super) fn list_fenced(self, clients: &str) -> Vec<&str> {
+        let parse_hold = |line| self.parse_rival(line).filter(|entry| entry.stage == Stage::Hold);
+        let has_twin = clients.lines().filter_map(parse_hold).any(|entry| self.has_cluster(entry.cluster));
+        let fenced = clients.lines().filter(|line| {
+            let cluster = client_field(line, "name").and_then(parse_cluster_id);
+            parse_hold(line).is_some() || cluster.is_some_and(|cluster| has_twin || !self.has_cluster(cluster))
+        });
+        fenced.filter_map(|line| client_field(line, "id")).collect()
+    }
+
+    fn parse_rival(self, line: &str) -> Option<Entry<'_>> {
+        let entry = Entry::parse(line)?;
+        let is_own = entry.command == self.command && (self.command.is_some() || self.has_cluster(entry.cluster));
+        (!is_own).then_some(entry)
+    }
+
+    fn has_cluster(self, cluster: &str) -> bool {
+        self.cluster.is_some_and(|own| own.as_str() == cluster)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(clients: &[(&str, u64)]) -> String {
+        let lines = clients.iter().enumerate();
+        let lines = lines.map(|(id, (name, idle_s))| format!("id={id} addr=10.0.0.9:5041 name={name} idle={idle_s}"));
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn only_a_living_hold_of_somebody_else_counts() {
+        let cluster = ClusterId::new("c-own").unwrap();
+        let find = |command, name, idle_s| {
+            let identity = Identity { cluster: Some(&cluster), command };
+            identity.find_holder(&list(&[(name, idle_s)])).map(|holder| holder.to_string())
+        };
+        let group = "another slotkeeper (a controller group, from 10.0.0.9) holds the cluster for maintenance";
+        assert_eq!(find(None, "slotkeeper-hold:c-other::", 1).unwrap(), group);
+        let twin = "another slotkeeper (ann@ci/7, from 10.0.0.9) holds the cluster for plan p-1";
+        assert_eq!(find(Some("ann@ci/7#01"), "slotkeeper-hold:c-own:p-1:ann@ci/7#02:newer", 0).unwrap(), twin);
+        assert!(find(None, "slotkeeper-hold:c-other::", 10).unwrap().contains("fallen silent"));
+        assert_eq!(find(None, "slotkeeper-hold:c-other::", 11), None);
+        assert_eq!(find(None, "slotkeeper-bid:c-other::", 0), None);
+        assert_eq!(find(None, "slotkeeper-hold:c-own:p-1:", 0), None);
+        assert_eq!(find(Some("ann@ci/7#01"), "slotkeeper-hold:c-old::ann@ci/7#01", 0), None);
+    }
+
+    #[test]
+    fn takeover_spares_applications_and_the_own_group() {
+        let cluster = ClusterId::new("c-own").unwrap();
+        let identity = Identity { cluster: Some(&cluster), command: None };
+        let mut clients = vec![("app", 99), ("slotkeeper:c-own:3", 0), ("slotkeeper-hold:c-own:p-1:", 0)];
+        clients.extend([("slotkeeper-hold:c-other:p-2:", 30), ("slotkeeper:c-other:9", 30)]);
+        assert_eq!(identity.list_fenced(&list(&clients)), ["3", "4"]);
+        clients.push(("slotkeeper-hold:c-own:p-1:ann@ci/7#01", 30));
+        assert_eq!(identity.list_fenced(&list(&clients)), ["1", "3", "4", "5"]);
+    }
+}

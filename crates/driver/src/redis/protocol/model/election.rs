@@ -1,0 +1,226 @@
+//! A model of one hand-over while a replica of the source stands for election. Any message can be late or lost, and the
+//! source and the controller can die between any two steps. The servers follow `cluster.c` of Redis 7.0.
+
+use stateright::{Checker as _, Model, Property};
+
+use crate::redis::actions::veto::count_needed;
+
+/// The ways in which the protocol could be simplified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flaw {
+    NoVeto,
+    OneVoterFewer,
+    IgnoresVotersEpoch,
+    IgnoresSourcesEpoch,
+    IgnoresEarlierElection,
+    IgnoresNewVotes,
+    /// The veto is placed early on servers that keep it for good.
+    LastingVeto,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct HandOver {
+    /// The number of primaries besides the source and the target.
+    others: usize,
+    /// Whether the target has slots, and thus a vote.
+    target_votes: bool,
+    flaw: Option<Flaw>,
+}
+
+/// A primary other than the target. The first is the source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Voter {
+    /// Whether it knows that the target's epoch is above the source's.
+    knows_epoch: bool,
+    names_target: bool,
+    has_voted: bool,
+}
+
+impl Voter {
+    const fn refuses_stale_replica(self) -> bool {
+        self.knows_epoch && self.names_target
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Controller {
+    #[default]
+    Reading,
+    /// Has placed the veto on this many voters.
+    Placing(usize),
+    /// Has died, postponed the claim or sent it.
+    Gone,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
+struct State {
+    voters: Vec<Voter>,
+    /// `has_voted` of each voter when the controller read it.
+    votes_read: Vec<bool>,
+    controller: Controller,
+    is_source_dead: bool,
+    target_has_voted: bool,
+    target_owns: bool,
+    /// Whether the target claimed after it had heard of the election, and therefore with a higher epoch.
+    target_outranks: bool,
+    replica_knows_claim: bool,
+    /// Whether a message of the target ended a veto between its placement and the claim. The protocol accepts this.
+    has_veto_expired: bool,
+    are_keys_deleted: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Event {
+    ControllerSteps,
+    ControllerDies,
+    SourceDies,
+    TargetPings(usize),
+    TargetPingsReplica,
+    /// A voter answers a ping of the source with `UPDATE`.
+    Updates(usize),
+    Votes(usize),
+    TargetVotes,
+    ReplicaWins,
+}
+
+impl HandOver {
+    fn has(self, flaw: Flaw) -> bool {
+        self.flaw == Some(flaw)
+    }
+
+    fn size(self) -> usize {
+        1 + self.others + usize::from(self.target_votes)
+    }
+
+    fn count_vetoes(self) -> usize {
+        let needed = count_needed(self.size(), usize::from(self.target_votes));
+        if self.has(Flaw::NoVeto) { 0 } else { needed - usize::from(self.has(Flaw::OneVoterFewer)) }
+    }
+
+    fn step(self, state: &mut State) -> Option<()> {
+        match state.controller {
+            Controller::Reading => {
+                (state.voters[0].knows_epoch || self.has(Flaw::IgnoresSourcesEpoch)).then_some(())?;
+                for voter in &state.voters[1..=self.count_vetoes()] {
+                    (voter.knows_epoch || self.has(Flaw::IgnoresVotersEpoch)).then_some(())?;
+                    (!voter.has_voted || self.has(Flaw::IgnoresEarlierElection)).then_some(())?;
+                }
+                state.votes_read = state.voters.iter().map(|voter| voter.has_voted).collect();
+                state.controller = Controller::Placing(0);
+            }
+            Controller::Placing(placed) if placed < self.count_vetoes() => {
+                let next = placed + 1;
+                state.voters[next].names_target = true;
+                let is_quiet =
+                    state.voters[next].has_voted == state.votes_read[next] || self.has(Flaw::IgnoresNewVotes);
+                state.controller = if is_quiet { Controller::Placing(next) } else { Controller::Gone };
+            }
+            Controller::Placing(_) => {
+                state.target_owns = true;
+                state.target_outranks = state.target_has_voted;
+                state.controller = Controller::Gone;
+            }
+            Controller::Gone => return None,
+        }
+        Some(())
+    }
+
+    fn ping(self, state: &mut State, index: usize) {
+        let voter = &mut state.voters[index];
+        voter.knows_epoch = true;
+        if state.target_owns {
+            voter.names_target = true;
+        } else if index > 0 && !self.has(Flaw::LastingVeto) {
+            state.has_veto_expired |= std::mem::take(&mut voter.names_target);
+        }
+    }
+
+    /// Returns whether the replica can win a new election once everybody has heard from the target.
+    fn can_elect(self, state: &State) -> bool {
+        let mut state = state.clone();
+        (1..=self.others).for_each(|index| self.ping(&mut state, index));
+        let willing = state.voters[1..].iter().filter(|voter| state.target_owns || !voter.refuses_stale_replica());
+        willing.count() + usize::from(self.target_votes) > self.size() / 2
+    }
+}
+
+impl Model for HandOver {
+    type State = State;
+    type Action = Event;
+
+    fn init_states(&self) -> Vec<State> {
+        vec![State { voters: vec![Voter::default(); 1 + self.others], ..State::default() }]
+    }
+
+    fn actions(&self, state: &State, events: &mut Vec<Event>) {
+        events.extend([Event::ControllerSteps, Event::ControllerDies, Event::SourceDies]);
+        events.extend([Event::TargetPingsReplica, Event::TargetVotes, Event::ReplicaWins]);
+        for index in usize::from(state.is_source_dead)..=self.others {
+            events.extend([Event::TargetPings(index), Event::Updates(index), Event::Votes(index)]);
+        }
+    }
+
+    fn next_state(&self, last: &State, event: Event) -> Option<State> {
+        let mut state = last.clone();
+        match event {
+            Event::ControllerSteps => self.step(&mut state)?,
+            Event::ControllerDies => state.controller = Controller::Gone,
+            Event::SourceDies => state.is_source_dead = true,
+            Event::TargetPings(index) => self.ping(&mut state, index),
+            Event::TargetPingsReplica => state.replica_knows_claim = state.target_owns,
+            // A node ignores an `UPDATE` about an epoch that it knows.
+            Event::Updates(index) => {
+                state.voters[0].names_target |=
+                    last.voters[index].refuses_stale_replica() && !last.voters[0].knows_epoch;
+            }
+            Event::Votes(index) => state.voters[index].has_voted |= !last.voters[index].refuses_stale_replica(),
+            Event::TargetVotes => state.target_has_voted |= self.target_votes && !state.target_owns,
+            Event::ReplicaWins => {
+                let votes = state.voters.iter().filter(|voter| voter.has_voted).count();
+                (votes + usize::from(state.target_has_voted) > self.size() / 2).then_some(())?;
+                state.are_keys_deleted |= state.target_owns && !state.target_outranks && !state.replica_knows_claim;
+            }
+        }
+        Some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(NO_LOSS, |_, state: &State| !state.are_keys_deleted || state.has_veto_expired),
+            // A voter sends clients to the target, the target to the source, and only the source ends that with `ASK`.
+            Property::always(NO_LOOP, |_, state: &State| state.target_owns || !state.voters[0].names_target),
+            Property::always(CAN_ELECT, |model: &Self, state: &State| !state.is_source_dead || model.can_elect(state)),
+            Property::sometimes("the claim meets an election", |_, state: &State| {
+                state.target_owns && state.voters[0].has_voted
+            }),
+        ]
+    }
+}
+
+const NO_LOSS: &str = "the target keeps the keys";
+const NO_LOOP: &str = "every redirect chain ends";
+const CAN_ELECT: &str = "a dead source can be replaced without the controller";
+
+#[test]
+fn veto_keeps_the_keys_without_a_loop_or_a_lost_shard() {
+    for (others, target_votes) in [(1, true), (2, false), (2, true), (3, false), (3, true)] {
+        HandOver { others, target_votes, flaw: None }.checker().spawn_bfs().join().assert_properties();
+    }
+}
+
+#[test]
+fn each_simplification_breaks_a_property() {
+    for (flaw, property) in [
+        (Flaw::NoVeto, NO_LOSS),
+        (Flaw::OneVoterFewer, NO_LOSS),
+        (Flaw::IgnoresVotersEpoch, NO_LOSS),
+        (Flaw::IgnoresEarlierElection, NO_LOSS),
+        (Flaw::IgnoresNewVotes, NO_LOSS),
+        (Flaw::IgnoresSourcesEpoch, NO_LOOP),
+        (Flaw::LastingVeto, CAN_ELECT),
+    ] {
+        let flawed = HandOver { others: 2, target_votes: true, flaw: Some(flaw) };
+        flawed.checker().spawn_bfs().join().assert_any_discovery(property);
+    }
+}

@@ -1,0 +1,92 @@
+//! Holds a cluster while this group changes it, so that no other slotkeeper does.
+//!
+//! Every member holds it, so a leader change leaves no gap.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ClusterName, Node, NodeState, PlanId};
+use slotkeeper_driver::hold::{Hold, HoldRequest, HoldState, Holder, LINGER};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::controller::{Cluster, Controller};
+
+/// The minimum time between two updates of the holds.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
+/// A member that has had no leader for this long lets go. The rollout may have ended without its knowledge.
+const LEADERLESS_MAX: Duration = Duration::from_secs(10);
+
+/// Keeps a hold for [`LINGER`] after it is dropped, until the next request or the replicated state takes over.
+pub(in crate::controller) struct Lingering(Option<Hold>);
+
+impl Drop for Lingering {
+    fn drop(&mut self) {
+        if let (Some(hold), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(async move {
+                sleep(LINGER).await;
+                drop(hold);
+            });
+        }
+    }
+}
+
+impl Controller {
+    /// Requests the hold if `cluster` has a rollout or a maintenance, and its driver can hold it.
+    #[must_use]
+    pub fn hold_if_busy(&self, cluster: &Cluster) -> Option<Hold> {
+        let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+        let plan = rollout.filter(|rollout| !rollout.restored).map(|rollout| &rollout.plan);
+        (plan.is_some() || !cluster.maintenance.is_empty()).then(|| self.request_hold(cluster, plan))?
+    }
+
+    /// Holds all busy clusters until the future is dropped or the Raft group shuts down.
+    pub async fn keep_holds(&self) {
+        let mut applied = self.applied();
+        let mut holds: BTreeMap<ClusterName, Hold> = BTreeMap::new();
+        let mut leaderless_since = None;
+        loop {
+            applied.borrow_and_update();
+            let standing = self.standing();
+            leaderless_since = standing.leader.is_none().then(|| leaderless_since.unwrap_or_else(Instant::now));
+            let is_current = standing.recovered && leaderless_since.is_none_or(|at| at.elapsed() < LEADERLESS_MAX);
+            let clusters = self.clusters().into_iter().filter(|_| is_current);
+            let next = clusters.filter_map(|cluster| Some((cluster.name.clone(), self.hold_if_busy(&cluster)?)));
+            drop(std::mem::replace(&mut holds, next.collect()));
+            if let Ok(Err(_)) = timeout(LINGER, applied.changed()).await {
+                return;
+            }
+            sleep(UPDATE_INTERVAL).await;
+        }
+    }
+
+    /// Takes the hold for a request, which must read the nodes afterwards. `plan` is `None` for maintenance.
+    ///
+    /// # Errors
+    /// Returns the slotkeeper that has the hold.
+    pub(in crate::controller) async fn take_hold(
+        &self,
+        cluster: &Cluster,
+        plan: Option<&PlanId>,
+    ) -> Result<Lingering, Holder> {
+        let mut hold = self.request_hold(cluster, plan);
+        if let Some(hold) = &mut hold
+            && let HoldState::Refused(holder) = hold.wait_for_answer().await
+        {
+            return Err(holder);
+        }
+        Ok(Lingering(hold))
+    }
+
+    /// Keeps the hold of a busy cluster until shortly after the result is dropped.
+    pub(in crate::controller) fn prolong_hold(&self, cluster: &Cluster) -> Lingering {
+        Lingering(self.hold_if_busy(cluster))
+    }
+
+    fn request_hold(&self, cluster: &Cluster, plan: Option<&PlanId>) -> Option<Hold> {
+        let inspector = self.inspector(cluster.driver)?;
+        let nodes = cluster.nodes.values().map(|node| node.value.clone()).filter(|node| node.state != NodeState::Lost);
+        let (joined, unjoined): (Vec<Node>, Vec<Node>) = nodes.partition(|node| cluster.has_joined(&node.id));
+        let nodes = if joined.is_empty() { unjoined } else { joined };
+        inspector.driver().hold(&cluster.name, HoldRequest { cluster: cluster.id.clone(), nodes, plan: plan.cloned() })
+    }
+}

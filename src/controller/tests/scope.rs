@@ -1,0 +1,42 @@
+//! The shards that a request without a goal may move slots for.
+
+use super::*;
+
+const UNEVEN: [(&str, &str); 3] = [("a", "0-11999"), ("b", "12000-15383"), ("c", "15384-16383")];
+
+fn counts_after(record: &PlanRecord) -> Vec<u32> {
+    record.plan.body.shards.iter().map(|shard| shard.after).collect()
+}
+
+#[tokio::test]
+async fn refresh_of_an_aborted_add_reaches_the_same_counts() {
+    let fixture = Fixture::of(DriverKind::Cache, &UNEVEN).await;
+    let first = fixture.change(vec![add("d", 7100)], balance()).await.unwrap().plan.unwrap();
+    assert_eq!(counts_after(&first), [6000, 3384, 1000, 6000]);
+    fixture.begin(&first, 3).await;
+    let plan = first.plan.id.clone();
+    fixture
+        .submit(Op::Steer { cluster: main(), plan: plan.clone(), verb: SteerVerb::Abort, acks: [].into() })
+        .await
+        .unwrap();
+    let refresh = Propose { goal: first.plan.requested_goal(), supersedes: Some(plan), ..balance() };
+    let second = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
+    assert!(second.plan.body.summary.slots < 6000);
+    assert_eq!(counts_after(&second), counts_after(&first));
+}
+
+#[tokio::test]
+async fn replacing_the_only_node_of_a_shard_moves_no_slot() {
+    let fixture = Fixture::of(DriverKind::Cache, &UNEVEN).await;
+    let old = fixture.cluster().shards.values().next().unwrap().value.primary.clone();
+    let join = Change::AddNode { node: node("new", 7100), place: Place::ReplicaOf { shard: id("a") } };
+    let changes = vec![join, Change::DrainNode { node: old, lost: false }];
+    let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
+    assert_eq!(record.plan.body.summary.slots, 0);
+
+    // A partly upgraded group can commit such a plan too, also from the leader's own tasks.
+    let change = Op::Change { cluster: main(), changes: Vec::new(), plan: Some(Arc::clone(&record.plan)) };
+    assert_eq!(change.to_version_1().unwrap().proposed_plan().unwrap().requested_goal(), None);
+    let op = Op::InTerm { term: 1, what: Box::new(change) };
+    assert_eq!((op.version(), op.to_version_1().unwrap().version()), (2, 1));
+}

@@ -1,0 +1,45 @@
+//! Commits the claims of moves in flight, so that a later leader can tell that one was undone.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use futures::future::BoxFuture;
+use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId, Rejection};
+use slotkeeper_driver::{ClaimLog, Reason};
+
+use crate::controller::{Caller, ControlError, Controller, Op};
+
+/// The claims of one rollout in one leader term.
+pub(super) struct ReplicatedClaims {
+    pub controller: Controller,
+    pub cluster: ClusterName,
+    pub plan: PlanId,
+    pub term: u64,
+}
+
+impl ClaimLog for ReplicatedClaims {
+    fn read(&self) -> BTreeMap<ActionId, Arrival> {
+        let cluster = self.controller.cluster(&self.cluster).ok();
+        let rollout = cluster.as_ref().and_then(|cluster| cluster.plans.get(&self.plan)?.rollout.as_ref());
+        let claims = rollout.into_iter().flat_map(|rollout| &rollout.evidence.claims);
+        claims.map(|(action, claim)| (*action, Arrival::clone(claim))).collect()
+    }
+
+    fn commit(&self, action: ActionId, claim: Option<Arrival>) -> BoxFuture<'_, Result<(), Reason>> {
+        let what = Box::new(Op::SetClaim { cluster: self.cluster.clone(), plan: self.plan.clone(), action, claim });
+        Box::pin(async move {
+            let op = Op::InTerm { term: self.term, what };
+            match self.controller.submit_in(self.term, &Caller::system("executor"), op).await {
+                // While a member may run release 0.1.0, only this leader knows the claim.
+                Ok(_) | Err(ControlError::Rejected(Rejection::Conflict { .. })) => Ok(()),
+                Err(error) => Err(format!("cannot commit the claim: {error}").into()),
+            }
+        })
+    }
+}
+
+impl fmt::Debug for ReplicatedClaims {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicatedClaims").field("plan", &self.plan).finish_non_exhaustive()
+    }
+}

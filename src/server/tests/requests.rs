@@ -1,0 +1,163 @@
+//! Who owns a plan, how calls add up to one, and what a repeated call does.
+
+use serde_json::{Value, json};
+use slotkeeper_core::domain::Role::{self, Admin, Approver, Operator};
+use slotkeeper_test_support::eventually_every;
+
+use super::fixture::{Server, TestResponse};
+
+const CLUSTER: &str = "/v1/clusters/default";
+
+/// A cluster of four equal shards, at 10.0.0.1:7000 to 10.0.0.4:7000.
+struct Team(Server);
+
+impl Team {
+    async fn start() -> Self {
+        let server = Server::start().await;
+        let line = |n: u32| {
+            let flags = if n == 1 { "myself,master" } else { "master" };
+            let (first, last) = (4096 * (n - 1), 4096 * n - 1);
+            format!("{n:040} 10.0.0.{n}:7000@17000 {flags} - 0 0 {n} connected {first}-{last}\n")
+        };
+        let (path, text) = (format!("{CLUSTER}/import"), [1, 2, 3, 4].map(line).concat());
+        assert_eq!(server.send(Admin, "POST", &path, &["content-type: text/plain"], text.as_bytes()).await.status, 200);
+        Self(server)
+    }
+
+    async fn post(&self, role: Role, path: &str, body: Value) -> TestResponse {
+        self.0.as_role(role, "POST", &format!("{CLUSTER}/{path}"), &body.to_string()).await
+    }
+
+    /// Returns the document of the plan that a request gets, or `null`.
+    async fn ask(&self, role: Role, path: &str, body: Value) -> Value {
+        let response = self.post(role, path, body).await;
+        assert!(response.status < 300, "{path}: {}", response.json());
+        let plan = &response.json()["plan"];
+        if plan.is_null() { Value::Null } else { self.show(plan).await }
+    }
+
+    async fn show(&self, plan: &Value) -> Value {
+        self.0.get(&format!("{CLUSTER}/{}", path_of(plan, ""))).await.json()
+    }
+
+    async fn approve(&self, plan: &Value) {
+        self.ask(Approver, &path_of(plan, "/approvals"), json!({"digest": plan["digest"], "acks": []})).await;
+    }
+}
+
+fn path_of(plan: &Value, rest: &str) -> String {
+    format!("plans/{}{rest}", plan["id"].as_str().unwrap())
+}
+
+fn list_ids(numbers: &[u32]) -> Value {
+    numbers.iter().map(|n| format!("{n:040}")).collect()
+}
+
+#[tokio::test]
+async fn plan_of_a_colleague_stays_unless_it_is_named() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    team.approve(&plan).await;
+    let plan = team.show(&plan).await;
+    for (path, body) in [
+        ("nodes", json!({"host": "10.0.0.5", "port": 7000})),
+        ("nodes", json!({"host": "10.0.0.5", "port": 7000, "propose": false})),
+        ("nodes/10.0.0.1:7000/drain", json!({"start": true})),
+        ("shards/10.0.0.2:7000/drain", json!({})),
+        ("plans", json!({})),
+        ("plans?dry_run=true", json!({"reweight": {"10.0.0.2:7000": 2}})),
+        ("plans", json!({"desired": {"drain": ["10.0.0.1:7000"]}})),
+        ("plans", json!({"desired": {"nodes": ["10.0.0.1:7000"]}})),
+    ] {
+        let refused = team.post(Admin, path, body).await;
+        assert_eq!((refused.problem(409).as_str(), &refused.json()["plan"]), ("plan-open", &plan["id"]), "{path}");
+    }
+    for role in [Admin, Operator] {
+        assert!(team.ask(role, "nodes", json!({"host": "10.0.0.2", "port": 7000, "start": true})).await.is_null());
+        assert!(
+            team.ask(role, "plans", json!({"desired": {"nodes": ["10.0.0.2:7000"]}, "start": true})).await.is_null()
+        );
+    }
+    assert_eq!(team.show(&plan).await, plan);
+
+    team.ask(Admin, &path_of(&plan, "/refresh"), json!({})).await;
+    let both = team.ask(Admin, "shards/10.0.0.2:7000/drain", json!({})).await;
+    assert_eq!(both["intent"]["remove"], list_ids(&[1, 2]));
+}
+
+#[tokio::test]
+async fn pending_changes_of_a_colleague_are_not_inherited() {
+    let team = Team::start().await;
+    team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"propose": false})).await;
+    assert_eq!(team.post(Admin, "nodes/10.0.0.2:7000/drain", json!({})).await.problem(409), "plan-open");
+    assert_eq!(team.ask(Admin, "plans", json!({})).await["intent"]["remove"], list_ids(&[1]));
+}
+
+#[tokio::test]
+async fn whole_goal_replaces_the_earlier_plan() {
+    let team = Team::start().await;
+    let add = json!([{"host": "10.0.0.5", "port": 7000}]);
+    let typo = json!({"add": add, "drain": ["10.0.0.1:7000"], "reweight": {"10.0.0.3:7000": 3}, "reason": "typo"});
+    team.ask(Operator, "plans", typo).await;
+    let goal = json!({"desired": {"drain": ["10.0.0.2:7000"]}});
+    let plan = team.ask(Operator, "plans", goal.clone()).await;
+    let intent = &plan["intent"];
+    assert_eq!((&plan["summary"]["slots"], &intent["remove"]), (&json!(4096), &list_ids(&[2])));
+    assert_eq!([&intent["add"], &intent["reweight"], &intent["reason"]], [&json!([]), &json!([]), &json!("")]);
+    assert_eq!(team.ask(Operator, "plans", goal).await["id"], plan["id"]);
+
+    assert!(team.ask(Operator, "plans", json!({"desired": {"nodes": ["10.0.0.2:7000"]}})).await.is_null());
+    assert_eq!(team.show(&plan).await["state"], "withdrawn");
+}
+
+#[tokio::test]
+async fn later_calls_keep_what_earlier_ones_asked_for() {
+    let team = Team::start().await;
+    let limits = json!({"slots_per_second": 5, "slots_per_move": 32});
+    let goal = json!({"kind": "budget", "max_moves": 12288});
+    let first = json!({"drain": ["10.0.0.1:7000"], "keep": true, "limits": limits, "goal": goal});
+    let first = team.ask(Operator, "plans", first).await;
+    team.ask(Operator, "nodes/10.0.0.2:7000/drain", json!({})).await;
+    let faster = json!({"drain": ["10.0.0.3:7000"], "limits": {"slots_per_second": 500}});
+    let last = team.ask(Operator, "plans", faster).await;
+    assert_eq!((&last["limits"], &last["intent"]["goal"]), (&first["limits"], &goal));
+    assert_eq!((&last["intent"]["drain"], &last["intent"]["remove"]), (&list_ids(&[1, 2, 3]), &list_ids(&[2, 3])));
+    assert_eq!(team.post(Operator, "plans", json!({"goal": {"kind": "balance"}})).await.problem(409), "plan-open");
+}
+
+#[tokio::test]
+async fn plan_starts_on_its_approval() {
+    let team = Team::start().await;
+    let add = || team.ask(Operator, "nodes", json!({"host": "10.0.0.5", "port": 7000, "start": true}));
+    let plan = add().await;
+    assert_eq!((&plan["state"], &plan["starts_on_approval"]), (&json!("proposed"), &json!(true)));
+    assert_eq!(add().await["id"], plan["id"]);
+    team.approve(&plan).await;
+    eventually_every(10, "the plan starts", || async { team.show(&plan).await["state"] == "running" }).await;
+    assert_eq!(add().await["id"], plan["id"]);
+    assert_eq!(team.post(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await.problem(409), "rollout-active");
+}
+
+#[tokio::test]
+async fn plan_does_not_start_in_the_name_of_a_revoked_token() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
+    let token = team.0.token(Operator).split('_').nth(1).unwrap();
+    assert!(team.0.as_role(Admin, "DELETE", &format!("/v1/tokens/{token}"), "").await.status < 300);
+    team.approve(&plan).await;
+    team.0.get(&format!("{CLUSTER}/{}", path_of(&plan, "/rollout?wait=15s"))).await.problem(409);
+    let plan = team.show(&plan).await;
+    assert!(plan["state"] == "approved" && plan["start_failure"].is_string(), "{plan}");
+}
+
+#[tokio::test]
+async fn drain_without_a_plan_can_be_repeated() {
+    let team = Team::start().await;
+    team.ask(Operator, "nodes", json!({"host": "10.0.0.5", "port": 7000})).await;
+    for path in ["nodes/10.0.0.5:7000/drain", "nodes/10.0.0.5:7000/drain", "shards/10.0.0.5:7000/drain"] {
+        assert_eq!(team.ask(Operator, path, json!({})).await, Value::Null);
+    }
+    let node = format!("{CLUSTER}/nodes/10.0.0.5:7000");
+    assert_eq!(team.0.get(&node).await.status, 404);
+    assert_eq!(team.0.as_role(Operator, "DELETE", &node, "").await.status, 200);
+}

@@ -1,0 +1,66 @@
+//! What the operator and the faults share during one request.
+
+use std::ops::Range;
+use std::sync::Mutex;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::Run;
+use crate::losses::Report;
+
+/// The pause before each further attempt.
+const RETRY_PAUSES_SECONDS: [u64; 6] = [1, 2, 4, 8, 16, 32];
+/// A command prints the end of its rollout a little after it has released the cluster.
+const MAX_OUTPUT_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct Submission {
+    pub(super) slots_per_second: Option<usize>,
+    /// The process group of the running `apply`.
+    pub(super) process_group: Mutex<Option<Pid>>,
+    pub(super) reports: Mutex<Vec<Report>>,
+    pub(super) rollouts: Mutex<Vec<Range<Instant>>>,
+    /// Whether a fault has given a reason for further attempts. It is locked while that fault lasts.
+    is_disturbed: Mutex<bool>,
+}
+
+impl Submission {
+    pub fn new(slots_per_second: Option<usize>) -> Self {
+        Self { slots_per_second, ..Self::default() }
+    }
+
+    /// Runs a fault after which the operator may try again.
+    pub fn disturb<T>(&self, fault: impl FnOnce() -> T) -> T {
+        let mut is_disturbed = self.is_disturbed.lock().unwrap();
+        *is_disturbed = true;
+        fault()
+    }
+
+    /// Sends SIGKILL to `apply`. Returns whether it was running.
+    pub fn kill(&self) -> bool {
+        self.process_group.lock().unwrap().is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok())
+    }
+
+    /// Waits for the end of the fault, and counts a retry. Fails if none is allowed.
+    pub(super) fn wait_to_retry(&self, retries: &mut usize) -> Result<()> {
+        ensure!(*self.is_disturbed.lock().unwrap(), "no fault explains that");
+        ensure!(*retries < RETRY_PAUSES_SECONDS.len(), "gave up after {retries} retries");
+        thread::sleep(Duration::from_secs(RETRY_PAUSES_SECONDS[*retries]));
+        *retries += 1;
+        Ok(())
+    }
+
+    /// Returns whether a rollout of the request and one of `rival` ran at the same time.
+    pub fn overlaps(&self, rival: &Run) -> bool {
+        let overlap =
+            |a: &Range<Instant>, b: &Range<Instant>| a.start.max(b.start) + MAX_OUTPUT_DELAY < a.end.min(b.end);
+        self.rollouts.lock().unwrap().iter().any(|own| rival.rollouts.iter().any(|other| overlap(own, other)))
+    }
+
+    pub fn into_reports(self) -> Vec<Report> {
+        self.reports.into_inner().unwrap()
+    }
+}

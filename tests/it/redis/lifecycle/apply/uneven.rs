@@ -1,0 +1,50 @@
+//! Requests on a cluster that is uneven on purpose.
+
+use super::*;
+
+#[test]
+fn uneven_cluster_keeps_its_slots_until_a_rebalance() {
+    let mut user = User::with_empty_servers(3, &options(Flavor::Redis7));
+    let [seed, small, third] = [0, 1, 2].map(|index| user.address(index));
+    let table = |address, weight| format!("[[shard]]\nnodes = ['{address}']\nweight = {weight}\n");
+    user.write_file(&[table(&seed, 12), table(&small, 10), table(&third, 10)].concat());
+    user.run("apply -f cluster.toml --yes --state-dir elsewhere", 0);
+    user.write_keys();
+
+    user.write_file(&user.run(&format!("cluster export -q --seed {seed}"), 0));
+    assert_contains(&user.run("apply -f cluster.toml --yes --detailed-exitcode", 0), "682 slots above its share");
+    let replica = user.add_server();
+    let add = format!("apply --seed {seed} --add {replica},replica-of={small} --yes --detailed-exitcode");
+    assert_contains(&user.run(&add, 10), "--rebalance");
+    user.run(&format!("{add} --state-dir empty"), 0);
+    user.run(&format!("apply --seed {seed} --add {third} --yes --detailed-exitcode --state-dir unused"), 0);
+    assert_eq!(user.layout(0), [(5120, 0), (5120, 1), (6144, 0)]);
+
+    let new = user.add_server();
+    for rest in ["--rebalance=keys".to_owned(), format!("--rebalance=memory --add {new}")] {
+        user.run(&format!("apply --seed {seed} {rest} --dry-run --detailed-exitcode"), 10);
+    }
+    user.run("apply -f cluster.toml --rebalance --yes", 0);
+    assert_eq!(user.layout(0), [(5461, 0), (5461, 1), (5462, 0)]);
+    user.assert_intact();
+}
+
+#[test]
+fn retry_without_state_fills_only_the_shard_that_was_being_added() {
+    let mut user = User::with_empty_servers(3, &options(Flavor::Redis7));
+    let [seed, small, third] = [0, 1, 2].map(|index| user.address(index));
+    let table = |address, weight| format!("[[shard]]\nnodes = ['{address}']\nweight = {weight}\n");
+    user.write_file(&[table(&seed, 15), table(&small, 2), table(&third, 15)].concat());
+    user.run("apply -f cluster.toml --yes --state-dir elsewhere", 0);
+    user.write_keys();
+
+    let new = user.add_server();
+    user.write_file(&[&seed, &small, &third, &new].map(|address| table(address, 1)).concat());
+    user.kill_and_lose_state("apply -f cluster.toml --yes", "after-drain:3");
+    // A restart has this effect too.
+    user.cluster.servers[3].query(&["SCRIPT", "FLUSH"]);
+    user.run("apply -f cluster.toml --yes", 0);
+    assert_eq!(user.layout(0), [(1024, 0), (5120, 0), (5120, 0), (5120, 0)]);
+    user.run("apply -f cluster.toml --yes --detailed-exitcode --state-dir empty", 0);
+    user.assert_intact();
+}
