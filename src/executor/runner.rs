@@ -55,6 +55,8 @@ const IDLE_CHECK_MS: u64 = 2_000;
 /// The minimum time between two commits of the number of migrated keys.
 const MIGRATED_INTERVAL_MS: u64 = 2_000;
 
+const CHECK_HINT: &str = "run `slotkeeper check` and fix what it reports";
+
 /// What to wait for before the next step.
 enum WaitFor {
     Nothing,
@@ -522,6 +524,11 @@ impl RolloutRunner {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed"
             }
+            DriverError::Incomplete(reason) if local.is_abort_overdue(self.now_ms()) => {
+                self.progress.warn(id, &describe_unfinished(&merged_action(record, id)));
+                local.failed.insert(id, Cause::new(CauseCode::ActionIncomplete, &reason.message).with_hint(CHECK_HINT));
+                "action is incomplete; leaving it to a repair"
+            }
             DriverError::Incomplete(_) => {
                 local.mark_incomplete(id, cause(CauseCode::ActionIncomplete), self.now_ms());
                 "action is incomplete; retrying"
@@ -660,22 +667,24 @@ impl RolloutRunner {
             warn!(cluster = %self.cluster, %error, "verification failed after an address change; retrying");
             return Verification::RetryAfter(REJOIN_RETRY_MS);
         }
-        if matches!(error, DriverError::Retry(_)) && self.verifications < retries_max {
+        if matches!(error, DriverError::Retry(_)) && self.verifications < retries_max && !has_unfinished(record) {
             self.verifications += 1;
             warn!(cluster = %self.cluster, %error, "nodes do not match the slot table yet; retrying");
             return Verification::RetryAfter((base_delay_ms << self.verifications).min(RETRY_MS_MAX));
         }
+        if is_aborting(record) {
+            let message = format!("the abort leaves open slots, which need a repair: {}", error.reason().message);
+            let warning = Cause::new(CauseCode::SlotsOpen, message).with_hint(CHECK_HINT);
+            self.try_report(record, Step::Warn(warning)).await;
+            return Verification::Passed;
+        }
         self.verifications = 0;
-        let (code, context, hint_suffix) = if ending {
-            (CauseCode::SlotsOpen, "cannot end the rollout", "; the rollout then ends automatically")
-        } else {
-            (CauseCode::VerificationFailed, "final verification failed", "; the rollout then continues automatically")
-        };
-        let mut cause = error.reason().to_cause(code).context(context);
-        cause
-            .hint
-            .get_or_insert_with(|| "run `slotkeeper check` and fix what it reports".to_owned())
-            .push_str(hint_suffix);
+        if ending {
+            let cause = error.reason().to_cause(CauseCode::SlotsOpen).context("cannot end the rollback");
+            return Verification::Failed(cause.or_hint("run `rollout abort`, then run `slotkeeper check`"));
+        }
+        let mut cause = error.reason().to_cause(CauseCode::VerificationFailed).context("final verification failed");
+        cause.hint.get_or_insert_with(|| CHECK_HINT.to_owned()).push_str("; the rollout then continues automatically");
         Verification::Failed(cause)
     }
 
@@ -842,6 +851,21 @@ fn list_followed_primaries(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<N
 
 fn is_aborting(record: &PlanRecord) -> bool {
     record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Aborting)
+}
+
+/// Returns whether an abort has left an action partly applied, so that waiting cannot close its slots.
+fn has_unfinished(record: &PlanRecord) -> bool {
+    let mut errors =
+        record.rollout.iter().flat_map(|rollout| rollout.actions.values()).flat_map(|action| &action.error);
+    errors.any(|error| error.code == CauseCode::ActionIncomplete)
+}
+
+fn describe_unfinished(action: &Action) -> String {
+    let slots: SlotSet = Slot::all().filter(|slot| action.kind.affects_slot(*slot)).collect();
+    if slots.is_empty() {
+        return format!("the abort left this action unfinished: {}", action.kind);
+    }
+    format!("the abort left this action unfinished; keys may be unavailable or lost in slots {slots}")
 }
 
 fn is_repair_of(action: &Action, slot: Slot) -> bool {

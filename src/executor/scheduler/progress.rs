@@ -24,6 +24,8 @@ const INCOMPLETE_MS_MAX: u64 = 5_000;
 /// Actions that keep failing to revert are retried so that, together, they average one retry per this interval. Each
 /// retry adds two records to the audit log, which has a limited size.
 const DEFER_SPACING_MS: u64 = 10_000;
+/// How long an abort retries partly applied actions. With the attempt that is then running, it ends within a minute.
+const ABORT_RETRY_MS: u64 = 20_000;
 
 /// The part of a rollout's progress that is not replicated. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]
@@ -69,6 +71,8 @@ pub struct LocalProgress {
     /// What the shards hold after the actions in `executed`.
     pub arrivals: BTreeMap<ActionId, Arrival>,
     last_state: Option<RolloutState>,
+    /// When this leader first saw `last_state`.
+    state_since_ms: u64,
     /// The start of each action in flight, on the wall clock and on the monotonic clock. The latter is negative if the
     /// action began before this leader took over.
     since_ms: BTreeMap<ActionId, (Instant, i64)>,
@@ -111,6 +115,7 @@ impl LocalProgress {
             outage: None,
             arrivals: BTreeMap::new(),
             last_state: None,
+            state_since_ms: now_ms,
             abort: None,
             surveys_max: limits::SURVEYS_MAX,
             followed_primaries: BTreeSet::new(),
@@ -144,6 +149,7 @@ impl LocalProgress {
         });
         let state_changed = self.last_state.replace(rollout.state) != Some(rollout.state);
         if state_changed {
+            self.state_since_ms = now_ms;
             // The state machine clears `rollout.cause` when the rollout changes state, so the cause must be reported
             // again if it still applies.
             self.reported = None;
@@ -193,7 +199,12 @@ impl LocalProgress {
         self.retries.insert(id, Backoff { attempts: 0, not_before_ms });
     }
 
-    /// Schedules a retry of a partly applied action. These retries are unlimited.
+    /// Returns whether an abort has waited long enough, and leaves partly applied actions to a repair.
+    pub fn is_abort_overdue(&self, now_ms: u64) -> bool {
+        self.last_state == Some(RolloutState::Aborting) && now_ms >= self.state_since_ms + ABORT_RETRY_MS
+    }
+
+    /// Schedules a retry of a partly applied action. Only an abort limits these retries.
     pub fn mark_incomplete(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
         self.incomplete.insert(id, cause);
         let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;

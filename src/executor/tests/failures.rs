@@ -191,33 +191,49 @@ async fn driver_fences_and_steps_down_in_each_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn abort_and_rollback_do_not_end_while_a_slot_is_open() {
+async fn open_slot_holds_up_a_rollback_and_is_reported_by_an_abort() {
     let failure = || Err(DriverError::Failed("slot 0: node-c is unreachable".into()));
     let driver = scripted_redis(move |job, _| ready(if job.action.id == ActionId(1) { failure() } else { Ok(()) }));
-    let open = Reason::new("node-c has slots 0-3 of the plan open", Hint::fix("redis-cli CLUSTER SETSLOT 0 STABLE"));
-    driver.set_closed(Err(DriverError::Retry(open.clone())));
-    for verb in [SteerVerb::Abort, SteerVerb::RollBack] {
+    let names_slots =
+        |cause: &Cause| cause.code == CauseCode::SlotsOpen && cause.message.contains("node-c has slots 0-3");
+    for end in [RolloutState::RolledBack, RolloutState::Aborted] {
+        driver.set_closed(Err(DriverError::Retry("node-c has slots 0-3 of the plan open".into())));
         let fixture = Fixture::start(Arc::new(driver.clone()), 4, |_| {}).await;
         fixture.until_rollout(RolloutState::Blocked).await;
-        driver.set_closed(Err(DriverError::Retry(open.clone())));
-        fixture.steer(verb, &[]).await;
-        let reported = |cluster: &Cluster| {
-            let cause = cluster.plans[&id::<PlanId>("p-1")].rollout.as_ref().unwrap().cause.clone();
-            cause.is_some_and(|cause| {
-                cause.code == CauseCode::SlotsOpen && cause.message.contains("node-c has slots 0-3")
-            })
-        };
-        fixture.until("cause reported", reported).await;
+        fixture.steer(SteerVerb::RollBack, &[]).await;
+        fixture.until("cause reported", |_| fixture.rollout().cause.as_ref().is_some_and(names_slots)).await;
         let rollout = fixture.rollout();
         assert!(!rollout.state.is_final() && rollout.in_flight().next().is_none(), "{rollout:?}");
-        assert!(
-            rollout.cause.unwrap().hint.unwrap().ends_with("SETSLOT 0 STABLE; the rollout then ends automatically")
-        );
-        driver.set_closed(Ok(()));
-        let end = if verb == SteerVerb::Abort { RolloutState::Aborted } else { RolloutState::RolledBack };
+        assert!(rollout.cause.unwrap().hint.unwrap().starts_with("run `rollout abort`"));
+        if end == RolloutState::Aborted {
+            fixture.steer(SteerVerb::Abort, &[]).await;
+        } else {
+            driver.set_closed(Ok(()));
+        }
         fixture.until_rollout(end).await;
+        assert_eq!(fixture.rollout().warnings.iter().any(names_slots), end == RolloutState::Aborted);
         assert!(fixture.cluster().active_plan().is_none());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn abort_ends_within_a_minute_and_names_what_it_could_not_finish() {
+    let driver = scripted_redis(|_, _| {
+        Box::pin(async {
+            sleep(Duration::from_secs(19)).await;
+            Err(DriverError::Incomplete("node-c is unreachable".into()))
+        })
+    });
+    driver.set_closed(Err(DriverError::Retry("node-a has slots open".into())));
+    let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
+    sleep(Duration::from_secs(300)).await;
+    assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Begun), "only an abort gives up");
+    fixture.steer(SteerVerb::Abort, &[]).await;
+    sleep(Duration::from_secs(60)).await;
+    let rollout = fixture.rollout();
+    assert_eq!((rollout.state, rollout.state_of(ActionId(1))), (RolloutState::Aborted, Some(ActionState::Failed)));
+    assert!(rollout.warnings.iter().any(|warning| warning.message.ends_with("lost in slots 0-3")), "{rollout:?}");
+    assert_eq!(fixture.owner(0).as_str(), "a");
 }
 
 #[tokio::test(start_paused = true)]

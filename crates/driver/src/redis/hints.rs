@@ -27,10 +27,8 @@ const RESUME_LATER: &str = ", then run `rollout resume` after the other actions 
 const ENDS: &str = "; the rollout then ends automatically";
 
 pub(crate) fn unreachable_node() -> Hint {
-    Hint::fix(
-        "start the node and make it reachable from the controller, or let its replica take over, which needs a \
-         majority of live primaries (for a lost node or majority, see docs/how-to/replace-node.md)",
-    )
+    Hint::fix("start the node and make it reachable from the controller, or let its replica take over")
+        .or("if it is permanently lost, run `rollout abort`, then run `node drain --lost ADDRESS`")
 }
 
 pub(crate) fn full_target() -> Hint {

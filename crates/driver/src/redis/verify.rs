@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_cluster_nodes::{Flag, Health, Open};
+use slotkeeper_cluster_nodes::Health;
 use slotkeeper_core::domain::{
-    Node, NodeId, NodeState, SLOT_COUNT, Slot, SlotSet, Topology, TopologyShard, UNASSIGNED, differing_owners,
-    ranges_of,
+    NodeId, NodeState, SLOT_COUNT, Slot, SlotSet, Topology, TopologyShard, UNASSIGNED, differing_owners, ranges_of,
 };
 
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{command, field, text};
-use super::probe::{NodeError, NodeProbe, find_address, member_ids, members, probe_primary, probe_topology};
-use crate::{Hint, Reason};
+use super::probe::{NodeError, NodeProbe, find_address, members, probe_topology};
+use crate::Reason;
 
 /// The shard index for nodes that are not the recorded primary of a shard.
 const UNKNOWN_SHARD: u16 = UNASSIGNED - 1;
@@ -78,50 +77,17 @@ pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> O
 /// Checks that none of `slots` is open on a reachable primary. Drift detection covers unreachable ones when they
 /// return.
 pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slots: &SlotSet) -> Result<(), NodeError> {
-    for (shard, result) in probe_topology(pool, topology.into(), None, &[]).await {
+    for (_, result) in probe_topology(pool, topology.into(), None, &[]).await {
         let Ok(probe) = result else { continue };
         let flags = probe.view.myself().into_iter().flat_map(|myself| &myself.open);
         let open: Vec<_> = flags.filter(|open| slots.contains(open.slot)).collect();
         let Some(first) = open.first() else { continue };
         let numbers: Vec<Slot> = open.iter().map(|open| open.slot).collect();
-        let with_counts = probe_primary(pool, topology.into(), shard, &probe.id, &numbers).await?;
-        let imported =
-            |open: &&Open| matches!(open.flag, Flag::Importing(_)) && with_counts.slot_state(open.slot).keys > 0;
-        // The key counts cover only database 0, and so does `redis-cli --cluster fix`.
-        let conn = pool.shared_at(None, &probe.node.host, probe.node.port).await?;
-        let hint = if probe.check_single_database(&conn).await.is_err() {
-            super::method::MULTI_DATABASE_HINT.to_owned()
-        } else if open.iter().any(imported) || targets_may_have_keys(pool, topology, &open).await {
-            format!("run `redis-cli --cluster fix {}`, and afterwards run `plan create --repair`", probe.node)
-        } else {
-            let Node { host, port, .. } = &probe.node;
-            let close = format!("run `redis-cli -h {host} -p {port} CLUSTER SETSLOT {} STABLE`", first.slot);
-            if numbers.len() > 1 { format!("{close} (repeat for each slot)") } else { close }
-        };
         let ranges: Vec<String> = ranges_of(numbers).iter().take(4).map(ToString::to_string).collect();
         let reason = format!("{} has slots {} of the plan open ({})", probe.node, ranges.join(","), first.flag);
-        return Err(NodeError::Transient(Reason::new(reason, Hint::fix(hint))));
+        return Err(NodeError::Transient(reason.into()));
     }
     Ok(())
-}
-
-/// Returns whether the target of a migrating slot has keys in it or cannot be probed. Closing the slot on the source
-/// would hide those keys.
-async fn targets_may_have_keys(pool: &ConnectionPool, topology: &Topology, open: &[&Open]) -> bool {
-    let mut by_target: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
-    for open in open {
-        if let Flag::Migrating(to) = &open.flag {
-            by_target.entry(to).or_default().push(open.slot);
-        }
-    }
-    for (to, slots) in by_target {
-        let Some(shard) = topology.shards.iter().find(|shard| member_ids(shard).contains(to)) else { return true };
-        let Ok(target) = probe_primary(pool, topology.into(), shard, to, &slots).await else { return true };
-        if slots.iter().any(|slot| target.slot_state(*slot).keys > 0) {
-            return true;
-        }
-    }
-    false
 }
 
 /// Describes the first difference between a node's view and the slot table.

@@ -19,7 +19,7 @@ pub enum CauseCode {
     ActionFailed,
     /// A node that the rollout needs is down. The rollout continues when the node is back.
     Outage,
-    /// An action is partly applied on the nodes. The executor keeps retrying it.
+    /// An action is partly applied on the nodes. The executor retries it until an abort gives up.
     ActionIncomplete,
     /// The state machine refused to begin an action, because the cluster changed after planning.
     ActionRejected,
@@ -33,7 +33,7 @@ pub enum CauseCode {
     FencingFailed,
     /// All actions are done, but the nodes disagree with the slot table.
     VerificationFailed,
-    /// An abort or a rollback cannot finish until the driver confirms that no slot is still migrating or importing.
+    /// Slots of the plan are still migrating or importing. A rollback waits for them, and an abort warns of them.
     SlotsOpen,
     /// The state machine repeatedly rejected the executor's commands.
     CommitRejected,
