@@ -66,12 +66,21 @@ impl RolloutShards<'_> {
 
     fn finished_slots(&self) -> BTreeMap<ShardId, SlotSet> {
         let mut finished: BTreeMap<ShardId, SlotSet> = BTreeMap::new();
+        // A slot can move on after its repair.
+        let mut moved = SlotSet::new();
+        for action in &self.record.plan.body.actions {
+            if let ActionKind::MoveSlots { ranges, .. } = &action.kind {
+                ranges.iter().for_each(|range| moved.insert_range(*range));
+            }
+        }
         for (id, arrival) in &self.rollout.evidence.arrivals {
             let is_finished = self.rollout.state_of(*id).is_some_and(|state| !state.is_in_flight());
             let Some(action) = self.record.plan.body.action(*id).filter(|_| is_finished) else { continue };
             let slots = finished.entry(arrival.shard.clone()).or_default();
             action.kind.ranges().iter().for_each(|range| slots.insert_range(*range));
-            if let ActionKind::RepairSlot { slot, .. } = action.kind {
+            if let ActionKind::RepairSlot { slot, .. } = action.kind
+                && !moved.contains(slot)
+            {
                 slots.insert(slot);
             }
         }

@@ -687,6 +687,7 @@ fn needs_version_2(plan: &Plan) -> bool {
         || !plan.intent.remove.is_empty()
         || plan.intent.independent
         || plan.intent.roll.is_some()
+        || plan.body.has_repairs() && !plan.body.is_repair()
         || plan.checks.iter().any(|check| !check.risks.is_empty())
 }
 

@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::line::{self, Health, Line, Lines, Role, quote};
-use super::{ImportedCluster, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
+use super::{ImportedCluster, Located, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
 
 /// Builds a cluster from the `CLUSTER NODES` output in `text`. When importing a live cluster, `running` holds the
 /// parsed output of the other reachable nodes. It is `None` when importing a file.
@@ -15,11 +15,15 @@ pub(super) fn adopt(
     text: &[u8],
     default_host: Option<&Host>,
     running: Option<&[&View]>,
+    located: &[Located],
 ) -> Result<ImportedCluster, ParseError> {
     let mut lines = parse_lines(text, default_host)?;
     let mut corrections = Vec::new();
     if let Some(others) = running {
         corrections.extend(relocate(&mut lines, others));
+        for node in located {
+            corrections.extend(insert_located(&mut lines, node)?);
+        }
         corrections.extend(super::merge::merge(&mut lines, &[&[&view(text, default_host)?], others].concat())?);
     }
     if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
@@ -180,6 +184,17 @@ fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
     Some(note)
 }
 
+/// Adds or replaces the line of a node that the seed cannot lead to. Returns a note for the operator.
+fn insert_located(lines: &mut Lines, Located { address, text }: &Located) -> Result<Option<String>, ParseError> {
+    let own = parse_lines(text, Some(&address.host))?;
+    let Some((number, line)) = own.into_values().find(|(_, line)| line.myself) else { return Ok(None) };
+    let note = format!("node {} was found at {address}", line.id);
+    let myself = lines.get(&line.id).is_some_and(|(_, known)| known.myself);
+    let line = Line { host: Some(address.host.clone()), port: address.port, myself, ..line };
+    lines.insert(line.id.clone(), (number, line));
+    Ok(Some(note))
+}
+
 /// Checks that only primaries own slots.
 fn check_roles(lines: &Lines) -> Result<(), ParseError> {
     for (id, (number, line)) in lines {
@@ -301,7 +316,7 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
                 notes.push(format!("replica {id} is marked {flag} and its address belongs to another node: skipped"));
                 continue;
             }
-            (Role::ReplicaOf(primary), Health::Suspected) if is_live => {
+            (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) if is_live => {
                 notes.push(format!(
                     "replica {id} of {primary} is marked {flag}: imported as active; run `slotkeeper check`"
                 ));

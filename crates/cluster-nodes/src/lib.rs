@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 pub use line::{Flag, Health, Open, Role};
 pub use print::print;
-use slotkeeper_core::domain::{Host, Node, NodeId, Shard, Slot, SlotRange, SlotTable};
+use slotkeeper_core::domain::{Address, Host, Node, NodeId, Shard, Slot, SlotRange, SlotTable};
 
 /// The maximum input size: 8 MiB.
 pub const TEXT_MAX_BYTES: usize = 8 << 20;
@@ -72,12 +72,12 @@ pub enum ParseError {
 /// Returns [`ParseError::Malformed`] for invalid input, including a `noaddr` primary with slots. Otherwise returns
 /// [`ParseError::OpenSlot`] if a primary has an open slot.
 pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster, ParseError> {
-    build::adopt(text, default_host, None)
+    build::adopt(text, default_host, None, &[])
 }
 
 /// Like [`adopt`], for a live cluster. `others` holds the other nodes' `CLUSTER NODES` output, which is used to correct
-/// the roles, the slot owners and the `myself` host in `text`. Migrating and importing slots are accepted. Replicas
-/// marked `fail?` are imported as active, and so are failing primaries that may hold keys; drift detection reports
+/// the roles, the slot owners and the `myself` host in `text`. Migrating and importing slots are accepted. Failing
+/// replicas are imported as active, and so are failing primaries that may hold keys; drift detection reports
 /// these nodes later.
 ///
 /// # Errors
@@ -86,8 +86,18 @@ pub fn adopt_running(
     text: &[u8],
     default_host: Option<&Host>,
     others: &[&View],
+    located: &[Located],
 ) -> Result<ImportedCluster, ParseError> {
-    build::adopt(text, default_host, Some(others))
+    build::adopt(text, default_host, Some(others), located)
+}
+
+/// A running node that the seed lists at an outdated address, or not at all.
+#[derive(Clone, Debug)]
+pub struct Located {
+    /// The address at which the node has replied.
+    pub address: Address,
+    /// Its `CLUSTER NODES` output.
+    pub text: Vec<u8>,
 }
 
 /// One node's view of its cluster.

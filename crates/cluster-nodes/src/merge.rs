@@ -161,7 +161,7 @@ mod tests {
     /// Imports the view of the first primary together with that of the second. The third is unreachable.
     fn import(seed: &str, second: &str) -> Result<ImportedCluster, ParseError> {
         let second = second.replace("myself,", "").replace("31001 master", "31001 myself,master");
-        adopt_running(seed.as_bytes(), None, &[&view(second.as_bytes(), None).unwrap()])
+        adopt_running(seed.as_bytes(), None, &[&view(second.as_bytes(), None).unwrap()], &[])
     }
 
     #[test]

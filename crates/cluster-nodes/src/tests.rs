@@ -282,7 +282,7 @@ fn peer_views_correct_a_stale_host() {
     let second = text(B, ["10.0.0.11", "10.0.0.12", "10.0.0.13"]);
     let third = text(C, ["10.0.0.11", "10.0.0.2", "10.0.0.3"]);
     let views = [&own, &second, &third].map(|text| view(text.as_bytes(), None).unwrap());
-    let imported = adopt_running(own.as_bytes(), None, &views.iter().collect::<Vec<_>>()).unwrap();
+    let imported = adopt_running(own.as_bytes(), None, &views.iter().collect::<Vec<_>>(), &[]).unwrap();
     let hosts: Vec<&str> = imported.nodes.iter().map(|node| node.host.as_str()).collect();
     assert_eq!(hosts, ["10.0.0.11", "10.0.0.2", "10.0.0.13"]);
     let expected = format!("node {A} reports host 10.0.0.2, but its peers report 10.0.0.11: using the latter");
@@ -294,7 +294,7 @@ fn peer_views_correct_a_stale_host() {
 fn suspected_replica_stays_active_in_a_live_import() {
     for (flags, expected) in [("slave,fail?", NodeState::Active), ("slave,fail", NodeState::Lost)] {
         let text = primary(A, 7000, "0-16383") + &line(B, "10.0.0.2:1@1", flags, A, "");
-        let imported = adopt_running(text.as_bytes(), None, &[]).unwrap();
+        let imported = adopt_running(text.as_bytes(), None, &[], &[]).unwrap();
         assert_eq!((imported.nodes[1].state, imported.notes.len()), (expected, 1), "{:?}", imported.notes);
         assert_eq!(parse_valid(&text).nodes[1].state, NodeState::Lost);
     }

@@ -24,7 +24,12 @@ pub trait NodeAdmin: Send + Sync {
     fn sends_credentials_to(&self, address: &Address) -> bool;
 
     /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
-    fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
+    /// Looks among `other_seeds` for nodes that have moved, and for servers that own the cluster's missing slots.
+    fn discover<'a>(
+        &'a self,
+        seed: &'a Address,
+        other_seeds: &'a [Address],
+    ) -> BoxFuture<'a, Result<Discovery, NodesError>>;
 
     /// Returns the IP addresses of a host name, with the port. Opens no connection.
     fn resolve<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>>;

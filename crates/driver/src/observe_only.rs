@@ -48,7 +48,7 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         false
     }
 
-    fn discover<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
+    fn discover<'a>(&'a self, _: &'a Address, _: &'a [Address]) -> BoxFuture<'a, Result<Discovery, NodesError>> {
         unreachable!("unexpected discover")
     }
 

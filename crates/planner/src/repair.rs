@@ -7,7 +7,8 @@ use slotkeeper_core::domain::{ActionKind, Limits, PlanBody, ShardId, Slot};
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
 use super::model::targets::Bands;
-use super::{Input, PlanError, schedule, with_leading_waves};
+use super::revert::with_trailing_waves;
+use super::{Input, PlanError, schedule};
 
 /// Maximum number of slots repaired in one wave.
 const WAVE_SLOTS_MAX: usize = 64;
@@ -49,8 +50,13 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
     // Unassigned slots come first, because the servers migrate no key until every slot has an owner.
     let mut slots: Vec<_> = slots.iter().collect();
     slots.sort_by_key(|(slot, _)| input.table.owner(**slot).is_some());
+    Ok(with_repairs(body, slots.into_iter().map(|(slot, owner)| (*slot, owner.clone()))))
+}
+
+/// Appends one `RepairSlot` action per slot and owner, in the given order and in waves of at most 64.
+#[must_use]
+pub fn with_repairs(body: PlanBody, slots: impl IntoIterator<Item = (Slot, ShardId)>) -> PlanBody {
     let kinds: Vec<ActionKind> =
-        slots.into_iter().map(|(slot, owner)| ActionKind::RepairSlot { slot: *slot, owner: owner.clone() }).collect();
-    let waves = kinds.chunks(WAVE_SLOTS_MAX).map(<[_]>::to_vec).collect();
-    Ok(with_leading_waves(body, waves))
+        slots.into_iter().map(|(slot, owner)| ActionKind::RepairSlot { slot, owner }).collect();
+    with_trailing_waves(body, kinds.chunks(WAVE_SLOTS_MAX).map(<[_]>::to_vec).collect())
 }

@@ -89,11 +89,17 @@ pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> 
 
 /// Appends one wave per node that removes it, in the given order.
 #[must_use]
-pub fn with_removals(mut body: PlanBody, nodes: Vec<NodeId>) -> PlanBody {
-    for node in nodes {
-        let id = ActionId(body.actions.last().map_or(1, |last| last.id.0 + 1));
-        body.actions.push(Action { id, kind: ActionKind::Remove { node } });
-        body.waves.push(vec![id]);
+pub fn with_removals(body: PlanBody, nodes: Vec<NodeId>) -> PlanBody {
+    with_trailing_waves(body, nodes.into_iter().map(|node| vec![ActionKind::Remove { node }]).collect())
+}
+
+/// Appends waves of actions that move no slots. No wave may be empty.
+pub(crate) fn with_trailing_waves(mut body: PlanBody, trailing: Vec<Vec<ActionKind>>) -> PlanBody {
+    for kinds in trailing {
+        let first = body.actions.last().map_or(1, |last| last.id.0 + 1);
+        let actions: Vec<Action> = (first..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();
+        body.waves.push(actions.iter().map(|action| action.id).collect());
+        body.actions.extend(actions);
         body.summary.waves += 1;
         body.summary.waves_lower_bound += 1;
         body.no_plan_reason = None;

@@ -21,6 +21,8 @@ pub struct ImportOptions {
     pub replace: bool,
     /// Nodes to leave out if they are primaries without slots and replicas.
     pub omit_empty: Vec<NodeId>,
+    /// Servers to ask for the nodes and slots that a seed does not lead to.
+    pub other_seeds: Vec<Address>,
 }
 
 /// The result of an import.
@@ -107,8 +109,10 @@ impl Controller {
         let Some(inspector) = self.inspector(DriverKind::Redis) else {
             return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
         };
-        super::address::authorize_connection(self, caller, inspector.nodes(), cluster, seed).await?;
-        let Discovery { mut imported, keys } = inspector.nodes().discover(seed).await?;
+        for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
+            super::address::authorize_connection(self, caller, inspector.nodes(), cluster, address).await?;
+        }
+        let Discovery { mut imported, keys } = inspector.nodes().discover(seed, &options.other_seeds).await?;
         if imported.table.range_count() == 0 && before.table.range_count() > 0 {
             let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
             return Err(Rejection::conflict(reason).into());

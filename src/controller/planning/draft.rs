@@ -10,9 +10,9 @@ use slotkeeper_core::domain::{
 };
 use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput, Roles};
 
-use super::history;
 use super::independent::{find_superseded, is_independent};
 use super::scope::find_scope;
+use super::{history, recovery};
 use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, Switchover, ids};
 use crate::raft::run_blocking;
 use crate::state::PendingChange;
@@ -78,7 +78,7 @@ pub fn draft(
         (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
         _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
         _ if propose.repair => repair(cluster, &input, &limits, observations, propose.clean_up)?,
-        _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, facts))?,
+        _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?,
     };
     let remove = list_record_removals(cluster, &body, propose)?;
     if body.actions.is_empty() {
@@ -88,7 +88,7 @@ pub fn draft(
     if propose.limits.is_none() && body.allows_large_actions(cluster.driver) != large_actions {
         limits.slots_per_move =
             if large_actions { cluster.policy.limits.slots_per_move } else { Limits::SLOTS_PER_MOVE_MAX };
-        body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, facts))?;
+        body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?;
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
         return Err(Rejection::conflict(format!("{conflict}: run `maintenance end` first")).into());
@@ -183,8 +183,9 @@ fn plan_goal(
     propose: &Propose,
     changed: &[ShardId],
     limits: &Limits,
-    facts: Option<&Facts>,
+    observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {
+    let facts = observations.map(|observations| &observations.facts);
     let NodeActions { replica_moves, removals, .. } = propose.node_actions.clone().unwrap_or_default();
     let body = planner::assemble(&AssemblyInput {
         input,
@@ -198,7 +199,12 @@ fn plan_goal(
         promotions: &promotions(cluster, facts, &replica_moves),
     })?;
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
-    let body = planner::with_leading_waves(body, joins(cluster));
+    let mut body = planner::with_leading_waves(body, joins(cluster));
+    if let Some(observations) = observations.filter(|_| recovery::has_lost_primary(cluster)) {
+        body = recovery::add_meets(body, &observations.node_repairs);
+        body = recovery::add_slot_repairs(body, cluster, &observations.repairs, &observations.facts);
+        check_repair_count(body.repaired_slots().len())?;
+    }
     let mut removals = order_removals(cluster, &body, &removals, propose.goal)?;
     removals.retain(|node| cluster.needs_plan_to_remove(node));
     Ok(planner::with_removals(body, removals))
@@ -345,6 +351,16 @@ fn plan_switchover(
 /// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
 const REPAIRED_MAX: usize = 4_096;
 
+fn check_repair_count(count: usize) -> Result<(), Rejection> {
+    if count <= REPAIRED_MAX {
+        return Ok(());
+    }
+    Err(Rejection::conflict(format!(
+        "{count} slots need repair, but the limit per plan is {REPAIRED_MAX}: import the nodes' slot table (`cluster \
+         import --replace --seed HOST:PORT`)"
+    )))
+}
+
 /// Maximum slots without an owner that a repair assigns. A plan for the desired state assigns them much faster.
 const COVERED_MAX: usize = 1_024;
 
@@ -384,15 +400,7 @@ fn repair(
         let reason = format!("cannot repair cluster {name}: the {driver} driver does not query nodes");
         return Err(Rejection::conflict(reason).into());
     };
-    if observations.repairs.len() > REPAIRED_MAX {
-        let count = observations.repairs.len();
-        let reason = format!(
-            "{count} slots need repair, but the limit per plan is {REPAIRED_MAX}: move them back with `redis-cli \
-             --cluster reshard` (covers only database 0), or import the nodes' slot table (`cluster import --replace \
-             --seed HOST:PORT`)"
-        );
-        return Err(Rejection::conflict(reason).into());
-    }
+    check_repair_count(observations.repairs.len())?;
     // The slot table may have changed since the nodes were queried. Drop the repairs that no longer match it.
     let is_current = |(slot, owner): &(&Slot, &ShardId)| {
         cluster.shards.contains_key(*owner) && cluster.table.owner(**slot).is_none_or(|current| current == *owner)
@@ -406,7 +414,7 @@ fn repair(
             shard => shard.is_none() == (repair == NodeRepair::Forget),
         };
         let is_leftover = repair == NodeRepair::Forget && observations.replaced.contains(&node);
-        if is_current && (is_leftover || !clean_up) {
+        if is_current && (is_leftover || repair == NodeRepair::Meet || !clean_up) {
             waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
         }
     }

@@ -5,4 +5,5 @@ pub(super) mod draft;
 pub(super) mod explain;
 mod history;
 mod scope;
+pub(super) mod recovery;
 pub mod independent;

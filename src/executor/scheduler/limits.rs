@@ -31,6 +31,35 @@ const fn is_meet(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Meet, .. })
 }
 
+/// The order in a plan with repairs. The servers migrate no key until every slot has a running owner, and only a closed
+/// slot can move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Owners,
+    Repairs,
+    Moves,
+}
+
+impl Stage {
+    const fn of(kind: &ActionKind) -> Option<Self> {
+        match kind {
+            ActionKind::Promote { .. } | ActionKind::AssignSlots { .. } => Some(Self::Owners),
+            ActionKind::RepairSlot { .. } => Some(Self::Repairs),
+            ActionKind::MoveSlots { .. } => Some(Self::Moves),
+            _ => None,
+        }
+    }
+
+    /// Returns the first stage with an unfinished action, or `None` if the plan needs no such order.
+    fn find_current(Scheduler { body, rollout, .. }: &Scheduler<'_>) -> Option<Self> {
+        if !body.has_repairs() {
+            return None;
+        }
+        let unfinished = body.actions.iter().filter(|action| rollout.state_of(action.id) != Some(ActionState::Done));
+        unfinished.filter_map(|action| Self::of(&action.kind)).min()
+    }
+}
+
 /// Counts the actions in flight per shard and tracks the dependencies between actions.
 pub(super) struct ConcurrencyLimits<'a> {
     limits: &'a Limits,
@@ -49,6 +78,7 @@ pub(super) struct ConcurrencyLimits<'a> {
     roles: RoleOrder<'a>,
     /// Whether a `CLUSTER MEET` repair is unfinished. Other actions wait for it, because they need a connected cluster.
     meeting: bool,
+    stage: Option<Stage>,
 }
 
 impl<'a> ConcurrencyLimits<'a> {
@@ -74,6 +104,7 @@ impl<'a> ConcurrencyLimits<'a> {
             moved,
             roles,
             meeting,
+            stage: Stage::find_current(scheduler),
         };
         for id in scheduler.rollout.jobs() {
             let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
@@ -110,6 +141,9 @@ impl<'a> ConcurrencyLimits<'a> {
     pub(super) fn admit(&mut self, action: &'a Action, reverting: bool) -> bool {
         let kind = &action.kind;
         if self.roles.must_wait(kind, reverting) || self.meeting && !reverting && !is_meet(kind) {
+            return false;
+        }
+        if !reverting && self.stage.is_some() && Stage::of(kind) > self.stage {
             return false;
         }
         if kind.changes_membership() {

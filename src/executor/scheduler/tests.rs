@@ -440,6 +440,18 @@ fn at_most_64_slots_are_repaired_at_a_time() {
 }
 
 #[test]
+fn assignments_precede_repairs_and_repairs_precede_moves() {
+    let assign = ActionKind::AssignSlots { from: Some(id("a")), to: id("c"), ranges: vec![id("0-3")] };
+    let repair = ActionKind::RepairSlot { slot: slotkeeper_core::domain::Slot::at(9000), owner: id("b") };
+    let mut record = record(vec![move_slots("b", "c", "9000-9003"), assign, repair], |_| {});
+    for next in [2, 3, 1] {
+        let step = next_step(&record, DriverKind::Redis, true, &mut LocalProgress::new(0), 0, Instant(0));
+        assert_eq!(step, Step::Begin(ids([next])));
+        set_actions(&mut record, ActionState::Done, [next]);
+    }
+}
+
+#[test]
 fn repairs_respect_the_rate_limit() {
     let repair = |slot| ActionKind::RepairSlot { slot: slotkeeper_core::domain::Slot::at(slot), owner: id("a") };
     let record = record((0..100).map(repair).collect(), |limits| limits.slots_per_second = Some(8));

@@ -55,14 +55,23 @@ impl Payload for ImportPayload {
             Some("application/json") => {
                 let Body(request) = Body::<ImportRequest>::read(media, bytes)?;
                 request.validate()?;
-                let ImportRequest { nodes_text, default_host, seed, zones, zone_pattern, omit_empty, replace, reason } =
-                    request;
+                let ImportRequest {
+                    nodes_text,
+                    default_host,
+                    seed,
+                    other_seeds,
+                    zones,
+                    zone_pattern,
+                    omit_empty,
+                    replace,
+                    reason,
+                } = request;
                 let source = match seed {
                     Some(seed) => Source::Seed(seed),
                     None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), default_host),
                 };
                 let zones = Zones { named: zones, pattern: zone_pattern };
-                Ok(Self { source, options: ImportOptions { zones, replace, omit_empty }, reason })
+                Ok(Self { source, options: ImportOptions { zones, replace, omit_empty, other_seeds }, reason })
             }
             other => Err(unsupported(other.unwrap_or("(none)"))),
         }

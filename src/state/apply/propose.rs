@@ -147,10 +147,11 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
             return invalid("actions", format!("{} duplicates an earlier action", action.id));
         }
     }
-    // Reject a plan that both repairs and moves a slot. If the slot is unassigned, the two actions could give it
-    // different owners.
+    // A repair and an assignment could give an unassigned slot different owners.
+    let covering = actions.iter().filter(|action| action.kind.source().is_none());
+    let covered: SlotSet = covering.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
     let repairs_moved_slot =
-        |action: &&Action| matches!(&action.kind, ActionKind::RepairSlot { slot, .. } if moved.contains(*slot));
+        |action: &&Action| matches!(&action.kind, ActionKind::RepairSlot { slot, .. } if covered.contains(*slot));
     if let Some(action) = actions.iter().find(repairs_moved_slot) {
         return invalid("actions", format!("{} repairs a slot that the plan moves", action.id));
     }

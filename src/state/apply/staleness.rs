@@ -144,8 +144,14 @@ impl Cluster {
         let placement = plan.body.placement.as_ref();
         let needed = placement.is_some() || plan.body.actions.iter().any(changes_role);
         let mut roles = needed.then(|| RoleSimulator::of(self));
+        let reassigned = plan.body.reassigned_slots();
+        let follows_assignment = |action: &Action| match &action.kind {
+            ActionKind::RepairSlot { slot, owner } => reassigned.get(slot) == Some(&owner),
+            _ => false,
+        };
+        let actions = plan.body.actions.iter().filter(|action| !follows_assignment(action));
         let mut unmet: Vec<String> =
-            plan.body.actions.iter().filter_map(|action| self.action_conflict(action, roles.as_mut())).collect();
+            actions.filter_map(|action| self.action_conflict(action, roles.as_mut())).collect();
         if let (Some(placement), Some(roles)) = (placement, &roles)
             && unmet.is_empty()
         {

@@ -30,10 +30,10 @@ fn commands(hint: &str) -> Vec<String> {
 
 #[test]
 fn hint_commands_parse_and_state_the_database_limit() {
-    let texts = DriftKind::ALL.into_iter().flat_map(|kind| [hints::for_kind(kind), hints::for_lost_owner(kind)]);
+    let texts = DriftKind::ALL.into_iter().map(hints::for_kind);
     let texts = texts.chain([
         hints::REASSIGN,
-        hints::CLOSE_AND_IMPORT,
+        hints::NO_WITNESS,
         hints::UNREACHABLE_OWNER,
         hints::RESHARD_UNKNOWN_NODE,
         hints::START_UNKNOWN_NODE,

@@ -66,6 +66,8 @@ pub struct Session {
     pub settings: Settings,
     /// The controller, if it runs in this process.
     pub local: Option<Box<dyn LocalController>>,
+    /// The servers that the user has named.
+    named: Vec<Address>,
 }
 
 impl Session {
@@ -80,6 +82,7 @@ impl Session {
         if (args.sni.is_some() || args.insecure) && !args.uses_tls() {
             return Err(CliError::invalid("--sni and --insecure need --tls or a rediss:// URL"));
         }
+        let named = listed.iter().chain(args.seed.as_ref().map(|seed| &seed.address)).cloned().collect();
         let seeds = match &args.seed {
             // A command that changes the cluster must not bypass the review of a group that the user has named.
             Some(_) if settings.endpoint_source == EndpointSource::Given && state != StateUse::Ignore => Vec::new(),
@@ -102,7 +105,7 @@ impl Session {
         settings.seed_flags = Some(args.flags(seed, &settings));
         settings.cluster = seed.to_string();
         let api = Api::with_client(local.client(), "default", &settings)?;
-        Ok(Self { api, settings, local: Some(local) })
+        Ok(Self { api, settings, local: Some(local), named })
     }
 
     fn open_group(args: &ServerArgs, settings: &Settings) -> Result<Self, CliError> {
@@ -124,7 +127,7 @@ impl Session {
             );
             return Err(CliError::Exit(Exit::NotFound, message));
         }
-        Ok(Self { api, settings: settings.clone(), local: None })
+        Ok(Self { api, settings: settings.clone(), local: None, named: Vec::new() })
     }
 
     /// Runs `command`, and adapts the advice in its error to the session.
@@ -155,8 +158,12 @@ impl Session {
     pub fn import(&self, seed: &Address) -> Result<(), CliError> {
         let Self { api, .. } = self;
         self.withdraw_open_plan()?;
-        let request = ImportRequest { seed: Some(seed.clone()), replace: true, ..ImportRequest::default() };
-        api.call_while(READING, api.cluster.import(&request)).map(drop)
+        api.call_while(READING, api.cluster.import(&self.import_request(seed))).map(drop)
+    }
+
+    pub fn import_request(&self, seed: &Address) -> ImportRequest {
+        let other_seeds = self.named.clone();
+        ImportRequest { seed: Some(seed.clone()), other_seeds, replace: true, ..ImportRequest::default() }
     }
 
     /// Withdraws the plan that an earlier run has stored but not started, and thereby discards its changes.

@@ -26,6 +26,11 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::AddressText>))]
     pub seed: Option<Address>,
+    /// Addresses to ask if the seed does not lead to all nodes or slots. They can reveal nodes that have moved, including
+    /// the seed, and servers that were restored from a backup and know no peer. Other servers are ignored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::AddressText>, required = false))]
+    pub other_seeds: Vec<Address>,
     /// The zone of each node, by node id, `host:port` or host.
     #[serde(
         default,
@@ -56,13 +61,14 @@ impl ImportRequest {
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// Returns [`FieldError`] unless exactly one of `nodes_text` and `seed` is set, or if `default_host` is combined
-    /// with `seed`.
+    /// Returns [`FieldError`] unless exactly one of `nodes_text` and `seed` is set, or if an option of one is combined
+    /// with the other.
     pub fn validate(&self) -> Result<(), FieldError> {
         match (&self.nodes_text, &self.seed, &self.default_host) {
             (None, None, _) => Err(FieldError::new("seed", "either seed or nodes_text is required")),
             (Some(_), Some(_), _) => Err(FieldError::new("seed", "cannot be combined with nodes_text")),
             (None, Some(_), Some(_)) => Err(FieldError::new("default_host", "can only be used with nodes_text")),
+            (Some(_), None, _) if !self.other_seeds.is_empty() => Err(FieldError::new("other_seeds", "needs seed")),
             _ => Ok(()),
         }
     }

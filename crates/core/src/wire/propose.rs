@@ -85,8 +85,8 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub repair: bool,
-    /// Like `repair`, but only for what an interrupted rollout leaves behind: it closes open slots, and makes the nodes
-    /// forget servers that were reset. Failed nodes and unassigned slots stay as they are.
+    /// Like `repair`, but only for what stands in the way of a change: it reconnects nodes, closes open slots, and makes
+    /// the nodes forget servers that were reset. Failed nodes and unassigned slots stay as they are.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub clean_up: bool,

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use slotkeeper_cluster_nodes::{Health, NodeEntry, Role, View};
 use slotkeeper_core::domain::{Address, Drift, DriftKind, Node, NodeId, NodeState, Topology};
 
-use super::{SurveyIndex, has_expected_id, members, new_drift};
+use super::{SurveyIndex, has_expected_id, members, new_drift, owns_slots_alone};
 use crate::nodes::{NodesError, Survey};
 
 /// Returns a copy of `topology` in which each node that seems to have moved has its likely new address, or `None` if no
@@ -133,6 +133,9 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
         for entry in broken.filter(|entry| !entry.myself && is_stale(entry) == Some(true)) {
             found.entry(&entry.id).or_default().push(peer);
         }
+    }
+    for (&node, _) in members.iter().filter(|(_, report)| members.len() > 1 && owns_slots_alone(&report.view)) {
+        found.insert(node, members.keys().copied().filter(|peer| *peer != node).collect());
     }
     found
 }

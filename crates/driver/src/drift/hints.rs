@@ -35,12 +35,16 @@ pub const FORGET: &str = "if the node is permanently lost, run `plan create --re
     it; otherwise start it first, because a forgotten node cannot take over from its primary";
 
 /// The hint for the slots of a shard whose nodes are all marked as lost.
-pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without their keys";
+pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without the keys on \
+    the lost nodes";
 
-/// The hint for open (migrating or importing) slots of a lost shard. They must be closed before `cluster import` can
-/// run.
-pub const CLOSE_AND_IMPORT: &str = "the recorded owner is marked as lost; run `redis-cli --cluster fix HOST:PORT` \
-    (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
+/// The hint for an unreachable node if no other node replies either.
+pub const NO_WITNESS: &str = "no node can be reached at its recorded address, so check the network access from the \
+    controller and start the nodes";
+
+/// The hint for an unreachable node whose peers could not have learned a new address.
+pub const MOVED: &str = "if it moved, run `node set ADDRESS --host HOST --port PORT` on a controller group, or else \
+    apply a cluster file that has the new addresses";
 
 /// The hint for slots that have no owner in the slot table and that only an unreachable node claims.
 pub const UNREACHABLE_OWNER: &str = "restore access to the node that owns the slots; if it is permanently lost, \
@@ -109,18 +113,6 @@ pub const fn for_kind(kind: DriftKind) -> &'static str {
         DriftKind::Disagreement => "wait for gossip to converge; if this persists, run `plan create --repair`",
         DriftKind::OpenAtReplica => {
             "run CLUSTER SETSLOT <slot> STABLE on the primary, which propagates it to its replicas"
-        }
-    }
-}
-
-/// Returns the hint for slots whose recorded owner is lost.
-#[must_use]
-pub const fn for_lost_owner(kind: DriftKind) -> &'static str {
-    match kind {
-        DriftKind::Uncovered => REASSIGN,
-        _ => {
-            "the recorded owner is marked as lost; to accept the current owners, run `cluster import --replace \
-             --seed HOST:PORT`"
         }
     }
 }

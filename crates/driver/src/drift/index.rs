@@ -1,6 +1,6 @@
 //! Indexes the nodes' replies (a survey) by shard, node and slot, for drift detection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role, View};
@@ -9,6 +9,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::claims::Claims;
+use super::members::owns_slots_alone;
 use super::{ExpectedChanges, Failover, has_expected_id, members};
 use crate::nodes::Survey;
 
@@ -25,6 +26,7 @@ pub(super) struct SurveyIndex<'a> {
     /// The subset of `views` from nodes that report the primary role.
     primaries: Vec<(&'a NodeId, &'a View)>,
     pub claims: Claims<'a>,
+    alone: BTreeSet<&'a NodeId>,
 }
 
 impl<'a> SurveyIndex<'a> {
@@ -32,6 +34,7 @@ impl<'a> SurveyIndex<'a> {
         // `members` returns nothing if no node knows a majority of the recorded shards. The topology is then outdated,
         // so fall back to every node that replied with its expected ID.
         let mut reports = members(topology, survey);
+        let alone = reports.iter().filter(|(_, report)| owns_slots_alone(&report.view)).map(|(id, _)| *id).collect();
         if reports.is_empty() {
             reports = survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
         }
@@ -46,7 +49,7 @@ impl<'a> SurveyIndex<'a> {
         let is_primary = |view: &View| view.myself().is_some_and(|me| me.role == Role::Master);
         let primaries: Vec<(&NodeId, &View)> = views.iter().copied().filter(|(_, view)| is_primary(view)).collect();
         let claims = Claims::new(claims(&views, &primaries));
-        Self { topology, survey, members, views, primaries, claims }
+        Self { topology, survey, members, views, primaries, claims, alone }
     }
 
     pub fn shard_of(&self, node: &NodeId) -> Option<&'a ShardId> {
@@ -88,9 +91,9 @@ impl<'a> SurveyIndex<'a> {
         claimed.flat_map(|(run, _)| self.topology.table.runs_in(run)).all(|(owner, _)| owner == Some(shard))
     }
 
-    /// Whether a node still owns slots and neither the controller nor any primary can reach it.
+    /// Whether a node still owns slots and neither the controller nor any peer can reach it.
     pub fn is_unreachable_owner(&self, node: &NodeId) -> bool {
-        self.view(node).is_none() && self.connected_primaries(node).is_empty() && self.claims.has(node)
+        self.view(node).is_none() && self.connected_peers(node).is_empty() && self.claims.has(node)
     }
 
     /// Whether a node outside the topology owns slots and is marked as failed by every primary that knows it.
@@ -188,11 +191,21 @@ impl<'a> SurveyIndex<'a> {
         if more > 0 { format!("{} and {more} more", shown.join(", ")) } else { shown.join(", ") }
     }
 
-    /// Returns the primaries that have a healthy link to `node`.
-    pub fn connected_primaries(&self, node: &NodeId) -> Vec<&'a NodeId> {
+    /// Returns the primaries that have a healthy link to `node`, or else the replicas that have one.
+    pub fn connected_peers(&self, node: &NodeId) -> Vec<&'a NodeId> {
         let is_connected =
             |view: &View| view.node(node).is_some_and(|line| line.health == Health::Good && line.connected);
-        self.primaries().filter(|(peer, view)| *peer != node && is_connected(view)).map(|(peer, _)| peer).collect()
+        let find = |views: &[(&'a NodeId, &'a View)]| -> Vec<&'a NodeId> {
+            views.iter().filter(|(peer, view)| *peer != node && is_connected(view)).map(|(peer, _)| *peer).collect()
+        };
+        let primaries = find(&self.primaries);
+        if primaries.is_empty() { find(&self.views) } else { primaries }
+    }
+
+    /// Whether a node owns its slots but has yet to meet the others. That explains all that they do not know of each
+    /// other.
+    pub fn is_alone(&self, node: &NodeId) -> bool {
+        self.alone.contains(node)
     }
 
     /// Returns the address that `peer` has for `node` if it differs from the address in the topology. Compares only IP

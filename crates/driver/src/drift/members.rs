@@ -1,12 +1,14 @@
 //! Determines which nodes of the topology still belong to the cluster.
 
-use slotkeeper_core::domain::{Node, NodeId, NodeState, Topology, TopologyShard};
+use slotkeeper_cluster_nodes::{Role, View};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, SlotSet, Topology, TopologyShard};
 
 use crate::nodes::{NodeReport, Survey};
 
 /// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports its expected ID, and its
 /// `CLUSTER NODES` output lists either a majority of the shards or another node that does. The second case covers a
-/// node that has forgotten a dead shard that other nodes still list.
+/// node that has forgotten a dead shard that other nodes still list. A primary that was restored from a backup
+/// belongs to the cluster before it has met anyone.
 ///
 /// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
 /// would merge the two clusters.
@@ -20,8 +22,30 @@ pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a N
     let mut members: Vec<(&NodeId, &NodeReport)> =
         survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
     let confirmed: Vec<&NodeId> = members.iter().filter(|(_, report)| knows_most(report)).map(|(id, _)| *id).collect();
-    members.retain(|(_, report)| confirmed.iter().any(|id| report.view.node(id).is_some()));
+    members.retain(|(id, report)| {
+        confirmed.iter().any(|id| report.view.node(id).is_some()) || is_restored(topology, survey, id, &report.view)
+    });
     members
+}
+
+/// Returns whether a server owns slots and knows no peer, as it does after loading a backup without a `nodes.conf`.
+pub(crate) fn owns_slots_alone(view: &View) -> bool {
+    view.myself().is_some_and(|me| !me.ranges.is_empty())
+        && view.nodes.iter().all(|entry| entry.myself || entry.role == Role::Handshake)
+}
+
+/// Returns whether a node can meet the others without a change of owners: it knows no node outside the topology, and
+/// it claims slots of its shard for which no node lists another owner.
+fn is_restored(topology: &Topology, survey: &Survey, id: &NodeId, view: &View) -> bool {
+    let Some(shard) = topology.shards.iter().find(|shard| shard.primary.id == *id) else { return false };
+    let claimed: SlotSet =
+        view.myself().into_iter().flat_map(|me| &me.ranges).flat_map(|range| range.slots()).collect();
+    let others = survey.reports().flat_map(|(_, report)| &report.view.nodes).filter(|entry| entry.id != *id);
+    let mut taken = others.flat_map(|entry| &entry.ranges).flat_map(|range| range.slots());
+    !claimed.is_empty()
+        && view.nodes.iter().all(|entry| entry.role == Role::Handshake || survey.nodes.contains_key(&entry.id))
+        && claimed.iter().all(|slot| topology.table.owner(slot) == Some(&shard.id))
+        && !taken.any(|slot| claimed.contains(slot))
 }
 
 /// Returns whether the report comes from the node with this ID.

@@ -8,6 +8,7 @@ mod addresses;
 mod claims;
 pub mod hints;
 mod index;
+mod lost;
 mod members;
 mod open;
 mod owners;
@@ -24,7 +25,8 @@ use slotkeeper_core::domain::{
 pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
 pub(crate) use self::index::count_recorded_slots;
-pub(super) use self::members::{has_expected_id, live_shards, members};
+pub use self::lost::{LostMoves, find_lost_moves};
+pub(super) use self::members::{has_expected_id, live_shards, members, owns_slots_alone};
 pub use self::repairs::{find_replaced_nodes, node_repairs};
 use super::nodes::{NodesError, Survey};
 
@@ -68,7 +70,7 @@ pub struct Failover {
 }
 
 /// Returns a predicate that tests whether a node is running, even if it is marked as lost. A node is running if it
-/// reports its own ID, turns the controller away, is loading, or is connected to a primary.
+/// reports its own ID, turns the controller away, is loading, or is connected to a peer.
 pub fn runs<'a>(topology: &'a Topology, survey: &'a Survey) -> impl Fn(&NodeId) -> bool + 'a {
     let index = SurveyIndex::new(topology, survey);
     move |node| {
@@ -76,7 +78,7 @@ pub fn runs<'a>(topology: &'a Topology, survey: &'a Survey) -> impl Fn(&NodeId) 
             || survey.nodes.get(node).is_some_and(|node| {
                 matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_) | NodesError::Loading(_)))
             })
-            || !index.connected_primaries(node).is_empty()
+            || !index.connected_peers(node).is_empty()
     }
 }
 
@@ -204,7 +206,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             continue;
         }
         let mut drift = node_drift(id, kind, message);
-        let peers = index.connected_primaries(id);
+        let peers = index.connected_peers(id);
         let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
         let is_denied = matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_)));
         if is_reset || peers.is_empty() && !is_denied {
@@ -229,10 +231,13 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                     index.names(&peers)
                 )
                 .into(),
+                // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
+                Condition::Unreachable if index.views.is_empty() => {
+                    format!("{}; {}", hints::NO_WITNESS, hints::MOVED).into()
+                }
                 // Most primaries are unreachable, so the nodes may all have changed their addresses.
                 Condition::Unreachable if 2 * index.primaries().count() < index.topology.shards.len() => {
-                    format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", hints::for_kind(kind))
-                        .into()
+                    format!("{}; {}", hints::for_kind(kind), hints::MOVED).into()
                 }
                 Condition::Unreachable => hints::for_kind(kind).into(),
                 other => other.hint().unwrap_or_default().into(),
@@ -400,6 +405,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
                     let handshake = node.role == Role::Handshake;
                     unknown.entry(&node.id).or_insert((address, handshake, Vec::new())).2.push(observer);
                 }
+                (None, Some(node)) if index.is_alone(node) || index.is_alone(observer) => {}
                 (None, Some(node)) if !index.is_lost(node) && !index.has_departed(node) => {
                     missing.entry(node).or_default().push(observer);
                 }

@@ -30,11 +30,7 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
         let shard = index.shard_of(node).cloned();
         let is_shard_lost =
             |slot: Slot| index.topology.table.owner(slot).is_some_and(|owner| index.is_shard_lost(owner));
-        let hint = if slots.iter().any(is_shard_lost) {
-            hints::CLOSE_AND_IMPORT
-        } else {
-            hints::for_kind(DriftKind::OpenSlot)
-        };
+        let hint = if slots.iter().any(is_shard_lost) { hints::REASSIGN } else { hints::for_kind(DriftKind::OpenSlot) };
         let hint = hint_for_slots(index, &unrepairable, &slots, hint).into();
         Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::OpenSlot, message) }
     };

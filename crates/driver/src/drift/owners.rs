@@ -57,7 +57,7 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
         };
         let node = claimants.first().map(|node| (*node).clone());
         let hint = match owner {
-            Some(owner) if index.is_shard_lost(owner) => hints::for_lost_owner(kind),
+            Some(owner) if index.is_shard_lost(owner) => hints::REASSIGN,
             None if !claimants.iter().any(|node| index.role(node).is_some()) => hints::UNREACHABLE_OWNER,
             _ => hints::for_kind(kind),
         };
@@ -123,8 +123,11 @@ pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     for slot in expected_changes.busy.keys() {
         owners[slot.index()] = 0;
     }
+    for (run, _) in index.claims.runs().filter(|(_, claimants)| claimants.iter().any(|node| index.is_alone(node))) {
+        owners[run.first().index()..=run.last().index()].fill(0);
+    }
     let mut found = Vec::new();
-    for (observer, view) in index.primaries() {
+    for (observer, view) in index.primaries().filter(|(node, _)| !index.is_alone(node)) {
         let mut reported = vec![0; owners.len()];
         for line in view.nodes.iter().filter(|line| !line.ranges.is_empty()) {
             let number = numbers.get(&line.id).copied().unwrap_or(0);

@@ -26,4 +26,8 @@ pub struct Facts {
     pub other_migrations: Vec<String>,
     /// Slots whose most recent move was abandoned and rolled back to the source.
     pub aborted_slots: SlotSet,
+    /// Slots of lost shards that another node claims or has open.
+    pub leaving_lost_shards: SlotSet,
+    /// Slots of other shards that a lost shard claims or was receiving.
+    pub entering_lost_shards: SlotSet,
 }

@@ -1,6 +1,7 @@
 //! The checks that are attached to a plan for the operator to review before approval.
 
 pub(super) mod facts;
+mod lockout;
 mod migration;
 pub(super) mod preflight;
 mod redundancy;
@@ -187,18 +188,22 @@ fn data_loss(review: &ReviewInput<'_>) -> Option<Check> {
     let (from, slots): (BTreeSet<&ShardId>, Vec<usize>) = assigned.unzip();
     let count = slots.iter().sum::<usize>();
     let names = format_list(from.iter().map(|shard| shard.as_str()));
-    match (!from.is_empty(), review.driver.capabilities().moves_data) {
-        (false, _) => None,
-        (true, false) => {
-            Some(Check::warn(CheckName::DataLoss, format!("{count} slots of {names} start with an empty cache")))
-        }
-        (true, true) => Some(Check::ack(
-            CheckName::DataLoss,
-            format!(
-                "the keys in {count} slots of {names} are lost: the slots are assigned without reading their source"
-            ),
-        )),
+    if !review.driver.capabilities().moves_data {
+        let text = format!("{count} slots of {names} start with an empty cache");
+        return (count > 0).then(|| Check::warn(CheckName::DataLoss, text));
     }
+    let reassigned = (count > 0).then(|| {
+        format!("the keys in {count} slots of {names} are lost: the slots are assigned without reading their source")
+    });
+    let entering = review.facts.iter().flat_map(|facts| facts.entering_lost_shards.iter());
+    let repaired = review.body.repaired_slots();
+    let returned: SlotSet = entering.filter(|slot| repaired.contains(*slot)).collect();
+    let returned = (!returned.is_empty()).then(|| {
+        let count = plural(returned.len(), "slot");
+        format!("the keys that had already moved to a lost node are lost, in {count} ({})", ranges(&returned))
+    });
+    let parts: Vec<String> = reassigned.into_iter().chain(returned).collect();
+    (!parts.is_empty()).then(|| Check::ack(CheckName::DataLoss, parts.join("; ")))
 }
 
 /// Reports shards that a revert empties but does not remove.

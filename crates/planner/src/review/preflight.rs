@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{
     ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift, DriftKind,
     Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, Risk, ServerVersion, Shard, ShardId, ShardState,
-    Slot, max_safe_key_bytes,
+    Slot, SlotSet, max_safe_key_bytes,
 };
 
 use super::facts::Facts;
 use super::format_list;
-use super::migration;
+use super::{lockout, migration};
 
 /// The replication lag above which a warning is raised.
 pub(crate) const LAG_MAX_BYTES: u64 = 16 << 20;
@@ -60,6 +60,8 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(server_settings(&participants, body, facts));
     findings.extend(alive(body, shards, facts));
     findings.extend(stale_replicas(body, facts));
+    findings.extend(takeovers(body, shards, facts));
+    findings.extend(lockouts(body, facts));
     findings.extend(unready_replicas(body, shards, facts));
     findings.extend(versions(&participants));
     findings.extend(data_format(body, shards, facts));
@@ -268,6 +270,37 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
     (!messages.is_empty()).then(|| Check::ack(CheckName::StaleReplica, summarize(&messages)).with_risks(risks))
 }
 
+/// Requires an acknowledgement to replace lost primaries while too few others are up to hold an election.
+fn takeovers(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
+    let is_lost = |id: &NodeId| facts.nodes.get(id).is_some_and(|node| node.lost);
+    let owners: BTreeSet<&ShardId> =
+        body.shards.iter().filter(|change| change.before > 0).map(|change| &change.id).collect();
+    let total = owners.len();
+    let left = shards.iter().filter(|shard| owners.contains(&shard.id) && !is_lost(&shard.primary)).count();
+    let successors: Vec<&NodeId> = promotions(body).filter(|(from, _)| is_lost(from)).map(|(_, to)| to).collect();
+    if 2 * left > total || successors.is_empty() {
+        return None;
+    }
+    let names = successors.iter().map(|id| facts.nodes.get(*id).map_or(id.as_str(), |node| &node.address));
+    let text = format!(
+        "{left} of {total} primaries are left, which is no majority, so the plan promotes {} without an election; if a \
+         lost primary is only cut off, both sides accept writes, and one side's writes are deleted when they reconnect",
+        format_list(names)
+    );
+    Some(Check::ack(CheckName::Takeover, text).with_risks(successors.into_iter().cloned().map(Risk::Takeover)))
+}
+
+/// Requires an acknowledgement to promote a replica that would turn away a user of its primary, or that primary itself.
+fn lockouts(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let found = promotions(body).filter_map(|(from, to)| {
+        let stays = body.removed_nodes().all(|removed| removed != from);
+        let message = lockout::describe(facts.nodes.get(from)?, facts.nodes.get(to)?, stays)?;
+        Some((message, Risk::Lockout(to.clone())))
+    });
+    let (messages, risks): (Vec<String>, Vec<Risk>) = found.unzip();
+    (!messages.is_empty()).then(|| Check::ack(CheckName::Lockout, summarize(&messages)).with_risks(risks))
+}
+
 /// Joins the first few messages and counts the rest.
 pub(super) fn summarize(messages: &[String]) -> String {
     let more = messages.len().saturating_sub(MESSAGES_MAX);
@@ -313,14 +346,16 @@ fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId
 fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
     let repaired = body.repaired_slots();
     let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
-    let assigned = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
+    let assigned: SlotSet = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
     let receivers = receivers(body, shards);
     let is_blocking = |fact: &&Drift| {
         let is_fixed = match fact.kind {
             // The cluster is down because slots are unassigned. That is acceptable if the plan repairs slots or assigns
             // all of the affected ones.
             DriftKind::ClusterDown => !repaired.is_empty() || fact.slots.is_subset(&assigned),
-            DriftKind::Uncovered => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
+            DriftKind::Uncovered | DriftKind::Disagreement => {
+                fact.slots.iter().all(|slot| repaired.contains(slot) || assigned.contains(slot))
+            }
             DriftKind::OtherNode => false,
             _ => fact.slots.is_subset(&repaired),
         };
@@ -333,7 +368,7 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
             }
             // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
             // reconnects all nodes, including those whose address changed after planning.
-            DriftKind::StaleAddress => !body.is_repair(),
+            DriftKind::StaleAddress => !body.has_repairs(),
             // These two kinds block the plan only if the node receives slots or is promoted. Clients would never be
             // redirected to a missing node, and a replica with an open slot would redirect them in a loop.
             DriftKind::MissingNode | DriftKind::OpenAtReplica => {

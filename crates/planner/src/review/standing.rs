@@ -1,13 +1,14 @@
 //! Risks that a cluster has without any plan. `slotkeeper check` and the cluster page show them, and plans do not.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, Condition, Durability, Exposure, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
+    Check, CheckName, Condition, Durability, Exposure, Host, Node, NodeFacts, NodeId, NodeState, Topology,
+    TopologyShard,
 };
 
 use super::preflight::{LAG_MAX_BYTES, summarize};
-use super::{format_list, migration, redundancy};
+use super::{format_list, lockout, migration, redundancy};
 use crate::{Facts, Roles};
 
 /// Returns a warning for each risk of the shards that own slots. `reserved` has the nodes in maintenance.
@@ -28,7 +29,9 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
     let warnings = [
         exposed(Exposure::NoReplica),
         exposed(Exposure::OneZone),
+        shared_hosts(&shards),
         roles.check_concentration(),
+        lockouts(&shards, nodes),
         maintenance(topology, reserved),
         lag(replicas),
         persistence(primaries),
@@ -44,9 +47,30 @@ fn maintenance(topology: &Topology, reserved: &BTreeSet<NodeId>) -> Option<Check
     (!names.is_empty()).then(|| Check::warn(CheckName::Maintenance, text))
 }
 
+fn list_copies(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
+    std::iter::once(&shard.primary).chain(&shard.replicas).filter(|node| node.state != NodeState::Lost)
+}
+
 fn exposure_of(shard: &TopologyShard) -> Option<Exposure> {
-    let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
-    Exposure::of(nodes.filter(|node| node.state != NodeState::Lost).map(|node| node.zone.as_ref()))
+    Exposure::of(list_copies(shard).map(|node| node.zone.as_ref()))
+}
+
+/// Warns about shards whose replicas are all on their primary's host, unless the entire cluster is on one host.
+fn shared_hosts(shards: &[&TopologyShard]) -> Option<Check> {
+    let hosts: BTreeSet<&Host> = shards.iter().flat_map(|shard| list_copies(shard)).map(|node| &node.host).collect();
+    let has_one_host = |shard: &&&TopologyShard| {
+        list_copies(shard).count() > 1 && list_copies(shard).all(|node| node.host == shard.primary.host)
+    };
+    let names: Vec<String> = shards.iter().filter(has_one_host).map(|shard| shard.primary.to_string()).collect();
+    let text = format!("no replica on another host could replace {}", format_list(names.iter().map(String::as_str)));
+    (hosts.len() > 1 && !names.is_empty()).then(|| Check::warn(CheckName::HostSingle, text))
+}
+
+fn lockouts(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Check> {
+    let pairs = shards.iter().flat_map(|shard| shard.replicas.iter().map(|replica| (&shard.primary.id, &replica.id)));
+    let describe = |(primary, replica)| lockout::describe(nodes.get(primary)?, nodes.get(replica)?, true);
+    let messages: Vec<String> = pairs.filter_map(describe).collect();
+    (!messages.is_empty()).then(|| Check::warn(CheckName::Lockout, summarize(&messages)))
 }
 
 fn lag<'a>(replicas: impl Iterator<Item = &'a NodeFacts>) -> Option<Check> {

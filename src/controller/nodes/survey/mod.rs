@@ -20,6 +20,7 @@ use super::hold::Lingering;
 use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
 use crate::controller::planning::independent::is_independent;
+use crate::controller::planning::recovery::has_lost_primary;
 use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::raft::off_thread;
 
@@ -217,8 +218,8 @@ impl Controller {
         let first = draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, None);
         let first = first.ok().and_then(|draft| draft.plan);
         let moved = first.as_ref().map(|plan| plan.body.moved_slots());
-        let mut observations =
-            collect_observations(&inspector, &after, &moved.unwrap_or_default(), propose.repair).await;
+        let repairs = propose.repair || has_lost_primary(&after);
+        let mut observations = collect_observations(&inspector, &after, &moved.unwrap_or_default(), repairs).await;
         if is_independent(&after, propose) {
             omit_unjoined(&after, &mut observations);
         }
@@ -248,18 +249,28 @@ async fn collect_observations(
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
     let cluster = cluster.clone();
-    let (nodes, repairs, node_repairs, replaced) = compare_off_thread(move || {
+    let big_key_bytes = inspector.nodes().big_key_bytes();
+    let observations = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);
         let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
-        let node_repairs = if repairs { drift::node_repairs(&topology, &survey) } else { BTreeSet::new() };
-        let replaced = if repairs { drift::find_replaced_nodes(&survey) } else { BTreeSet::new() };
-        let repairs = if repairs { drift::repairs(&topology, &survey, &expected_changes) } else { BTreeMap::new() };
-        (survey.nodes.iter().chain(&unjoined).map(facts).collect(), repairs, node_repairs, replaced)
-    })
-    .await;
-    let big_key_bytes = inspector.nodes().big_key_bytes();
-    let facts = Facts { nodes, drift, sample, big_key_bytes, other_migrations, ..Facts::default() };
-    Observations { facts, repairs, node_repairs, replaced }
+        let nodes = survey.nodes.iter().chain(&unjoined).map(facts).collect();
+        let mut facts = Facts { nodes, drift, sample, big_key_bytes, other_migrations, ..Facts::default() };
+        if has_lost_primary(&cluster) {
+            let moves = drift::find_lost_moves(&topology, &survey);
+            facts.leaving_lost_shards = moves.leaving;
+            facts.entering_lost_shards = moves.entering;
+        }
+        if !repairs {
+            return Observations { facts, ..Observations::default() };
+        }
+        Observations {
+            facts,
+            repairs: drift::repairs(&topology, &survey, &expected_changes),
+            node_repairs: drift::node_repairs(&topology, &survey),
+            replaced: drift::find_replaced_nodes(&survey),
+        }
+    });
+    observations.await
 }
 
 /// Drops the servers that another plan joins, so that their state cannot hold up a repair or a switchover.

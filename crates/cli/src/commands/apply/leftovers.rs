@@ -30,13 +30,13 @@ impl Apply<'_> {
         });
     }
 
-    /// Closes open slots and finishes removals, in a plan of its own. Returns whether there was such a plan.
+    /// Reconnects nodes, closes open slots and finishes removals, in a plan of its own. Returns whether there was one.
     pub(super) fn clean_up(&self, request: &PlanRequest, drift: &[DriftItem]) -> Result<bool, CliError> {
         let Self { api, .. } = *self;
         let Some(desired) = request.desired.as_ref().filter(|_| self.session.local.is_some()) else { return Ok(false) };
         let half_joined = self.find_half_joined(desired)?;
         let is_leftover = |item: &DriftItem| match item.kind {
-            DriftKind::OpenSlot => true,
+            DriftKind::OpenSlot | DriftKind::StaleAddress => true,
             // Such a server may not have met every primary yet. Its join sees to that.
             DriftKind::Disagreement => item.node.as_ref().is_none_or(|node| !half_joined.contains(node)),
             DriftKind::UnknownNode => removes_nodes(desired),
@@ -52,8 +52,9 @@ impl Apply<'_> {
         if preview.document.is_none_or(|plan| plan.has_failures()) {
             return Ok(false);
         }
-        let note = "an earlier change was interrupted: a repair comes first, and the request is planned after it";
-        self.print_notes(vec![note.to_owned()])?;
+        let is_apart = drift.iter().any(|item| item.kind == DriftKind::StaleAddress);
+        let cause = if is_apart { "the nodes are not connected" } else { "an earlier change was interrupted" };
+        self.print_notes(vec![format!("{cause}: a repair comes first, and the request is planned after it")])?;
         Ok(self.apply(&repair)?.is_none())
     }
 
@@ -64,8 +65,8 @@ impl Apply<'_> {
         if omit_empty.is_empty() {
             return Ok(());
         }
-        let seed = Some(self.choose_seed(&local.seed().address)?);
-        let import = ImportRequest { seed, omit_empty, replace: true, ..ImportRequest::default() };
+        let seed = self.choose_seed(&local.seed().address)?;
+        let import = ImportRequest { omit_empty, ..self.session.import_request(&seed) };
         self.api.call(self.api.cluster.import(&import)).map(drop)
     }
 

@@ -7,7 +7,7 @@ mod roll;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use slotkeeper_core::domain::{Host, MaintenanceTarget, Zone};
+use slotkeeper_core::domain::{Ack, Host, MaintenanceTarget, Zone};
 use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView};
 
 use self::requests::{Requests, WaitPolicy};
@@ -62,6 +62,8 @@ pub struct BeginArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     duration: Option<Duration>,
     #[command(flatten)]
+    acks: AckArgs,
+    #[command(flatten)]
     reason: ReasonArgs,
     #[command(flatten)]
     servers: ServerArgs,
@@ -80,9 +82,18 @@ pub struct EndArgs {
     #[command(flatten)]
     wait: WaitArgs,
     #[command(flatten)]
+    acks: AckArgs,
+    #[command(flatten)]
     reason: ReasonArgs,
     #[command(flatten)]
     servers: ServerArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+struct AckArgs {
+    /// Acknowledge a warning by its name
+    #[arg(long, value_name = "NAME")]
+    ack: Vec<Ack>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -120,7 +131,7 @@ impl TargetArgs {
 }
 
 fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
-    let requests = Requests::prepare(session)?;
+    let requests = Requests::prepare(session, &args.acks.ack)?;
     let request = MaintenanceBegin {
         target: args.target.resolve(&session.api)?.into(),
         duration_ms: args.duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
@@ -139,7 +150,7 @@ fn begin(args: &BeginArgs, session: &Session) -> Result<(), CliError> {
 }
 
 fn end(args: &EndArgs, session: &Session) -> Result<(), CliError> {
-    let requests = Requests::prepare(session)?;
+    let requests = Requests::prepare(session, &args.acks.ack)?;
     let target = args.target.resolve(&session.api)?;
     let title = session.api.name_servers(&session.settings).describe(&target.to_string());
     let request = MaintenanceEnd {

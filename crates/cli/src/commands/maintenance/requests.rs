@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{CheckLevel, CheckName, PlanId, PlanState, RolloutState};
+use slotkeeper_core::domain::{Ack, CheckLevel, CheckName, PlanId, PlanState, RolloutState};
+use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
     ApprovalRequest, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
 };
@@ -33,15 +34,18 @@ pub enum WaitPolicy {
 }
 
 /// A session that is ready to run switchovers.
-pub struct Requests<'a>(&'a Session);
+pub struct Requests<'a> {
+    session: &'a Session,
+    acks: &'a [Ack],
+}
 
 impl<'a> Requests<'a> {
     /// Makes a local controller read the cluster and execute plans.
     ///
     /// # Errors
     /// Fails if `apply` has left a rollout, because the user must decide how that ends.
-    pub fn prepare(session: &'a Session) -> Result<Self, CliError> {
-        let Session { api, local: Some(local), .. } = session else { return Ok(Self(session)) };
+    pub fn prepare(session: &'a Session, acks: &'a [Ack]) -> Result<Self, CliError> {
+        let Session { api, local: Some(local), .. } = session else { return Ok(Self { session, acks }) };
         let cluster = api.call(api.cluster.show())?;
         let is_own = |plan: &PlanId| cluster.maintenance.iter().any(|own| own.plan.as_ref() == Some(plan));
         if cluster.active_plan.as_ref().is_some_and(|plan| !is_own(plan)) {
@@ -49,7 +53,7 @@ impl<'a> Requests<'a> {
         }
         session.read_cluster()?;
         local.start_executor();
-        Ok(Self(session))
+        Ok(Self { session, acks })
     }
 
     /// Begins a maintenance, and prints the warnings of its switchover plan, which may have had no reviewer.
@@ -59,7 +63,7 @@ impl<'a> Requests<'a> {
         policy: WaitPolicy,
         timeout: Duration,
     ) -> Result<MaintenanceGrant, CliError> {
-        let Session { api, settings, .. } = self.0;
+        let Session { api, settings, .. } = self.session;
         let send = async || match api.cluster.begin_maintenance(request).await {
             Err(error) if request.roll.is_some() && may_be_unknown_field(&error) => {
                 api.cluster.begin_maintenance(&MaintenanceBegin { roll: None, ..request.clone() }).await
@@ -77,7 +81,7 @@ impl<'a> Requests<'a> {
     }
 
     pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {
-        let cluster = &self.0.api.cluster;
+        let cluster = &self.session.api.cluster;
         let send = async || match cluster.end_maintenance(request).await {
             Err(error) if request.roll.is_some() && may_be_unknown_field(&error) => {
                 cluster.end_maintenance(&MaintenanceEnd { roll: None, ..request.clone() }).await
@@ -93,7 +97,7 @@ impl<'a> Requests<'a> {
         timeout: Duration,
         send: impl AsyncFn() -> Result<T, ClientError>,
     ) -> Result<T, CliError> {
-        let Session { api, settings, local, .. } = self.0;
+        let Session { api, settings, local, .. } = self.session;
         let started = Instant::now();
         let mut answered_at = started;
         let mut report = Report { due_at: started + SILENT_PERIOD, last: String::new() };
@@ -142,12 +146,14 @@ impl<'a> Requests<'a> {
     /// Approves the plan of a local controller. Fails if the plan has been stopped, so that the next request does not
     /// propose it again, or if it needs a person and the command does not wait for one.
     fn attend(&self, handle: &PlanHandle, plan: &PlanView, policy: WaitPolicy, reason: &str) -> Result<(), CliError> {
-        let Session { api, local, .. } = self.0;
+        let Session { api, local, .. } = self.session;
         let is_stopped = matches!(plan.rollout_state, Some(RolloutState::Paused | RolloutState::Blocked));
         let again = "run this command again to continue, or `maintenance end` to cancel";
         match plan.state {
             PlanState::Proposed if local.is_some() => {
-                let approval = ApprovalRequest { digest: plan.digest, acks: Vec::new(), reason: None };
+                let risks = plan.checks.iter().filter(|check| plan.required_acks.contains(&check.name.into()));
+                self.require_acks(risks)?;
+                let approval = ApprovalRequest { digest: plan.digest, acks: plan.required_acks.clone(), reason: None };
                 api.call(handle.approve(&approval)).map(drop)
             }
             PlanState::Proposed if policy == WaitPolicy::Switchovers => {
@@ -164,9 +170,17 @@ impl<'a> Requests<'a> {
         }
     }
 
+    /// Fails with [`Exit::Declined`] unless the user has acknowledged each of `risks`.
+    pub fn require_acks<'c>(&self, mut risks: impl Iterator<Item = &'c CheckView>) -> Result<(), CliError> {
+        let Some(risk) = risks.find(|risk| !self.acks.contains(&risk.name.into())) else { return Ok(()) };
+        let name = risk.name;
+        let message = format!("{name}: {}\n  correct that, or accept it with --ack {name}", escape(&risk.message));
+        Err(CliError::Exit(Exit::Declined, message))
+    }
+
     fn name_servers(&self, error: CliError) -> CliError {
         let CliError::Exit(exit, message) = error else { return error };
-        CliError::Exit(exit, self.0.api.addresses(&self.0.api.cluster).replace_ids(&message))
+        CliError::Exit(exit, self.session.api.addresses(&self.session.api.cluster).replace_ids(&message))
     }
 }
 

@@ -7,13 +7,13 @@ use std::time::Instant;
 use clap::Args;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
-use slotkeeper_core::domain::{MaintenanceTarget, NodeId, NodeState, ShardId, hex, plural};
+use slotkeeper_core::domain::{CheckName, MaintenanceTarget, NodeId, NodeState, ShardId, hex, plural};
 use slotkeeper_core::wire::{MaintenanceBegin, MaintenanceEnd, MaintenanceView, NodeRole, NodeView, Text};
 use slotkeeper_render::format::duration;
 
-use super::WaitArgs;
 use super::journal::{CurrentStep, Journal, Progress};
 use super::requests::{Requests, WaitPolicy};
+use super::{AckArgs, WaitArgs};
 use crate::api::Api;
 use crate::commands::plan::now;
 use crate::error::CliError;
@@ -39,6 +39,8 @@ pub struct RollArgs {
     /// Forget an unfinished roll, and restart its finished nodes too
     #[arg(long)]
     start_over: bool,
+    #[command(flatten)]
+    acks: AckArgs,
     #[command(flatten)]
     reason: ReasonArgs,
     #[command(flatten)]
@@ -145,8 +147,11 @@ impl Roll<'_> {
             return self.show(&self.plan_steps()?);
         }
         self.session.require_no_holder()?;
-        let requests = Requests::prepare(self.session)?;
+        let requests = Requests::prepare(self.session, &self.args.acks.ack)?;
         let steps = self.plan_steps()?;
+        // The first switchover would find the same, but only after the replicas have restarted.
+        let warnings = api.call_while("checking the nodes", api.cluster.drift())?.warnings;
+        requests.require_acks(warnings.iter().filter(|warning| warning.name == CheckName::Lockout))?;
         if settings.output.is_human_readable() {
             self.show(&steps)?;
         }

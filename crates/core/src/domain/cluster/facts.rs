@@ -87,6 +87,8 @@ pub struct NodeFacts {
     pub user: Option<String>,
     /// The names of all ACL users, if known.
     pub users: Option<BTreeSet<String>>,
+    /// Whether the server has a password with which it logs in to a primary (`masterauth`), if known.
+    pub has_primary_auth: Option<bool>,
     /// Commands that the controller needs but that its ACL user may not run.
     pub denied: Vec<String>,
     /// True if the controller could not check the permissions of its ACL user.
@@ -123,16 +125,20 @@ impl NodeFacts {
         })
     }
 
+    /// Returns the ACL users that `member` has and this server is known to lack.
+    #[must_use]
+    pub fn list_missing_users<'a>(&'a self, member: &'a Self) -> Vec<&'a String> {
+        let (Some(own), Some(expected)) = (&self.users, &member.users) else { return Vec::new() };
+        // The controller can have another user on each server.
+        expected.difference(own).filter(|user| member.user.as_ref() != Some(*user)).collect()
+    }
+
     /// Describes each way in which this new server would serve clients worse than `member`, or differently. Every
     /// entry is a phrase whose subject is the new server. Settings that could not be read are in [`Self::unknown`].
     #[must_use]
     pub fn compare_with(&self, member: &Self) -> Vec<String> {
-        let mut differences = Vec::new();
-        if let (Some(own), Some(expected)) = (&self.users, &member.users) {
-            // The controller can have another user on each server.
-            let missing = expected.difference(own).filter(|user| member.user.as_ref() != Some(*user));
-            differences.extend(missing.map(|user| format!("lacks the ACL user {user:?}")));
-        }
+        let users = self.list_missing_users(member).into_iter();
+        let mut differences: Vec<String> = users.map(|user| format!("lacks the ACL user {user:?}")).collect();
         differences
             .extend(member.modules.difference(&self.modules).map(|module| format!("lacks the module {module:?}")));
         // More memory is a common reason to add a server, but no limit at all lets it exhaust its host.

@@ -86,7 +86,7 @@ pub enum ActionKind {
         /// The slot.
         slot: Slot,
         /// The shard that owns the slot after the repair. If the slot table assigns the slot, this is the owner in the
-        /// table.
+        /// table after the plan's assignments and before its moves.
         owner: ShardId,
     },
     /// Reconfigure the servers so that a node's membership or role matches the topology. The topology does not change.
@@ -490,7 +490,25 @@ impl PlanBody {
     /// Whether the plan repairs drift instead of implementing the desired state.
     #[must_use]
     pub fn is_repair(&self) -> bool {
+        self.has_repairs() && self.actions.iter().all(|action| action.kind.is_repair())
+    }
+
+    /// Whether any action repairs drift. A plan that gives up a primary also repairs what its failure has left.
+    #[must_use]
+    pub fn has_repairs(&self) -> bool {
         self.actions.iter().any(|action| action.kind.is_repair())
+    }
+
+    /// Returns the slots that are taken from lost shards, each with its new owner.
+    #[must_use]
+    pub fn reassigned_slots(&self) -> BTreeMap<Slot, &ShardId> {
+        let mut owners = BTreeMap::new();
+        for action in &self.actions {
+            if let ActionKind::AssignSlots { from: Some(_), to, ranges } = &action.kind {
+                owners.extend(ranges.iter().flat_map(|range| range.slots()).map(|slot| (slot, to)));
+            }
+        }
+        owners
     }
 
     /// Returns the nodes that the plan removes, in order.

@@ -27,6 +27,10 @@ pub enum Risk {
     StrayKeys(ShardId),
     /// This node runs a version that can lose slots.
     SlotLossBug(NodeId),
+    /// This replica takes over without an election.
+    Takeover(NodeId),
+    /// This replica takes over, and refuses a login that its primary accepts.
+    Lockout(NodeId),
 }
 
 impl Risk {
@@ -51,6 +55,8 @@ impl Risk {
             Self::Eviction(_) => CheckName::Memory,
             Self::StrayKeys(_) => CheckName::StrayKeys,
             Self::SlotLossBug(_) => CheckName::SlotLossBug,
+            Self::Takeover(_) => CheckName::Takeover,
+            Self::Lockout(_) => CheckName::Lockout,
         }
     }
 }
@@ -67,6 +73,8 @@ impl fmt::Display for Risk {
             Self::Eviction(shard) => write!(f, "eviction:{shard}"),
             Self::StrayKeys(shard) => write!(f, "stray-keys:{shard}"),
             Self::SlotLossBug(node) => write!(f, "slot-loss-bug:{node}"),
+            Self::Takeover(node) => write!(f, "takeover:{node}"),
+            Self::Lockout(node) => write!(f, "lockout:{node}"),
         }
     }
 }

@@ -193,14 +193,28 @@ impl SlotAssignment<'_> {
             return Err(NodeError::Permanent(Reason::new(reason, hint)));
         }
         others.retain(|other| other.id != target.id);
-        self.check_not_replaced(&target, &others)?;
-        let lost = self.lost.map(member_ids).unwrap_or_default();
+        let mut shares: BTreeMap<&NodeId, (&NodeProbe, Vec<Slot>)> = BTreeMap::new();
+        for &slot in slots {
+            let heir = self.lost.and_then(|_| find_heir(slot, others.iter().chain([&target]))).unwrap_or(&target);
+            shares.entry(&heir.id).or_insert_with(|| (heir, Vec::new())).1.push(slot);
+        }
+        for (heir, slots) in shares.into_values() {
+            let peers = others.iter().chain([&target]).filter(|peer| peer.id != heir.id).cloned().collect();
+            self.assign_to(heir, &slots, peers).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes one step to make `target` the owner of `slots` on all primaries.
+    async fn assign_to(&self, target: &NodeProbe, slots: &[Slot], others: Vec<NodeProbe>) -> Result<(), NodeError> {
+        self.check_not_replaced(target, &others)?;
+        let lost = if self.lost.is_some() { self.list_lost_nodes() } else { Vec::new() };
         let mut unassigned = Vec::new();
         let mut claims = Vec::new();
         for slot in slots {
             let state = target.slot_state(*slot);
             match &state.owner {
-                Some(owner) if *owner == state.me && state.flag.is_none() => {}
+                Some(owner) if *owner == state.me && (state.flag.is_none() || self.lost.is_some()) => {}
                 Some(owner) if *owner == state.me => claims.push(vec![set_slot(*slot, SetSlot::Stable)]),
                 Some(owner) if lost.contains(owner) => claims.push(claim_commands(*slot, owner, &state.me)),
                 Some(owner) => {
@@ -211,12 +225,12 @@ impl SlotAssignment<'_> {
             }
         }
         if unassigned.is_empty() && claims.is_empty() {
-            return self.check_propagated(&target, slots, others).await;
+            return self.check_propagated(target, slots, others).await;
         }
-        self.check_not_partitioned(&target)?;
+        self.check_not_partitioned(target)?;
         let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
         if !unassigned.is_empty() {
-            self.check_no_stray_keys(&unassigned, &target, &others).await?;
+            self.check_no_stray_keys(&unassigned, target, &others).await?;
             // `ADDSLOTS` reaches the other nodes only with the next ping, whereas the end of an import is broadcast.
             // The last slot is therefore imported. If that fails, it is the only one left, and the next step adds it.
             let source = others.first().filter(|_| unassigned.len() > 1);
@@ -233,8 +247,8 @@ impl SlotAssignment<'_> {
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
             commands.extend(announced.into_iter().flatten());
         }
-        authorize_claim(self.pool, self.job, &target, &Vec::from_iter(&others), slots).await?;
-        self.execute(&target, commands).await?;
+        authorize_claim(self.pool, self.job, target, &Vec::from_iter(&others), slots).await?;
+        self.execute(target, commands).await?;
         Err(NodeError::Transient(format!("waiting for {} to confirm its new slots", target.node).into()))
     }
 
@@ -265,7 +279,8 @@ impl SlotAssignment<'_> {
 
     /// Checks that the primaries in `others` see `target` as the owner of `slots` and no longer flag them as migrating
     /// or importing. After [`GOSSIP_TIMEOUT`], sends `SETSLOT NODE` to those that have the wrong owner. If it were sent
-    /// sooner, old gossip messages still in transit could undo it.
+    /// sooner, old gossip messages still in transit could undo it. The open slots of a lost shard are left to the
+    /// repairs that follow its assignments.
     async fn check_propagated(
         &self,
         target: &NodeProbe,
@@ -278,7 +293,8 @@ impl SlotAssignment<'_> {
             let stale: Vec<Slot> = slots.iter().filter(stale).take(NOTIFY_MAX).copied().collect();
             if !stale.is_empty() {
                 lagging.push((probe, stale));
-            } else if let Some((slot, flag)) = slots.iter().find_map(|slot| Some((slot, probe.slot_state(*slot).flag?)))
+            } else if self.lost.is_none()
+                && let Some((slot, flag)) = slots.iter().find_map(|slot| Some((slot, probe.slot_state(*slot).flag?)))
             {
                 return Err(NodeError::Transient(format!("{} has slot {slot} open: {flag}", probe.node).into()));
             }
@@ -307,11 +323,23 @@ impl SlotAssignment<'_> {
         self.execute(server, slots.iter().map(|slot| set_slot(*slot, SetSlot::Node(owner))).collect()).await
     }
 
+    fn list_lost_nodes(&self) -> Vec<NodeId> {
+        let marked = self.job.topology.nodes().filter(|node| node.state == NodeState::Lost);
+        marked.chain(self.lost.into_iter().flat_map(members)).map(|node| node.id.clone()).collect()
+    }
+
     /// Returns all shards except the lost one.
     fn shards(&self) -> impl Iterator<Item = &TopologyShard> {
         let lost = self.lost.map(|shard| &shard.id);
         self.job.topology.shards.iter().filter(move |shard| Some(&shard.id) != lost)
     }
+}
+
+/// Returns the primary to which a lost shard was moving `slot`. It takes the slot in place of the plan's target, so that
+/// its keys stay readable until the cluster is up and a repair can migrate them.
+fn find_heir<'p>(slot: Slot, primaries: impl Iterator<Item = &'p NodeProbe>) -> Option<&'p NodeProbe> {
+    let receives = |probe: &&NodeProbe| probe.owns(slot) || matches!(probe.view.flag(slot), Some(Flag::Importing(_)));
+    primaries.filter(receives).max_by_key(|probe| (probe.owns(slot), probe.slot_state(slot).keys))
 }
 
 /// Returns the commands with which node `me` takes `slot` from node `from`. They mark the slot as importing first,
@@ -370,9 +398,7 @@ impl SlotAssignment<'_> {
     /// Fails if `server` has lost contact with most primaries, because it may have been replaced without knowing. Nodes
     /// that were declared lost are not counted.
     fn check_not_partitioned(&self, server: &NodeProbe) -> Result<(), NodeError> {
-        let mut lost_ids = self.lost.map(member_ids).unwrap_or_default();
-        let nodes = self.job.topology.shards.iter().flat_map(members);
-        lost_ids.extend(nodes.filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
+        let lost_ids = self.list_lost_nodes();
         let mut server = server.clone();
         for node in server.view.nodes.iter_mut().filter(|node| lost_ids.contains(&node.id)) {
             node.health = Health::Failed;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{Health, Role};
-use slotkeeper_core::domain::{Node, NodeId, Risk, TopologyShard};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, Risk, TopologyShard};
 use tokio::time::{Instant, sleep};
 
 use super::election;
@@ -30,6 +30,7 @@ const COOLDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// With a running primary, this is a manual failover and loses no writes. If all other primaries report it as failed,
 /// the failover is forced, provided that `to` is the most up-to-date replica. Unreplicated writes are then lost.
+/// If the reviewers have accepted a takeover, it is enough that no node hears from the primary.
 pub(crate) async fn promote(
     pool: &ConnectionPool,
     job: &Job,
@@ -87,6 +88,16 @@ struct Promotion<'a> {
     stalled_since: Instant,
 }
 
+/// The variants of `CLUSTER FAILOVER`.
+#[derive(Clone, Copy)]
+enum Mode {
+    Switchover,
+    /// Without the primary.
+    Force,
+    /// Without the primary and without an election.
+    Takeover,
+}
+
 enum Step {
     Done,
     Requested,
@@ -125,10 +136,12 @@ impl Promotion<'_> {
         if self.is_requested() {
             return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));
         }
-        let (obstacle, force) = match probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await {
-            Ok(primary) => (self.find_switchover_obstacle(&replica, &primary).await?, false),
-            Err(error) if !is_marked_failed(pool, job, shard).await => return Err(error),
-            Err(_) => (self.find_failover_obstacle(&replica).await?.map(Step::Wait), true),
+        let (obstacle, mode) = match probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await {
+            Ok(primary) => (self.find_switchover_obstacle(&replica, &primary).await?, Mode::Switchover),
+            Err(error) => {
+                let mode = self.choose_failover().await.ok_or(error)?;
+                (self.find_failover_obstacle(&replica).await?.map(Step::Wait), mode)
+            }
         };
         if let Some(step) = obstacle {
             return Ok(step);
@@ -136,19 +149,30 @@ impl Promotion<'_> {
         if self.requested_at.is_some() && self.is_stalled() {
             return Ok(Step::Wait("CLUSTER FAILOVER did not complete; the node's log says why".into()));
         }
-        let mut failover = command(&["CLUSTER", "FAILOVER"]);
-        if force {
-            failover.arg("FORCE");
-        }
         // The primary may have recovered during the checks above.
         let replica = NodeProbe::fetch(&conn, to, &[]).await?;
-        if force && replica.sees_as_running(&shard.primary.id) {
-            return Ok(Step::Wait(format!("the primary {} is reachable again", shard.primary).into()));
+        let (words, is_running): (&[&str], _) = match mode {
+            Mode::Switchover => (&["CLUSTER", "FAILOVER"], false),
+            Mode::Force => (&["CLUSTER", "FAILOVER", "FORCE"], replica.sees_as_running(&shard.primary.id)),
+            Mode::Takeover => (&["CLUSTER", "FAILOVER", "TAKEOVER"], !suspects(&replica, &shard.primary.id)),
+        };
+        if is_running {
+            return Ok(Step::Wait(format!("{to} does not regard its primary {} as down", shard.primary).into()));
         }
         job.lease.held().await;
-        deadline::exec_with_deadline(&conn, &replica, failover).await?;
+        deadline::exec_with_deadline(&conn, &replica, command(words)).await?;
         self.requested_at = Some(Instant::now());
         Ok(Step::Requested)
+    }
+
+    /// Returns how to replace a primary that does not reply, or `None` if the other primaries do not allow that yet.
+    async fn choose_failover(&self) -> Option<Mode> {
+        let Self { pool, job, shard, to, .. } = *self;
+        if !job.accepts(&Risk::Takeover(to.id.clone())) {
+            return is_marked_failed(pool, job, shard).await.then_some(Mode::Force);
+        }
+        let others = other_primaries(pool, job, shard).await;
+        others.iter().all(|other| suspects(other, &shard.primary.id)).then_some(Mode::Takeover)
     }
 
     /// Returns why the replica would not take over from its running primary at once.
@@ -228,7 +252,8 @@ impl Promotion<'_> {
             return Ok(Step::Wait(format!("{} has not learned of the promotion", other.node).into()));
         }
         // A failed primary follows its successor when it returns.
-        let Some(former) = self.former.filter(|former| new.sees_as_running(&former.id)) else {
+        let is_running = |former: &&Node| former.state != NodeState::Lost && new.sees_as_running(&former.id);
+        let Some(former) = self.former.filter(is_running) else {
             return Ok(Step::Done);
         };
         let conn = pool.shared(&job.cluster, former).await?;
@@ -269,6 +294,11 @@ impl Promotion<'_> {
         }
         Ok(Some(format!("{replica} does not replicate the new primary yet").into()))
     }
+}
+
+/// Returns whether `node` has not answered `observer` for a node timeout. Only a majority can mark it as failed.
+fn suspects(observer: &NodeProbe, node: &NodeId) -> bool {
+    observer.view.node(node).is_none_or(|entry| entry.health != Health::Good)
 }
 
 fn sees_as_replica_of(observer: &NodeProbe, replica: &NodeId, primary: &NodeId) -> bool {

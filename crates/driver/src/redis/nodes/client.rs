@@ -338,6 +338,7 @@ impl<'a> NodeClient<'a> {
         commands.push(command(&["CLUSTER", "INFO"]));
         commands.push(command(&["ACL", "USERS"]));
         commands.push(command(&["ACL", "WHOAMI"]));
+        commands.push(command(&["CONFIG", "GET", "masterauth"]));
         let mut replies = self.pipeline(commands).await?.into_iter();
         let mut next = || replies.next().expect("one reply per command");
         let nodes = self.cluster_reply(next(), &["CLUSTER", "NODES"])?;
@@ -361,6 +362,7 @@ impl<'a> NodeClient<'a> {
             Err(_) => {}
         }
         let user = next();
+        facts.has_primary_auth = next().ok().and_then(|value| setting(&value)).map(|password| !password.is_empty());
         let version = ServerVersion::parse(&facts.server, &facts.version);
         facts.acl_hidden = user.is_err() || version.is_some_and(ServerVersion::lacks_acl_dry_run);
         facts.user = user.ok().and_then(|value| text(&value).map(str::to_owned));

@@ -1,16 +1,20 @@
 //! Discovers a running cluster from a seed node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
-use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Role, View};
-use slotkeeper_core::domain::{Address, Durability, Host, NodeFacts, NodeId, ServerVersion, Topology, inflect};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Located, Role, View};
+use slotkeeper_core::domain::{
+    Address, Durability, Host, NodeFacts, NodeId, SLOT_COUNT, ServerVersion, SlotSet, Topology, inflect,
+};
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 
 use super::join::check_duplicate;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, other_migrations};
+use crate::drift::owns_slots_alone;
 use crate::nodes::{Discovery, NodesError};
 use crate::redis::actions::atomic::list_running_tasks;
 
@@ -35,6 +39,10 @@ struct NodeStatus {
 }
 
 impl NodeStatus {
+    fn id(&self) -> Option<&NodeId> {
+        self.view.myself().map(|me| &me.id)
+    }
+
     fn owns_slots(&self) -> bool {
         self.view.myself().is_some_and(|me| !me.ranges.is_empty())
     }
@@ -42,10 +50,14 @@ impl NodeStatus {
 
 /// Queries the seed and every node that it knows. Another node that does not reply is not an error here; drift
 /// detection reports it later.
-pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discovery, NodesError> {
+pub(super) async fn discover(
+    servers: &Servers,
+    seed: &Address,
+    other_seeds: &[Address],
+) -> Result<Discovery, NodesError> {
     let mut attempts = 1;
     let (reason, primaries) = loop {
-        match read_cluster(servers, seed).await? {
+        match read_cluster(servers, seed, other_seeds).await? {
             Reading::Consistent(discovery) => return Ok(discovery),
             // The nodes reply at different times, so a slot that is changing hands can seem to have two owners.
             Reading::Ambiguous { is_complete: true, .. } if attempts < ATTEMPTS_MAX => attempts += 1,
@@ -60,7 +72,7 @@ pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discov
     Err(NodesError::Refused(format!("cannot import from {seed}: {reason}")))
 }
 
-async fn read_cluster(servers: &Servers, seed: &Address) -> Result<Reading, NodesError> {
+async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]) -> Result<Reading, NodesError> {
     let (text, facts) = servers.client(seed).status().await?;
     let view = parse_own_view(servers, seed, &text, &facts)?;
     let me = view.myself().expect("`parse_own_view` checked the entry");
@@ -81,8 +93,13 @@ async fn read_cluster(servers: &Servers, seed: &Address) -> Result<Reading, Node
              its ID on the nodes of this one"
         )));
     }
+    let mut located = Vec::new();
+    for (text, node) in locate(servers, &view, &statuses, other_seeds).await {
+        located.push(Located { address: node.at.clone(), text });
+        statuses.extend(Some(node).filter(|node| node.id() != Some(&me.id)));
+    }
     let others: Vec<&View> = statuses.iter().map(|node| &node.view).collect();
-    let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others);
+    let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others, &located);
     statuses.insert(0, NodeStatus { at: seed.clone(), view, facts });
     statuses.retain(|node| node.view.myself().is_some_and(|me| me.role == Role::Master));
     let mut imported = match adopted {
@@ -95,6 +112,47 @@ async fn read_cluster(servers: &Servers, seed: &Address) -> Result<Reading, Node
     imported.notes.extend(operator_notes(&statuses));
     let keys = statuses.iter().map(|node| node.facts.keys).sum();
     Ok(Reading::Consistent(Discovery { imported, keys }))
+}
+
+/// Asks `addresses` for what the seed's `view` has not led to: its nodes that are not among those `reached`, and
+/// servers without peers that own only slots which it lacks. Returns each with its `CLUSTER NODES` output.
+async fn locate(
+    servers: &Servers,
+    view: &View,
+    reached: &[NodeStatus],
+    addresses: &[Address],
+) -> Vec<(Vec<u8>, NodeStatus)> {
+    let reached: BTreeSet<&NodeId> = reached.iter().filter_map(NodeStatus::id).collect();
+    let peers = view.nodes.iter().filter(|node| !node.myself && node.role != Role::Handshake);
+    let mut missing: BTreeSet<&NodeId> = peers.map(|node| &node.id).filter(|id| !reached.contains(id)).collect();
+    let mut owned = list_assigned(view);
+    let is_whole = missing.is_empty() && owned.len() == SLOT_COUNT;
+    let Some(me) = view.myself().filter(|_| !is_whole && !addresses.is_empty()) else { return Vec::new() };
+    // A node keeps reporting its old address until a peer contacts it.
+    if let Some(host) = me.host.clone().filter(|_| reached.is_empty())
+        && query(servers, &me.id, Address { host, port: me.port }).await.is_none()
+    {
+        missing.insert(&me.id);
+    }
+    let queries: Vec<_> = addresses.iter().map(|address| read_status(servers, address.clone())).collect();
+    let replies: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    let mut located = Vec::new();
+    for (text, node) in replies.into_iter().flatten() {
+        let Some(id) = node.id() else { continue };
+        let slots = list_assigned(&node.view);
+        let fills_gaps = owns_slots_alone(&node.view) && slots.iter().all(|slot| !owned.contains(slot));
+        if node.view.node(&me.id).is_some() && missing.remove(id) {
+            located.push((text, node));
+        } else if fills_gaps {
+            owned = owned.iter().chain(slots.iter()).collect();
+            located.push((text, node));
+        }
+    }
+    located
+}
+
+fn list_assigned(view: &View) -> SlotSet {
+    view.nodes.iter().flat_map(|node| &node.ranges).flat_map(|range| range.slots()).collect()
 }
 
 /// Parses a server's `CLUSTER NODES` output, which must have an entry for the server itself.
@@ -166,10 +224,15 @@ pub(super) async fn resolve(address: &Address) -> Result<Vec<Address>, NodesErro
 
 /// Queries the status of node `id` at the address `at`. Returns `None` if the query fails or the server has another ID.
 async fn query(servers: &Servers, id: &NodeId, at: Address) -> Option<NodeStatus> {
+    let (_, node) = read_status(servers, at).await?;
+    (node.id() == Some(id)).then_some(node)
+}
+
+async fn read_status(servers: &Servers, at: Address) -> Option<(Vec<u8>, NodeStatus)> {
     let server = servers.client(&at);
     let (text, facts) = server.status().await.ok()?;
     let view = server.parse_view(&text).ok()?;
-    (view.myself()?.id == *id).then_some(NodeStatus { at, view, facts })
+    Some((text, NodeStatus { at, view, facts }))
 }
 
 /// The maximum number of servers named in one note.

@@ -185,8 +185,12 @@ impl NodeAdmin for Servers {
         credentials.is_some()
     }
 
-    fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
-        Box::pin(discover::discover(self, seed))
+    fn discover<'a>(
+        &'a self,
+        seed: &'a Address,
+        other_seeds: &'a [Address],
+    ) -> BoxFuture<'a, Result<Discovery, NodesError>> {
+        Box::pin(discover::discover(self, seed, other_seeds))
     }
 
     fn resolve<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Vec<Address>, NodesError>> {

@@ -302,7 +302,9 @@ fn replica_that_cannot_hold_the_data_is_not_promoted_and_other_differences_are_r
     user.cluster.servers[0].query(&["ACL", "SETUSER", "webshop"]);
     user.cluster.servers[0].query(&["CONFIG", "SET", "save", "3600 1"]);
     let warning = "lacks the ACL user \"webshop\", has no persistence instead of snapshots only";
-    assert_contains(&user.run(&begin, 0), warning);
+    assert_contains(&user.run(&begin, 8), "accept it with --ack lockout");
+    assert_eq!(user.primaries(), [0, 1, 2]);
+    assert_contains(&user.run(&format!("{begin} --ack lockout"), 0), warning);
     user.assert_intact();
 }
 

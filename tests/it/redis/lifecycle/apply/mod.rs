@@ -5,6 +5,7 @@ mod file;
 mod group;
 mod interruptions;
 mod maintenance;
+mod recovery;
 mod refusals;
 mod replace;
 mod requests;

@@ -1,0 +1,53 @@
+//! Finds the moves that the loss of their source or target has interrupted.
+
+use std::collections::BTreeSet;
+
+use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_core::domain::{NodeId, ShardId, Slot, SlotSet, Topology};
+
+use super::index::SurveyIndex;
+use crate::nodes::Survey;
+
+/// The slots that were moving between a lost shard and another one.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LostMoves {
+    /// Slots of lost shards that another node claims or has open. A repair keeps the keys on a running node.
+    pub leaving: SlotSet,
+    /// Slots of other shards that a lost shard claims or was receiving. A repair gives up the keys that had moved.
+    pub entering: SlotSet,
+}
+
+/// Returns the interrupted moves of the shards whose nodes are all marked as lost.
+#[must_use]
+pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
+    let index = SurveyIndex::new(topology, survey);
+    let shards = topology.shards.iter().filter(|shard| index.is_lost(&shard.primary.id)).map(|shard| &shard.id);
+    let lost: BTreeSet<&ShardId> = shards.filter(|shard| index.is_shard_lost(shard)).collect();
+    let is_lost = |node: &NodeId| index.shard_of(node).is_some_and(|shard| lost.contains(shard));
+    let has_lost_owner = |slot: Slot| topology.table.owner(slot).is_some_and(|shard| lost.contains(shard));
+    let mut moves = LostMoves::default();
+    for slot in Slot::all() {
+        for node in index.claims.of(slot) {
+            if index.shard_of(node) == topology.table.owner(slot) {
+                continue;
+            }
+            if has_lost_owner(slot) {
+                moves.leaving.insert(slot);
+            } else if is_lost(node) {
+                moves.entering.insert(slot);
+            }
+        }
+    }
+    for open in index.primaries().filter_map(|(_, view)| view.myself()).flat_map(|me| &me.open) {
+        let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
+        if has_lost_owner(open.slot) {
+            moves.leaving.insert(open.slot);
+        } else if is_lost(other) {
+            moves.entering.insert(open.slot);
+        }
+    }
+    for slot in index.unrepairable_slots().iter() {
+        moves.leaving.remove(slot);
+    }
+    moves
+}

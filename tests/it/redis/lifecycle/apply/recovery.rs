@@ -1,0 +1,158 @@
+//! Clusters that only slotkeeper's own commands bring back: after lost servers, new addresses and restored backups.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use super::*;
+use crate::redis::resp::Reply;
+
+fn quick_failures(flavor: Flavor) -> Options {
+    Options { node_timeout_ms: 3000, ..options(flavor) }
+}
+
+impl User {
+    /// Returns the keys on the running primaries, including those that clients cannot reach.
+    fn list_stored_keys(&self) -> BTreeSet<String> {
+        let replies = self.primaries().into_iter().map(|index| self.cluster.servers[index].query(&["KEYS", "*"]));
+        replies.flat_map(Reply::array).map(Reply::text).collect()
+    }
+
+    /// Asserts that the cluster is healthy, and that it serves exactly `keys`.
+    fn assert_serves(&self, keys: &BTreeSet<String>) {
+        self.cluster.assert_clean();
+        let mut client = self.client();
+        for key in keys {
+            assert_eq!(format!("key:{}", client.read(key.as_bytes(), &["GET", key]).text()), *key);
+        }
+        assert_eq!(self.list_stored_keys(), *keys);
+    }
+
+    fn write_server_list(&self, replicas: usize) {
+        let nodes: Vec<String> = self.cluster.addresses().iter().map(ToString::to_string).collect();
+        self.write_file(&format!("nodes = {nodes:?}\nreplicas = {replicas}\n"));
+    }
+}
+
+#[test]
+fn target_that_dies_with_open_slots_is_given_up() {
+    let mut user = User::with_cluster(3, 0, &quick_failures(Flavor::Redis7));
+    let (seed, new) = (user.address(0), user.add_server());
+    user.run_until_killed(&format!("apply --seed {seed} --add {new} --yes"), "after-drain:5");
+    user.kill_and_wait_for_failure(3);
+    assert_ne!(user.cluster.open_slots(), Vec::<String>::new());
+    let surviving = user.list_stored_keys();
+    assert!(surviving.len() < KEYS);
+
+    let give_up = format!("apply --seed {seed} --lost --drain {new} --yes");
+    let output = user.run(&give_up, 8);
+    assert_contains(&output, "the abort left this action unfinished");
+    assert_contains(&output, "the keys that had already moved to a lost node are lost");
+    user.run(&format!("{give_up} --ack data-loss"), 0);
+    user.assert_serves(&surviving);
+    assert_eq!(user.layout(0).len(), 3);
+}
+
+fn keys_that_have_left_a_dead_source_are_kept(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 0, &quick_failures(flavor));
+    let (source, target) = (&user.cluster.servers[2], &user.cluster.servers[1]);
+    let on_source: Vec<String> = source.query(&["KEYS", "*"]).array().into_iter().map(Reply::text).collect();
+    let mut surviving = user.list_stored_keys();
+    surviving.retain(|key| !on_source[20..].contains(key));
+    for key in &on_source[..20] {
+        let slot = source.query(&["CLUSTER", "KEYSLOT", key]).number().to_string();
+        target.query(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source.id()]);
+        source.query(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target.id()]);
+        source.query(&["MIGRATE", "127.0.0.1", &target.port.to_string(), key, "0", "10000"]);
+    }
+    user.kill_and_wait_for_failure(2);
+    user.run(&format!("apply --seed {} --lost --drain {} --yes --ack data-loss", user.address(0), user.address(2)), 0);
+    user.assert_serves(&surviving);
+    assert_eq!(user.layout(0), [(8192, 0), (8192, 0)]);
+}
+test_on!(keys_that_have_left_a_dead_source_are_kept: redis7, redis8, valkey);
+
+fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 1, &quick_failures(flavor));
+    (1..3).for_each(|index| user.cluster.wait_for_replication(index));
+    user.cluster.servers[1..3].iter_mut().for_each(Server::kill_9);
+    let (seed, lost) = (user.address(0), format!("{} {}", user.address(1), user.address(2)));
+    until("the survivors suspect both", || {
+        let count =
+            |index: usize| user.cluster.servers[index].query(&["CLUSTER", "NODES"]).text().matches("fail").count();
+        [0, 3, 4, 5].into_iter().all(|index| count(index) == 2).then_some(())
+    });
+    // The servers report the age of a broken link in whole seconds, so a replica can seem to have missed one.
+    let give_up = format!("apply --seed {seed} --lost --drain {lost} --yes --ack stale-replica");
+    assert_contains(&user.run(&give_up, 8), "1 of 3 primaries are left, which is no majority");
+    assert_eq!(user.primaries(), [0]);
+    user.run(&format!("{give_up} --ack takeover"), 0);
+    assert_eq!(user.primaries(), [0, 4, 5]);
+    user.assert_intact();
+}
+test_on!(replicas_take_over_from_a_lost_majority: redis7, valkey; matrix: redis8);
+
+fn file_reconnects_nodes_that_all_have_new_addresses(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 0, &Options { durable: true, ..quick_failures(flavor) });
+    user.cluster.servers.iter_mut().for_each(Server::kill_9);
+    for (host, server) in (2..).zip(&mut user.cluster.servers) {
+        server.ip = Ipv4Addr::new(127, 0, 0, host);
+        server.restart();
+    }
+    user.write_server_list(0);
+    assert_contains(&user.run("apply -f cluster.toml --yes", 0), "the nodes are not connected");
+    user.assert_intact();
+}
+test_on!(file_reconnects_nodes_that_all_have_new_addresses: redis7; matrix: redis8, valkey);
+
+fn file_forms_a_cluster_from_one_backup_per_shard(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 0, &options(flavor));
+    for server in &mut user.cluster.servers {
+        server.query(&["SAVE"]);
+        server.kill_9();
+        std::fs::remove_file(server.dir.join("nodes.conf")).unwrap();
+    }
+    user.cluster.servers.iter_mut().for_each(Server::restart);
+    user.write_server_list(0);
+    user.run("apply -f cluster.toml --yes", 0);
+    user.assert_intact();
+}
+test_on!(file_forms_a_cluster_from_one_backup_per_shard: redis7; matrix: redis8, valkey);
+
+#[test]
+fn check_fails_for_a_dead_replica_until_it_is_given_up() {
+    let mut user = User::with_cluster(3, 1, &quick_failures(Flavor::Redis7));
+    user.kill_and_wait_for_failure(5);
+    let check = format!("check --seed {}", user.address(0));
+    let give_up = format!("apply --seed {} --lost --drain {}", user.address(0), user.address(5));
+    assert_contains(&user.run(&check, 3), &give_up);
+    user.run(&format!("{give_up} --yes"), 0);
+    user.run(&check, 0);
+}
+
+#[test]
+fn roll_that_would_lock_someone_out_restarts_nothing() {
+    let access = Access { password: Some(PASSWORD.to_owned()), ..Access::default() };
+    let user = User::with_cluster(3, 1, &Options { access, ..options(Flavor::Redis7) });
+    user.cluster.servers[0].query(&["ACL", "SETUSER", "shop", "on", ">secret"]);
+    user.cluster.servers[1].query(&["CONFIG", "SET", "masterauth", ""]);
+    let seed = user.address(0);
+    let mut roll = user.command(&format!("maintenance roll --seed {seed} --yes --exec"));
+    for output in [user.run(&format!("check --seed {seed}"), 0), user.spawn(roll.arg("false {port}")).finish(8)] {
+        assert_contains(&output, &format!("{} would refuse the ACL user \"shop\"", user.address(3)));
+        assert_contains(&output, &format!("{} would refuse its former primary", user.address(4)));
+    }
+}
+
+#[test]
+fn check_warns_of_a_shard_on_one_of_several_hosts() {
+    let mut user = User::with_empty_servers(4, &options(Flavor::Redis7));
+    let apart = &mut user.cluster.servers[3];
+    apart.kill_9();
+    apart.ip = Ipv4Addr::new(127, 0, 0, 2);
+    apart.restart();
+    let [first, second, near, far] = [0, 1, 2, 3].map(|index| user.address(index));
+    let add = format!("{second} {near},replica-of={first} {far},replica-of={second}");
+    user.run(&format!("apply --seed {first} --add {add} --yes"), 0);
+    let output = user.run(&format!("check --seed {first}"), 0);
+    assert!(output.contains(&format!("host-single: no replica on another host could replace {first}\n")), "{output}");
+}
