@@ -25,6 +25,17 @@ const MUST_NOT_USE: &[(&str, &[&str])] = &[
     ("server", &["slotkeeper_planner", "slotkeeper_driver"]),
 ];
 
+const REDIS_DIR: &str = "crates/driver/src/redis";
+
+/// The layers of the Redis driver and their modules. A module may import only the modules that precede it.
+const REDIS_LAYERS: &[(&str, &[&str])] = &[
+    ("base", &["failpoints", "config", "protocol", "capabilities"]),
+    ("connection", &["conn"]),
+    ("observation", &["info", "replication", "peer_address", "hints", "method", "probe", "tasks", "verify"]),
+    ("protocol steps", &["throttle", "deadline", "setslot", "ownership", "confirm", "migration_state", "keys"]),
+    ("actions", &["nodes", "actions"]),
+];
+
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.
 const IMPURE: &[&str] = &[
     "SystemTime",
@@ -98,6 +109,114 @@ fn code(text: &str) -> Vec<(usize, &str)> {
 
 fn is_test(path: &Path) -> bool {
     path.components().any(|part| part.as_os_str().to_string_lossy().starts_with("tests"))
+}
+
+/// Returns the module path below `redis`, the file path and the text of each file of the Redis driver, except tests.
+fn redis_sources() -> impl Iterator<Item = (Vec<String>, PathBuf, String)> {
+    // The model is compiled only for tests.
+    let model = Path::new(REDIS_DIR).join("protocol/model");
+    let sources = read_sources(REDIS_DIR).into_iter();
+    sources.filter(move |(path, _)| !is_test(path) && !path.starts_with(&model)).map(|(path, text)| {
+        let relative = path.strip_prefix(REDIS_DIR).unwrap().with_extension("");
+        let names = relative.iter().map(|name| name.to_string_lossy().into_owned());
+        (names.filter(|name| name != "mod").collect(), path, text)
+    })
+}
+
+/// Removes one path from the start of `rest`, and returns it with its groups expanded: `a::{b, c}` yields two paths.
+fn take_paths<'a>(rest: &mut &'a str) -> Vec<Vec<&'a str>> {
+    *rest = rest.trim_start();
+    if rest.starts_with('{') {
+        let mut paths = Vec::new();
+        while let Some(item) = rest.strip_prefix(['{', ',']) {
+            *rest = item;
+            paths.extend(take_paths(rest));
+            // The item can end with `as name`.
+            *rest = rest.trim_start_matches(|c| c != ',' && c != '}');
+        }
+        *rest = rest.strip_prefix('}').unwrap();
+        return paths;
+    }
+    let length = rest.find(|c: char| !c.is_alphanumeric() && c != '_' && c != '*').unwrap_or(rest.len());
+    let (name, tail) = rest.split_at(length);
+    *rest = tail;
+    if name.is_empty() {
+        return Vec::new();
+    }
+    let Some(tail) = tail.strip_prefix("::").filter(|tail| !tail.starts_with('<')) else { return vec![vec![name]] };
+    *rest = tail;
+    take_paths(rest).into_iter().map(|path| [vec![name], path].concat()).collect()
+}
+
+/// Returns the paths that the code in `text` names, in imports and elsewhere.
+fn find_paths(text: &str) -> Vec<Vec<String>> {
+    let lines: Vec<&str> = code(text).into_iter().map(|(_, line)| line).collect();
+    let source = lines.join("\n");
+    let mut rest = source.as_str();
+    let mut found = Vec::new();
+    while let Some(start) = rest.find(char::is_alphabetic) {
+        rest = &rest[start..];
+        if let Some(visibility) = rest.strip_prefix("pub(") {
+            rest = visibility.split_once(')').unwrap().1;
+        } else {
+            found.extend(take_paths(&mut rest));
+        }
+    }
+    found.into_iter().map(|path| path.into_iter().map(str::to_owned).collect()).collect()
+}
+
+/// Returns the members of `crate::redis` that `text`, the source of `module`, names. `self` stands for `redis` itself.
+fn find_redis_imports(module: &[String], text: &str) -> Vec<String> {
+    let resolve = |path: Vec<String>| {
+        let mut absolute = vec!["redis"];
+        absolute.extend(module.iter().map(String::as_str));
+        for name in &path {
+            match name.as_str() {
+                "crate" => absolute.clear(),
+                "super" => absolute.truncate(absolute.len() - 1),
+                "self" => {}
+                name => absolute.push(name),
+            }
+        }
+        (absolute.first() == Some(&"redis")).then(|| absolute.get(1).copied().unwrap_or("self").to_owned())
+    };
+    find_paths(text).into_iter().filter_map(resolve).filter(|name| *name != module[0]).collect()
+}
+
+#[test]
+fn redis_imports_are_found_in_every_form() {
+    let module = ["keys", "migrate"].map(str::to_owned);
+    for (text, expected) in [
+        ("use super::listing::Key; use redis::Value; use crate::nodes::Survey;", ""),
+        ("pub(in crate::redis) fn run() {}", ""),
+        ("use super::super::nodes::Servers;", "nodes"),
+        ("use crate::redis::{\n    conn::{self, tcp},\n    nodes as n,\n    Servers,\n};", "conn conn nodes Servers"),
+        ("use crate::{Job, redis::actions};", "actions"),
+        ("let result = crate::redis::actions::run::<u8>();", "actions"),
+        ("use crate::redis::{self, *};", "self *"),
+    ] {
+        assert_eq!(find_redis_imports(&module, text).join(" "), expected, "{text}");
+    }
+}
+
+#[test]
+fn redis_modules_import_in_one_direction() {
+    let order: Vec<&str> = REDIS_LAYERS.iter().flat_map(|(_, modules)| *modules).copied().collect();
+    let mut violations = Vec::new();
+    for (module, path, text) in redis_sources() {
+        // `mod.rs` is above all layers.
+        let Some(name) = module.first() else { continue };
+        let Some(position) = order.iter().position(|listed| listed == name) else {
+            violations.push(format!("add module {name} to REDIS_LAYERS"));
+            continue;
+        };
+        for imported in find_redis_imports(&module, &text) {
+            if !order[..position].contains(&imported.as_str()) {
+                violations.push(format!("{}: {name} must not import redis::{imported}", path.display()));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]

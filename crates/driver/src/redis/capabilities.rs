@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use slotkeeper_core::domain::{RdbVersion, ServerVersion};
 
-use super::actions::atomic::protocol::Dialect;
+use super::protocol::atomic::Dialect;
 
 /// The properties of a server that affect migration. `None` means unknown unless stated otherwise.
 #[derive(Clone, Debug, Default)]

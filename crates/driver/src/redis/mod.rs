@@ -2,7 +2,7 @@
 //!
 //! [`protocol`] is the pure state machine for migrating one slot. `actions` executes plan actions, `keys` sends
 //! `MIGRATE`, `confirm` waits for replicas, and `conn` manages connections.
-//! `docs/internals/redis-protocol.md` explains the safety rules.
+//! `ARCHITECTURE.md` lists the layers, and `docs/internals/redis-protocol.md` explains the safety rules.
 
 mod actions;
 mod capabilities;
@@ -12,8 +12,8 @@ mod conn;
 mod deadline;
 mod failpoints;
 mod hints;
+mod info;
 mod keys;
-mod last_keys;
 mod method;
 mod migration_state;
 mod nodes;
@@ -23,6 +23,7 @@ mod probe;
 pub mod protocol;
 mod replication;
 mod setslot;
+mod tasks;
 mod throttle;
 mod verify;
 
@@ -113,7 +114,7 @@ impl Redis {
     }
 
     async fn execute_action(&self, job: &Job) -> Result<(), DriverError> {
-        let find_shard = |id: &ShardId| shard(&job.topology, id);
+        let find_shard = |id: &ShardId| probe::shard(&job.topology, id);
         let is_rollback = job.direction == Direction::Back;
         match &job.action.kind {
             ActionKind::MoveSlots { from, to, ranges } => {
@@ -479,11 +480,6 @@ impl Driver for Redis {
             Ok(())
         })
     }
-}
-
-fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
-    let found = topology.shards.iter().find(|shard| shard.id == *id);
-    found.ok_or_else(|| DriverError::Failed(format!("the cluster has no shard {id}").into()))
 }
 
 fn loss_check_key(job: &Job) -> (ActionId, Vec<SlotRange>) {

@@ -16,7 +16,7 @@ use super::conn::error::{ConnectionError, Reply};
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{bytes, command, field, list, number, text};
 use super::protocol::SlotState;
-use super::{hints, method, nodes};
+use super::{hints, info, method};
 use crate::drift::{count_recorded_slots, live_shards};
 use crate::{DriverError, Hint, Job, Reason};
 
@@ -158,7 +158,7 @@ impl NodeProbe {
         let persistence = value(4, "INFO").ok().and_then(text).unwrap_or_default();
         let setting = |index| value(index, "CONFIG").ok().and_then(list).and_then(|pair| text(pair.get(1)?));
         let appendfsync = setting(5);
-        let durability = nodes::durability(field(persistence, "aof_enabled") == Some("1"), appendfsync, None);
+        let durability = info::durability(field(persistence, "aof_enabled") == Some("1"), appendfsync, None);
         let checkpoint = parse_checkpoint(&id, info, replication, durability);
         let checkpoint = checkpoint.ok_or_else(|| malformed("a replication ID and offset"))?;
         let mut keys = BTreeMap::new();
@@ -386,6 +386,12 @@ fn parse_checkpoint(node: &NodeId, server: &str, replication: &str, durability: 
         durability,
         uptime_ms: number(server, "uptime_in_seconds").unwrap_or(0).saturating_mul(1000),
     })
+}
+
+/// Returns the shard with this id, or fails the action if the topology has none.
+pub(crate) fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
+    let found = topology.shards.iter().find(|shard| shard.id == *id);
+    found.ok_or_else(|| DriverError::Failed(format!("the cluster has no shard {id}").into()))
 }
 
 /// Returns the node's address, or its id if it is not in the topology.

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use slotkeeper_core::domain::{ActionId, Arrival, Fork, Slot, SlotSet, TopologyShard};
 
-use super::transit::is_mostly_lost;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
+use crate::redis::keys::transit::is_mostly_lost;
 use crate::redis::probe::{NodeError, NodeProbe, find_address, member_ids, probe_primary};
 use crate::{Direction, Hint, Loss, Reason, ShardQuery, ShardReport};
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{Arrival, Slot, SlotSet, TopologyShard};
 
-use super::transit::is_mostly_lost;
 use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::keys::transit::is_mostly_lost;
 use crate::redis::probe::{NodeError, NodeProbe, find_address, member_ids};
 use crate::{Job, Loss};
 

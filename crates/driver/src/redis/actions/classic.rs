@@ -27,12 +27,13 @@ use crate::redis::keys::in_doubt::{self, resolve_in_doubt};
 use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
 use crate::redis::migration_state::MigrationState;
+use crate::redis::nodes::Servers;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe, find_address, has_absorbed, member_ids, probe_primary};
 use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
 use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
 use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
-use crate::redis::{Servers, deadline, hints};
+use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.

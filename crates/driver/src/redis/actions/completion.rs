@@ -11,8 +11,9 @@ use super::veto::Straggler;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
+use crate::redis::hints;
+use crate::redis::nodes::Servers;
 use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
-use crate::redis::{Servers, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// The minimum and maximum delay between two attempts. A claim usually reaches the other nodes within the first.

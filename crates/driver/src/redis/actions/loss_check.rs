@@ -17,10 +17,10 @@ use redis::Value;
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{ClusterName, Node, NodeId, Slot, SlotSet};
 
-use super::transit::Transit;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, list, text};
+use crate::redis::keys::transit::Transit;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::{Job, Loss};
 

@@ -11,7 +11,7 @@ use super::roles;
 use crate::nodes::{LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::nodes::{Servers, Standing};
-use crate::redis::{probe_primary, shard};
+use crate::redis::probe::{probe_primary, shard};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// A join that has begun blocks the rollout if it fails, which one late reply must not cause.

@@ -10,7 +10,6 @@ pub(super) mod completion;
 mod election;
 pub(super) mod former_primary;
 pub(super) mod loss_check;
-pub(super) mod transit;
 pub(super) mod membership;
 pub(super) mod promotion;
 pub(super) mod replica_migration;

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, text};
-use crate::redis::nodes::link_lost_ms;
+use crate::redis::info::link_lost_ms;
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
 use crate::redis::replication::serves_full_sync;
 use crate::redis::setslot::{SetSlot, set_slot};

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::{ConnectionError, ErrorReply, Reply};
 use super::reply::{command, text};
 use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
-use super::tcp;
+use super::tcp::{self, format_address};
 use crate::nodes::NodesError;
 use crate::redis::config::{Credentials, Settings};
 
@@ -392,11 +392,6 @@ fn reply(value: Value) -> Reply {
         Value::ServerError(error) => Err(ErrorReply::from(&error)),
         value => Ok(value),
     }
-}
-
-/// Formats `host:port`, with brackets around an IPv6 host.
-pub(crate) fn format_address(host: &Host, port: u16) -> String {
-    if host.as_str().contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 fn escape_error(error: &RedisError) -> String {

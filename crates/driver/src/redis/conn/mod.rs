@@ -4,6 +4,7 @@ pub(super) mod fence;
 pub(crate) mod hold;
 pub(super) mod connection;
 pub(super) mod error;
+pub(super) mod last_keys;
 mod outages;
 pub(super) mod pool;
 pub(super) mod reply;

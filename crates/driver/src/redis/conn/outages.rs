@@ -7,7 +7,7 @@ use std::time::Duration;
 use slotkeeper_core::domain::Node;
 use tokio::time::Instant;
 
-use super::connection::format_address;
+use super::tcp::format_address;
 
 /// An outage is forgotten if the server has not been probed for this long.
 const OUTAGE_TTL: Duration = Duration::from_secs(10);

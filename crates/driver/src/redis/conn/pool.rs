@@ -10,16 +10,17 @@ use slotkeeper_core::domain::{Address, ClusterName, Host, Node, NodeId, Topology
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::connection::{Connection, format_address};
+use super::connection::Connection;
 use super::error::ConnectionError;
 use super::fence::Fence;
 use super::hold::Holds;
+use super::last_keys::LastKeys;
 use super::outages::Outages;
+use super::tcp::format_address;
 use crate::Lease;
 use crate::hold::{Hold, HoldRequest};
 use crate::redis::capabilities::CapabilityCache;
 use crate::redis::config::Settings;
-use crate::redis::last_keys::LastKeys;
 
 /// The cluster and the server's `host:port`.
 type Key = (Option<ClusterName>, String);

@@ -10,7 +10,6 @@ use slotkeeper_core::domain::Host;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::sleep;
 
-use super::connection::format_address;
 use super::error::ConnectionError;
 use crate::redis::config::Networks;
 
@@ -62,6 +61,11 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, So
             () = sleep(ATTEMPT_DELAY), if untried.len() > 0 => {}
         }
     }
+}
+
+/// Formats `host:port`, with brackets around an IPv6 host.
+pub(crate) fn format_address(host: &Host, port: u16) -> String {
+    if host.as_str().contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 #[cfg(test)]

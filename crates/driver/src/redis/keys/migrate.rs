@@ -16,7 +16,7 @@ use super::compare::dump_key;
 use super::destination::Destination;
 use super::in_doubt::{self, GuardOutcome, MigrateGuard};
 use super::listing::{BYTES_MAX, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
-use crate::redis::actions::transit::Transit;
+use super::transit::Transit;
 use crate::redis::confirm::{Replicas, Reservation, WINDOW_KEYS, Window, window_share};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};

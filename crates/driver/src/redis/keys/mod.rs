@@ -6,3 +6,4 @@ pub(super) mod in_doubt;
 pub(super) mod listing;
 pub(super) mod migrate;
 pub(super) mod rehearsal;
+pub(super) mod transit;

@@ -17,7 +17,7 @@ use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::ErrorReply;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
-use crate::redis::nodes::databases;
+use crate::redis::info::databases;
 use crate::redis::probe::{NodeError, NodeProbe};
 
 const CONCURRENT_SOURCES: usize = 64;

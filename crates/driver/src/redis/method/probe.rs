@@ -8,13 +8,13 @@ use slotkeeper_core::domain::{Address, Node, RdbVersion, ServerVersion};
 use tokio::sync::watch;
 
 use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS};
-use crate::redis::actions::atomic::protocol::Dialect;
 use crate::redis::capabilities::{Capabilities, CapabilityCache};
 use crate::redis::config::{Credentials, Secret, Settings};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::reply::{bytes, command, field, list, text};
-use crate::redis::nodes::modules;
+use crate::redis::info::modules;
+use crate::redis::protocol::atomic::Dialect;
 
 /// Write commands that an atomic migration never sends to the target. They are not checked, because operators often
 /// disable or rename them.

@@ -4,9 +4,9 @@
 
 use slotkeeper_core::domain::{MethodChoice, MigrationMethod};
 
-use crate::redis::actions::atomic::protocol::Dialect;
 use crate::redis::capabilities::Capabilities;
 use crate::redis::config::MethodSetting;
+use crate::redis::protocol::atomic::Dialect;
 
 /// Commands that the source of a key-by-key migration must support.
 pub(super) const CLASSIC_SOURCE_COMMANDS: [&str; 1] = ["migrate"];

@@ -10,13 +10,13 @@ use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
 use slotkeeper_core::domain::{Address, Condition, Diagnosis, NodeFacts, NodeId, ServerVersion, plural};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::facts::Info;
 use super::{condition, endpoints, facts};
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError};
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, list, text};
+use crate::redis::info::Info;
 
 /// The default reply timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);

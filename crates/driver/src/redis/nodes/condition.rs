@@ -4,8 +4,8 @@
 
 use slotkeeper_core::domain::{Condition, Diagnosis, NodeFacts, NodeId, Topology};
 
-use super::facts::Info;
 use crate::nodes::Survey;
+use crate::redis::info::Info;
 
 /// A full server is not always above its limit: it has room again for one write whenever it frees a client's buffer.
 const FULL_MARGIN_BYTES: u64 = 64 << 10;

@@ -16,7 +16,7 @@ use super::join::check_duplicate;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, other_migrations};
 use crate::drift::owns_slots_alone;
 use crate::nodes::{Discovery, NodesError};
-use crate::redis::actions::atomic::list_running_tasks;
+use crate::redis::tasks::list_running_tasks;
 
 const ATTEMPTS_MAX: u32 = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(30);

@@ -1,11 +1,11 @@
 //! Parses [`NodeFacts`] from `INFO` and `CONFIG GET` replies.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{Durability, NodeFacts};
+use slotkeeper_core::domain::NodeFacts;
 
 use super::condition;
-use crate::redis::conn::reply::field;
+use crate::redis::info::{Info, count_keys, durability, link_lost_ms, modules};
 
 /// The server settings that are read with `CONFIG GET`.
 pub(super) const SETTINGS: [&str; 5] =
@@ -45,37 +45,6 @@ pub(super) fn command_of(words: &str) -> String {
     let has_subcommand = ["CLUSTER", "MEMORY", "CLIENT"].iter().any(|name| words.starts_with(name));
     let length = if has_subcommand { 2 } else { 1 };
     words.split(' ').take(length).collect::<Vec<_>>().join(" ")
-}
-
-/// About the number of fields in the `INFO` of a current server.
-const INFO_FIELDS: usize = 256;
-
-/// The fields of an `INFO` reply, indexed for many lookups.
-pub(super) struct Info<'a> {
-    text: &'a str,
-    fields: HashMap<&'a str, &'a str>,
-}
-
-impl<'a> Info<'a> {
-    pub fn parse(text: &'a str) -> Self {
-        let mut fields = HashMap::with_capacity(INFO_FIELDS);
-        fields.extend(text.lines().filter_map(|line| line.split_once(':')));
-        Self { text, fields }
-    }
-
-    pub fn get(&self, name: &str) -> Option<&'a str> {
-        self.fields.get(name).copied()
-    }
-
-    pub fn number(&self, name: &str) -> Option<u64> {
-        self.get(name)?.parse().ok()
-    }
-
-    /// Returns the values of the fields whose name is `prefix` and a number, such as `db0`, in any order.
-    pub fn numbered(&self, prefix: &str) -> impl Iterator<Item = &'a str> {
-        let is_numbered = move |name: &str| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());
-        self.fields.iter().filter(move |(name, _)| is_numbered(name)).map(|(_, value)| *value)
-    }
 }
 
 /// Builds `NodeFacts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
@@ -129,51 +98,10 @@ fn unknown(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -> Vec<
         .collect()
 }
 
-/// Returns when a replica lost the link to its primary, in Unix milliseconds on its own clock, or 0 if the link was
-/// never up. Returns `None` if `INFO` reports no such outage or no server time.
-pub(in super::super) fn link_lost_ms(info: &str) -> Option<u64> {
-    let since: i64 = field(info, "master_link_down_since_seconds")?.parse().ok()?;
-    let now_us: u64 = field(info, "server_time_usec")?.parse().ok()?;
-    Some(u64::try_from(since).map_or(0, |seconds| (now_us / 1000).saturating_sub(seconds * 1000)))
-}
-
-/// Returns the version of each module, from lines such as `module:name=json,ver=2,api=1`.
-pub(in super::super) fn modules(info: &str) -> BTreeMap<String, u64> {
-    let modules = info.lines().filter_map(|line| {
-        let (name, rest) = line.strip_prefix("module:name=")?.split_once(",ver=")?;
-        Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
-    });
-    // Valkey lists its script engine as a module, but that module stores no keys.
-    modules.filter(|(name, _)| name != "lua").collect()
-}
-
-/// Returns the key count of each database that is not empty, from lines such as `db0:keys=5,expires=0,avg_ttl=0`.
-pub(in super::super) fn databases(info: &str) -> BTreeMap<u32, u64> {
-    let databases = info.lines().filter_map(|line| {
-        let (name, counters) = line.split_once(':')?;
-        Some((name.strip_prefix("db")?.parse().ok()?, count_keys(counters)?))
-    });
-    databases.collect()
-}
-
-fn count_keys(counters: &str) -> Option<u64> {
-    counters.split(',').find_map(|counter| counter.strip_prefix("keys="))?.parse().ok()
-}
-
-/// Derives the persistence level from the settings `appendfsync` and `save`, which are `None` if they are unknown.
-pub(in super::super) fn durability(aof_enabled: bool, appendfsync: Option<&str>, save: Option<&str>) -> Durability {
-    match (aof_enabled, appendfsync, save) {
-        (true, None, _) | (false, _, None) => Durability::Unknown,
-        (true, Some("always"), _) => Durability::Always,
-        (true, Some("no"), _) => Durability::System,
-        (true, ..) => Durability::EverySecond,
-        (false, _, Some("")) => Durability::None,
-        (false, ..) => Durability::Snapshots,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use slotkeeper_core::domain::Durability;
+
     use super::*;
 
     fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> NodeFacts {

@@ -29,13 +29,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::client::NodeClient;
 pub(super) use self::condition::diagnose_memory;
-pub(super) use self::facts::{databases, durability, link_lost_ms, modules};
 pub(super) use self::join::Standing;
 pub(super) use self::vitals::read_vitals;
+use super::config::MethodSetting;
 use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::keys::rehearsal;
-use super::{MethodSetting, method};
+use super::method;
 use crate::hold::Holder;
 use crate::nodes::{
     Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, Resize, Survey,

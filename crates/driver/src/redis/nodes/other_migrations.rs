@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
 use crate::hold::{Holder, PATIENCE};
-use crate::redis::actions::atomic::list_running_tasks;
 use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::reply::{client_field, command, text};
+use crate::redis::tasks::list_running_tasks;
 
 /// The commands that only a migration sends, as `CLIENT LIST` names them.
 const MIGRATION_COMMANDS: [&str; 2] = ["migrate", "cluster|setslot"];

@@ -10,12 +10,12 @@ use slotkeeper_core::domain::{Address, LargeKey, Sample, Slot, SlotSet, Topology
 use tokio::time::timeout;
 
 use super::client::NodeClient;
-use super::facts::databases;
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, Servers};
 use crate::nodes::NodesError;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::reply::{bytes, command, field, list, number, text};
+use crate::redis::info::databases;
 
 /// The time limit for counting and sampling the keys of one server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -12,6 +12,7 @@ use crate::Vitals;
 use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
+use crate::redis::info::Info;
 
 /// Reads a node's latency, memory usage and replication offset. The error explains why they could not be read.
 pub(in crate::redis) async fn read_vitals(pool: &ConnectionPool, node: &Node) -> Result<Vitals, String> {
@@ -32,7 +33,7 @@ async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionE
         latency = latency.max(sent.elapsed());
         info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
     }
-    let facts = facts::of(&facts::Info::parse(&info), &BTreeMap::new());
+    let facts = facts::of(&Info::parse(&info), &BTreeMap::new());
     let is_known = |name: &'static str| !facts.unknown.contains(&name);
     let capacity = if facts.max_bytes > 0 { facts.max_bytes } else { facts.host_bytes };
     Ok(Vitals {

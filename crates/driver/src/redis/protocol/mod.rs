@@ -5,6 +5,10 @@
 //!
 //! The order of the steps protects the keys. The target claims the slot only after the source is empty, and the source
 //! releases it only after that. See the `CLUSTER SETSLOT` documentation and `cluster.c` in Redis 7.0.
+//!
+//! `atomic` has the corresponding functions for atomic migration.
+
+pub(super) mod atomic;
 
 use std::fmt::{self, Display};
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use slotkeeper_test_support::Flavor;
 
-use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::protocol::atomic::Dialect;
 
 /// Returns the default server: `SLOTKEEPER_TEST_SERVER` if set, otherwise `redis-server`.
 pub fn default_server() -> PathBuf {

@@ -8,14 +8,14 @@ use std::time::Duration;
 use slotkeeper_core::domain::{Node, Slot};
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{Dialect, Task};
-use super::{POLL_INTERVAL, status};
 use crate::Job;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number};
 use crate::redis::deadline::{deadline_check, deadline_ms};
 use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::protocol::atomic::{Dialect, Task};
+use crate::redis::tasks::{self, POLL_INTERVAL};
 
 /// How long to wait for a Redis source to mark its slot export as failed after the target has cancelled the import.
 const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ pub(super) async fn cancel_failed_exports(
 ) -> Result<(), NodeError> {
     let started = Instant::now();
     loop {
-        let mut exports = status::tasks(Dialect::Redis, pool, job, source).await?.others;
+        let mut exports = tasks::list_tasks(Dialect::Redis, pool, job, source).await?.others;
         exports.retain(|task| is_active(Dialect::Redis, task, slots));
         for task in exports.iter().filter(|task| task.state == "failed") {
             cancel_task(pool, job, source, &task.id).await?;
@@ -96,7 +96,7 @@ pub(super) async fn cancel_export(
     slots: &[Slot],
 ) -> Result<(), String> {
     let unknown = |reason: &str| unknown_status(&source.node, reason);
-    let listing = status::tasks(Dialect::Valkey, pool, job, &source.node).await;
+    let listing = tasks::list_tasks(Dialect::Valkey, pool, job, &source.node).await;
     let exports = listing.map_err(|error| unknown(&error.reason().message))?.tasks;
     if !exports.iter().any(|task| is_active(Dialect::Valkey, task, slots)) {
         return Ok(());
@@ -118,7 +118,7 @@ pub(super) async fn cancel_import(
     slots: &[Slot],
 ) -> Result<(), String> {
     let unknown = |error: NodeError| unknown_status(node, &error.reason().message);
-    let listing = status::tasks(dialect, pool, job, node).await.map_err(unknown)?;
+    let listing = tasks::list_tasks(dialect, pool, job, node).await.map_err(unknown)?;
     let imports = if dialect == Dialect::Redis { listing.tasks } else { listing.others };
     for task in imports.iter().filter(|task| is_active(dialect, task, slots)) {
         if dialect == Dialect::Valkey {

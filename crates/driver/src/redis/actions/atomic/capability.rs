@@ -6,15 +6,15 @@ use std::sync::{Mutex, PoisonError};
 use slotkeeper_core::domain::{Slot, TopologyShard};
 use tokio::time::sleep;
 
-use super::POLL_INTERVAL;
 use super::cancel::cancel_failed_exports;
-use super::protocol::Dialect;
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::hints;
 use crate::redis::method::parse_dialect;
 use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
+use crate::redis::protocol::atomic::Dialect;
+use crate::redis::tasks::POLL_INTERVAL;
 
 const CACHE_CAPACITY: usize = 4096;
 

@@ -7,12 +7,12 @@ use slotkeeper_core::domain::{Route, Slot, SlotSet};
 use tokio::time::Instant;
 
 use super::cancel::{cancel_failed_exports, is_active};
-use super::protocol::{Dialect, SNAPSHOTTING, WAITING_TO_SNAPSHOT};
 use super::{AtomicMigration, Interrupt, NextPoll, Observation, Outcome, PollState, abandon};
-use crate::redis::MethodSetting;
+use crate::redis::config::MethodSetting;
 use crate::redis::conn::reply::{command, field, text};
 use crate::redis::migration_state::locked;
 use crate::redis::probe::NodeError;
+use crate::redis::protocol::atomic::{Dialect, SNAPSHOTTING, WAITING_TO_SNAPSHOT};
 
 /// The routes of a plan that have switched to classic migration. A new leader tries atomic migration again.
 pub(crate) type FailedRoutes = Mutex<BTreeSet<Route>>;

@@ -6,10 +6,10 @@ use futures::future::join_all;
 use slotkeeper_core::domain::{Node, Slot, SlotSet, TopologyShard};
 
 use super::capability::DialectCache;
-use super::protocol::{self, Dialect};
-use super::status;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::probe::{NodeError, members, probe_primary};
+use crate::redis::protocol::atomic::{self, Dialect};
+use crate::redis::tasks;
 use crate::{Job, Loss};
 
 /// Checks `slots`, which an atomic migration has given to `target`.
@@ -20,12 +20,12 @@ pub(super) async fn report(
     (source, target): (&Node, &Node),
     slots: &SlotSet,
 ) -> Result<(), NodeError> {
-    let list = status::tasks(dialect, pool, job, source).await?;
+    let list = tasks::list_tasks(dialect, pool, job, source).await?;
     let exports = if dialect == Dialect::Valkey { list.tasks } else { list.others };
     for (task, slots) in dialect.failed_hand_overs(&exports, slots) {
         let message = format!(
             "{target} took the slots after {source} had given up its task ({}); writes to the source in between are lost",
-            protocol::describe(task)
+            atomic::describe(task)
         );
         job.report_data_loss(Loss::Possible, &slots, &message);
     }
@@ -41,7 +41,7 @@ pub(super) async fn report_for_shard(
     (from, target): (&TopologyShard, &Node),
     slots: &SlotSet,
 ) {
-    let Ok(list) = status::tasks(dialect, pool, job, target).await else { return };
+    let Ok(list) = tasks::list_tasks(dialect, pool, job, target).await else { return };
     let imports = if dialect == Dialect::Valkey { list.others } else { list.tasks };
     let mut open = slots.clone();
     let mut pending = Vec::new();

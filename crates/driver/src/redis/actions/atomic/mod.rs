@@ -7,8 +7,6 @@ mod cancel;
 pub(crate) mod capability;
 pub(crate) mod fallback;
 mod late_hand_over;
-pub(crate) mod protocol;
-mod status;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -26,11 +24,9 @@ use self::cancel::{
 };
 use self::capability::DialectCache;
 use self::fallback::FailedRoutes;
-use self::protocol::{Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task};
-use self::status::TaskList;
-pub(crate) use self::status::list_running_tasks;
 use super::claims;
 use super::loss_check::LossCheck;
+use crate::redis::config::MethodSetting;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
@@ -40,14 +36,15 @@ use crate::redis::hints::{self, REPORT_AFTER};
 use crate::redis::keys::listing::{list_first_keys, list_keys};
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
+use crate::redis::protocol::atomic::{
+    self, Dialect, FAILURES_MAX, Failures, MigrationRequest, Next, PendingSlots, Task,
+};
 use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::tasks::{self, POLL_INTERVAL, TaskList};
 use crate::redis::throttle::ByteRateLimiter;
-use crate::redis::{MethodSetting, method, nodes};
+use crate::redis::{method, nodes};
 use crate::{Direction, DriverError, Job, Reason, Transfer};
 
-/// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
-/// step.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// The minimum poll interval while other transfers wait for this one to end, if a poll takes less than half of it.
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
@@ -293,7 +290,7 @@ impl AtomicMigration<'_> {
                 let mut reason = state.failure.take().unwrap_or(reason);
                 if self.dialect == Dialect::Valkey
                     && reason.contains("Connection lost")
-                    && let Some(status) = status::target_error(self.pool, self.job, &observed.target.node, slots).await
+                    && let Some(status) = tasks::target_error(self.pool, self.job, &observed.target.node, slots).await
                 {
                     reason = format!("{reason}; {} reports: {}", observed.target.node, status.escape_debug());
                 }
@@ -439,7 +436,7 @@ impl AtomicMigration<'_> {
             }
             Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
             // Another task started after the poll, or the command missed its deadline.
-            Err(rejection) if protocol::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
+            Err(rejection) if atomic::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
                 state.rejection = rejection;
                 self.wait_for_other_task(slots, state)?;
             }
@@ -471,7 +468,7 @@ impl AtomicMigration<'_> {
     /// Returns how long a task may keep `status`.
     fn time_limit(&self, status: &str) -> Duration {
         let timeouts = self.pool.settings().action_timeouts;
-        if self.dialect.may_last(status) || protocol::is_task_conflict(status) {
+        if self.dialect.may_last(status) || atomic::is_task_conflict(status) {
             timeouts.transfer
         } else {
             timeouts.task_stall
@@ -607,7 +604,7 @@ impl AtomicMigration<'_> {
     }
 
     async fn tasks(&self, server: &Node) -> Result<TaskList, NodeError> {
-        status::tasks(self.dialect, self.pool, self.job, server).await
+        tasks::list_tasks(self.dialect, self.pool, self.job, server).await
     }
 
     /// Sends the start command. The inner error is the server's rejection.
@@ -620,7 +617,7 @@ impl AtomicMigration<'_> {
         if self.dialect == Dialect::Redis && observed.would_demote_source() {
             slots = slots.iter().take(1).collect();
         }
-        for (first, last) in protocol::pairs(&slots) {
+        for (first, last) in atomic::pairs(&slots) {
             start.arg(first).arg(last);
         }
         if self.dialect == Dialect::Valkey {

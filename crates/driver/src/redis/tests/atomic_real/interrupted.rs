@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::super::binaries::dialect_of;
 use super::super::fixture::{Cluster, TIMEOUT, atomic_driver, driver};
 use super::{assert_keys_on, cluster, fill, requested_tasks, states, tasks};
-use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::protocol::atomic::Dialect;
 use crate::redis::{Failpoints, Settings};
 use crate::{Driver as _, DriverError, Job};
 

@@ -10,7 +10,7 @@ use redis::cmd;
 use slotkeeper_core::domain::Topology;
 
 use super::fixture::{Cluster, Server, key_in};
-use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::protocol::atomic::Dialect;
 
 const KEYS: usize = 12;
 

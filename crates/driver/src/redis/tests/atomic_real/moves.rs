@@ -11,7 +11,7 @@ use super::super::binaries::dialect_of;
 use super::super::fixture::{Cluster, driver, key_in};
 use super::super::moves::fill_with_every_type;
 use super::{assert_keys_on, cluster, fill, requested_tasks};
-use crate::redis::actions::atomic::protocol::{self, Dialect};
+use crate::redis::protocol::atomic::{self, Dialect};
 use crate::redis::{Credentials, Failpoints, Secret, Settings};
 use crate::{Driver as _, Job, Lease};
 
@@ -303,7 +303,7 @@ test_on!(migration_succeeds_when_emptied_source_becomes_replica: redis8, valkey)
 
 #[test]
 fn task_slot_ranges_are_parsed() {
-    assert_eq!(protocol::slots("100-163 200-200").unwrap().len(), 65);
+    assert_eq!(atomic::slots("100-163 200-200").unwrap().len(), 65);
 }
 
 async fn transfer_waits_for_a_target_that_is_out_of_memory(flavor: Flavor) {

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::super::fixture::{TIMEOUT, driver};
 use super::{SOURCE, Shared, TARGET, Task, commands_until_slot_opens, job, job_slots, migrate, start, task};
 use crate::redis::actions::atomic::capability::DialectCache;
-use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::protocol::atomic::Dialect;
 use crate::redis::{ConnectionPool, Settings};
 use crate::{Driver as _, DriverError, Job, Reason};
 

@@ -17,7 +17,7 @@ use slotkeeper_test_support::eventually_every;
 
 use super::fixture::{TIMEOUT, atomic_driver, driver, key_in, topology_from};
 use crate::redis::Settings;
-use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::protocol::atomic::Dialect;
 use crate::{Direction, Driver as _, DriverError, Job, Lease};
 
 const SOURCE: &str = "00000000000000000000000000000000000000aa";

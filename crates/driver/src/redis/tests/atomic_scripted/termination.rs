@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::super::fenced::driver_with_lease_expiring_at;
 use super::super::fixture::{TIMEOUT, driver};
 use super::{SOURCE, Shared, TARGET, job, migrate_atomically, start, task};
-use crate::redis::actions::atomic::protocol::Dialect;
+use crate::redis::protocol::atomic::Dialect;
 use crate::redis::{ActionTimeouts, ConnectionPool, MethodSetting, Redis, Settings, hints};
 use crate::{Driver as _, DriverError, Hint, Job, Reason};
 

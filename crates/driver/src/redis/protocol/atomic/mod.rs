@@ -189,7 +189,7 @@ impl Dialect {
         final_states.contains(&task.state.as_str())
     }
 
-    pub(super) fn has_succeeded(self, task: &Task) -> bool {
+    pub fn has_succeeded(self, task: &Task) -> bool {
         task.state == if self == Self::Valkey { "success" } else { "completed" }
     }
 

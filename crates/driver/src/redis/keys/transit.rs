@@ -9,11 +9,11 @@ use std::time::Instant;
 
 use slotkeeper_core::domain::{Checkpoint, ShardId, Slot, SlotSet};
 
+use super::listing::KeyBatch;
 use crate::redis::conn::error::Reply;
+use crate::redis::conn::last_keys::look_up;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::number;
-use crate::redis::keys::listing::KeyBatch;
-use crate::redis::last_keys::look_up;
 use crate::redis::migration_state::locked;
 use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::{Job, Loss};
@@ -212,7 +212,7 @@ impl Transit {
 
 /// Returns whether a restarted server has too few keys to have found its files. Deletes and expiry can explain fewer
 /// keys, but hardly the loss of most.
-pub(super) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
+pub(crate) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
     present < expected.div_ceil(2)
 }
 

@@ -5,12 +5,16 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 use slotkeeper_core::domain::{Node, SlotSet};
 
-use super::protocol::{self, Dialect, Task};
+use super::conn::connection::Connection;
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::{command, fields, list, number, text};
+use super::probe::NodeError;
+use super::protocol::atomic::{self, Dialect, Task};
 use crate::Job;
-use crate::redis::conn::connection::Connection;
-use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, fields, list, number, text};
-use crate::redis::probe::NodeError;
+
+/// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
+/// step.
+pub(super) const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// The tasks on one server.
 pub(super) struct TaskList {
@@ -23,7 +27,7 @@ pub(super) struct TaskList {
 }
 
 /// Returns a server's tasks, newest first.
-pub(super) async fn tasks(
+pub(super) async fn list_tasks(
     dialect: Dialect,
     pool: &ConnectionPool,
     job: &Job,
@@ -66,7 +70,7 @@ pub(crate) async fn list_running_tasks(conn: &Connection, time_limit: Duration) 
 /// Returns a Valkey target's error for the latest failed import of `slots`. The source reports only a lost connection,
 /// even if the target ran out of memory.
 pub(super) async fn target_error(pool: &ConnectionPool, job: &Job, target: &Node, slots: &SlotSet) -> Option<String> {
-    let mut imports = tasks(Dialect::Valkey, pool, job, target).await.ok()?.others.into_iter();
+    let mut imports = list_tasks(Dialect::Valkey, pool, job, target).await.ok()?.others.into_iter();
     let newest = imports.find(|task| task.state == "failed" && task.slots.iter().any(|slot| slots.contains(slot)));
     newest.map(|task| task.message).filter(|message| !message.is_empty())
 }
@@ -79,7 +83,7 @@ fn task(dialect: Dialect, entry: &Value, conn: &Connection) -> Result<(String, T
         Dialect::Valkey => ("name", "slot_ranges", "source_node", "target_node", "message"),
         Dialect::Redis => ("id", "slots", "source", "dest", "last_error"),
     };
-    let slots = protocol::slots(&string(slots))
+    let slots = atomic::slots(&string(slots))
         .map_err(|reason| NodeError::Permanent(format!("{}: {reason}", conn.address()).into()))?;
     let task = Task {
         id: string(id),

@@ -10,9 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use slotkeeper_core::domain::{ActionId, Checkpoint, Durability, Fork, NodeId};
 
-use super::conn::connection::Connection;
-use super::conn::error::{ConnectionError, Reply};
-use super::conn::reply::{command, number};
+use super::connection::Connection;
+use super::error::{ConnectionError, Reply};
+use super::reply::{command, number};
 
 /// Concurrent batches can arrive in another order than their replies, so the record covers the ends of several.
 const KEYS_PER_BATCH: usize = 2;
