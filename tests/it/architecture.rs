@@ -29,7 +29,7 @@ const REDIS_DIR: &str = "crates/driver/src/redis";
 
 /// The layers of the Redis driver and their modules. A module may import only the modules that precede it.
 const REDIS_LAYERS: &[(&str, &[&str])] = &[
-    ("base", &["failpoints", "config", "protocol", "capabilities"]),
+    ("base", &["wait", "failpoints", "config", "protocol", "capabilities"]),
     ("connection", &["conn"]),
     ("observation", &["info", "replication", "peer_address", "hints", "method", "probe", "tasks", "verify"]),
     ("protocol steps", &["throttle", "deadline", "setslot", "ownership", "confirm", "migration_state", "keys"]),
@@ -214,6 +214,17 @@ fn redis_modules_import_in_one_direction() {
             if !order[..position].contains(&imported.as_str()) {
                 violations.push(format!("{}: {name} must not import redis::{imported}", path.display()));
             }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+#[test]
+fn redis_modules_sleep_only_in_wait() {
+    let mut violations = Vec::new();
+    for (_, path, text) in redis_sources().filter(|(module, ..)| *module != ["wait"]) {
+        if find_paths(&text).iter().flatten().any(|name| name == "sleep" || name == "sleep_until") {
+            violations.push(format!("{}: use redis::wait instead of sleep", path.display()));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));

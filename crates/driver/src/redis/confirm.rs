@@ -15,7 +15,6 @@ use redis::Value;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role};
 use slotkeeper_core::domain::{Ack, Checkpoint, Node, NodeState, Risk, Slot};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
-use tokio::time::{Instant, sleep};
 
 use super::conn::error::ConnectionError;
 use super::conn::pool::ConnectionPool;
@@ -23,6 +22,7 @@ use super::conn::reply::{bytes, command, field, list, text};
 use super::ownership::{find_node, is_loss_acknowledged};
 use super::probe::{NodeError, NodeProbe, members};
 use super::replication::{ELECTION_SETTINGS, can_be_elected, serves_full_sync};
+use super::wait::{Interval, PollTimer};
 use crate::{Hint, Job, Reason};
 
 /// The most unconfirmed keys and bytes per target. A single key may be larger.
@@ -32,7 +32,8 @@ const WINDOW_BYTES: u64 = 1 << 20;
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A healthy replica needs about one round trip, so the first polls follow each other without a delay.
 const IMMEDIATE_POLLS: u32 = 8;
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+const POLL_INTERVAL: Interval =
+    Interval::Growing { divisor: 8, min: Duration::from_millis(1), max: Duration::from_millis(50) };
 
 /// Returns how much of the window a batch takes, from 0 to [`WINDOW_KEYS`].
 pub(crate) fn window_share(keys: usize, bytes: u64) -> u64 {
@@ -164,14 +165,14 @@ impl<'a> Replicas<'a> {
         checkpoint: &Checkpoint,
         is_required: bool,
     ) -> Result<Confirmation, Lag> {
-        let started = Instant::now();
+        let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut polls = 0;
         loop {
             let info = self.read_replication(node).await.map_err(Lag::Unknown);
             let Err(lag) = info.and_then(|info| check_position(&info, checkpoint)) else {
                 return Ok(Confirmation::Given);
             };
-            let is_late = started.elapsed() >= CONFIRM_TIMEOUT;
+            let is_late = timer.has_lasted(CONFIRM_TIMEOUT);
             // A linked replica usually confirms sooner than its settings could be read.
             let is_unlinked = polls == 0 && matches!(lag, Lag::Unlinked | Lag::Synchronizing);
             let is_behind = is_late && matches!(lag, Lag::Behind(_));
@@ -183,7 +184,7 @@ impl<'a> Replicas<'a> {
             }
             polls += 1;
             if polls >= IMMEDIATE_POLLS {
-                sleep((started.elapsed() / 8).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+                timer.pause().await;
             }
         }
     }

@@ -26,6 +26,7 @@ mod setslot;
 mod tasks;
 mod throttle;
 mod verify;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -37,7 +38,7 @@ use slotkeeper_core::domain::{
     ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
     Topology, TopologyShard,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
@@ -62,13 +63,14 @@ use self::migration_state::MigrationState;
 pub use self::nodes::Servers;
 pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_primaries, probe_primary};
 use self::throttle::ByteRateLimiter;
+use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
 use crate::{
     Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
 };
 
 /// The delay before slots are handed over again after a failover, in which the former primary can learn of it.
-const HAND_OVER_DELAY: Duration = Duration::from_millis(20);
+const HAND_OVER_DELAY: Interval = Interval::Fixed(Duration::from_millis(20));
 
 /// Moves slots with their data between Redis or Valkey servers.
 #[derive(Debug)]
@@ -193,14 +195,15 @@ impl Redis {
     ) -> Result<(), DriverError> {
         let loss_check = self.loss_check(job);
         self.suspensions.prepare_move(&self.pool, job, from, slots).await;
-        let mut first_hand_over = None;
+        let mut repetition = None;
         loop {
             self.hand_over(job, (from, to), slots, &loss_check).await?;
-            let repeating_for = first_hand_over.get_or_insert_with(Instant::now).elapsed();
+            let timer = repetition.get_or_insert_with(|| PollTimer::start(HAND_OVER_DELAY));
+            let repeating_for = timer.elapsed();
             match self.complete(job, (Some(from), to), slots, &loss_check).await? {
                 // The source or the target failed over to a replica that had not learned of the slots.
                 Verdict::NotOwned(_) if repeating_for < hints::stall_timeout(&self.pool, job) => {
-                    sleep(HAND_OVER_DELAY).await;
+                    timer.pause().await;
                 }
                 verdict => return verdict.into_result(),
             }

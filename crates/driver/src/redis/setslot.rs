@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use redis::Cmd;
 use slotkeeper_core::domain::{NodeId, SLOT_COUNT, Slot};
-use tokio::time::{Instant, sleep};
 
 use super::conn::connection::Connection;
 use super::conn::error::{ConnectionError, Reply};
@@ -17,6 +16,7 @@ use super::conn::reply::command;
 use super::deadline::{self, deadline_check, deadline_ms, is_late};
 use super::probe::NodeProbe;
 use super::throttle::pipeline_size;
+use super::wait::{Interval, PollTimer};
 use crate::Lease;
 
 /// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.
@@ -120,11 +120,11 @@ pub(crate) async fn wait_for_gossip(
     slot: Slot,
     owner: &NodeId,
 ) -> Result<(), ConnectionError> {
-    let started = Instant::now();
-    while still_owns(conn, slot, owner).await? && started.elapsed() < GOSSIP_TIMEOUT {
+    let mut timer = PollTimer::start(Interval::Fixed(POLL_INTERVAL));
+    while still_owns(conn, slot, owner).await? && !timer.has_lasted(GOSSIP_TIMEOUT) {
         // Gossip usually arrives within a round trip, so do not sleep at first.
-        if started.elapsed() > POLL_INTERVAL {
-            sleep(POLL_INTERVAL).await;
+        if timer.elapsed() > POLL_INTERVAL {
+            timer.pause().await;
         }
         lease.held().await;
     }

@@ -5,9 +5,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use redis::{Cmd, Value};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::conn::reply::{command, field, text};
+use super::wait::delay_until;
 
 /// Batch sizes are measured in *weight*, an estimate of migration cost. A key weighs 1, plus 1 for each multiple of
 /// this many bytes.
@@ -162,7 +163,7 @@ impl ByteRateLimiter {
     /// Waits until `bytes` may be sent.
     pub(crate) async fn take(&self, bytes: u64, per_second: Option<u64>) {
         if let Some(start) = self.reserve(bytes, per_second) {
-            sleep_until(start).await;
+            delay_until(start).await;
         }
     }
 

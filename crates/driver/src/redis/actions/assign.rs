@@ -12,7 +12,7 @@ use futures::future::join_all;
 use redis::Cmd;
 use slotkeeper_cluster_nodes::{Flag, Health, Role};
 use slotkeeper_core::domain::{Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::loss_check::LossCheck;
 use crate::drift::hints::{RESHARD_UNKNOWN_NODE, START_UNKNOWN_NODE};
@@ -30,9 +30,10 @@ use crate::redis::probe::{
 };
 use crate::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
 use crate::redis::throttle::{BatchSizer, ByteRateLimiter};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(100));
 /// How long to wait for gossip to spread a slot's new owner before sending `CLUSTER SETSLOT NODE` to the other nodes.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -78,7 +79,7 @@ impl SlotAssignment<'_> {
     /// Runs one step of the action at a time until it is done. A step returns a transient error if more steps are
     /// needed.
     async fn retry_until_done(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
-        let mut start = Instant::now();
+        let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut sent = 0;
         loop {
             self.job.lease.held().await;
@@ -98,14 +99,14 @@ impl SlotAssignment<'_> {
             // Progress resets the timeout.
             let now = self.sent.load(Ordering::Relaxed);
             if std::mem::replace(&mut sent, now) != now {
-                start = Instant::now();
+                timer.reset_elapsed();
             }
             match result {
                 Ok(()) => return Ok(()),
                 Err(NodeError::Permanent(reason)) => {
                     return self.resolve_failure(kind, DriverError::Pause(reason)).await;
                 }
-                Err(NodeError::Transient(reason)) if start.elapsed() > self.pool.settings().action_timeouts.stall => {
+                Err(NodeError::Transient(reason)) if timer.elapsed() > self.pool.settings().action_timeouts.stall => {
                     if !self.job.ending {
                         return Err(DriverError::Incomplete(reason));
                     }
@@ -114,8 +115,8 @@ impl SlotAssignment<'_> {
                     return self.resolve_failure(kind, DriverError::Failed(reason)).await;
                 }
                 Err(NodeError::Transient(reason)) => {
-                    hints::report_wait(self.job, start, || reason);
-                    sleep(POLL_INTERVAL).await;
+                    hints::report_wait(self.job, timer.started_at(), || reason);
+                    timer.pause().await;
                 }
             }
         }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::{NodeId, Slot, SlotSet, TopologyShard, plural};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use super::loss_check::LossCheck;
@@ -33,13 +33,14 @@ use crate::redis::probe::{NodeError, NodeProbe, find_address, has_absorbed, memb
 use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
 use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
 use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The initial and maximum delay between probes that show no progress.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+const BACKOFF: Interval = Interval::Doubling { min: Duration::from_millis(20), max: Duration::from_secs(2) };
 /// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
 /// gossip.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -235,8 +236,7 @@ impl<'a> ClassicMigration<'a> {
         let mut obstacles = PendingObstacles::new();
         // If the source or target is already unreachable, measure the stall timeout from the start of that outage.
         let outages = [self.from, self.to].map(|shard| self.pool.outages.unreachable_since(&shard.primary));
-        let mut since = outages[0].min(outages[1]);
-        let mut delay = BACKOFF.0;
+        let mut timer = PollTimer::start_at(outages[0].min(outages[1]), BACKOFF);
         let mut history = StepHistory::default();
         loop {
             remaining.retain(|slot| !self.blocked.contains_key(slot));
@@ -258,14 +258,13 @@ impl<'a> ClassicMigration<'a> {
                     let sent = self.sent.load(Ordering::Relaxed);
                     let has_progress = history.record(&steps, sent);
                     if has_progress {
-                        since = Instant::now();
-                        delay = BACKOFF.0;
+                        timer = PollTimer::start(BACKOFF);
                         self.job.progress.set_waiting(self.job.action.id, None);
                     }
                     match self.advance(&pair, &steps).await {
                         // The migration made progress, so restart the stall timer and probe again without a delay.
                         Ok(()) if has_progress && !steps.is_empty() || self.sent.load(Ordering::Relaxed) != sent => {
-                            since = Instant::now();
+                            timer.reset_elapsed();
                             continue;
                         }
                         Ok(()) => {}
@@ -279,13 +278,14 @@ impl<'a> ClassicMigration<'a> {
                 Destination::Target => hints::stall_timeout(self.pool, self.job),
                 Destination::Source => self.pool.settings().action_timeouts.stall,
             };
-            if since.elapsed() >= stall_timeout || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
+            if timer.has_lasted(stall_timeout) || is_permanent && timer.has_lasted(OBSTACLE_TIMEOUT) {
                 return Err(self.stall(&remaining, last_error.as_ref(), &obstacles));
             }
-            hints::report_wait(self.job, since, || self.stall(&remaining, last_error.as_ref(), &obstacles).reason);
+            hints::report_wait(self.job, timer.started_at(), || {
+                self.stall(&remaining, last_error.as_ref(), &obstacles).reason
+            });
             self.expire_obstacles(&mut obstacles, destination);
-            sleep(delay).await;
-            delay = (delay * 2).min(BACKOFF.1);
+            timer.pause().await;
         }
         if self.blocked.is_empty() { Ok(()) } else { Err(self.stall(&[], None, &obstacles)) }
     }

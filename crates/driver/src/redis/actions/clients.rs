@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Node, plural};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::info;
 
 use crate::redis::conn::error::ConnectionError;
@@ -15,9 +15,10 @@ use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::hold::name::Entry;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{client_field, command, text};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
 /// By default, node-redis 6 reloads its slot map after it has failed to reconnect for 5 s.
 const OUTAGE_DURATION: Duration = Duration::from_secs(6);
 const HOSTS_NAMED_MAX: usize = 3;
@@ -43,7 +44,7 @@ pub(super) enum Clients {
     Remaining,
 }
 
-/// Waits until no application is connected to `node`, or until `deadline`.
+/// Waits until no application is connected to `node`, or until the redirect timeout after `redirecting_since`.
 ///
 /// # Errors
 /// Fails if the rollout is aborted meanwhile. The node then stays in the cluster.
@@ -51,23 +52,25 @@ pub(super) async fn wait_for_departure(
     pool: &ConnectionPool,
     job: &Job,
     node: &Node,
-    deadline: Instant,
+    redirecting_since: Instant,
 ) -> Result<Clients, DriverError> {
+    let time_limit = pool.settings().action_timeouts.redirect;
+    let mut timer = PollTimer::start_at(redirecting_since, POLL_INTERVAL);
     let clients = loop {
         let hosts = match list_application_hosts(pool, job, node).await {
             Ok(hosts) if hosts.is_empty() => break Clients::Gone,
             Ok(hosts) => hosts,
             // The node is down or was already reset, so it redirects nobody.
             Err(ConnectionError::Unreachable { .. } | ConnectionError::OtherNode { .. }) => break Clients::Gone,
-            Err(error) if error.is_transient() && !job.is_ending() && Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await;
+            Err(error) if error.is_transient() && !job.is_ending() && !timer.has_lasted(time_limit) => {
+                timer.pause().await;
                 continue;
             }
             // The removal reports why the node cannot be used.
             Err(_) => break Clients::Gone,
         };
         let connections = describe_connections(&hosts);
-        if Instant::now() >= deadline {
+        if timer.has_lasted(time_limit) {
             info!(cluster = %job.cluster, %node, connections, "removing a node that still has clients");
             break Clients::Remaining;
         }
@@ -77,7 +80,7 @@ pub(super) async fn wait_for_departure(
         let limit_s = pool.settings().action_timeouts.redirect.as_secs();
         let reason = format!("{node} redirects its clients for up to {limit_s} s before its removal: {connections}");
         job.progress.set_waiting(job.action.id, Some(reason.into()));
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     };
     job.progress.set_waiting(job.action.id, None);
     Ok(clients)

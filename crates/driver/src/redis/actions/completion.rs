@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Arrival, Checkpoint, Slot, TopologyShard};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::loss_check::LossCheck;
 use super::membership;
@@ -14,10 +14,12 @@ use crate::redis::conn::reply::{command, text};
 use crate::redis::hints;
 use crate::redis::nodes::Servers;
 use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// The minimum and maximum delay between two attempts. A claim usually reaches the other nodes within the first.
-const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
+const RETRY_DELAY: Interval =
+    Interval::Growing { divisor: 8, min: Duration::from_millis(1), max: Duration::from_millis(200) };
 
 /// A replica of the source that has not heard of a claim after this time has missed it. A closed link is back sooner.
 const GOSSIP_DELAY_MAX: Duration = Duration::from_millis(250);
@@ -54,16 +56,17 @@ pub(crate) struct Completion<'a> {
 impl Completion<'_> {
     /// Repeats the confirmation until it succeeds or the action has stalled.
     pub(crate) async fn run(&self) -> Result<Verdict, DriverError> {
-        let started = Instant::now();
+        let mut timer = PollTimer::start(RETRY_DELAY);
+        let started = timer.started_at();
         loop {
             self.job.lease.held().await;
-            let is_last = started.elapsed() >= hints::stall_timeout(self.pool, self.job);
+            let is_last = timer.has_lasted(hints::stall_timeout(self.pool, self.job));
             match self.attempt(started, is_last && self.job.is_ending()).await {
                 Ok(verdict) => return Ok(verdict),
                 Err(NodeError::Transient(reason)) if !is_last => hints::report_wait(self.job, started, || reason),
                 Err(error) => return Err(DriverError::Incomplete(error.reason().context("cannot confirm the move"))),
             }
-            sleep((started.elapsed() / 8).clamp(RETRY_DELAY.0, RETRY_DELAY.1)).await;
+            timer.pause().await;
         }
     }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 use redis::Cmd;
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
-use tokio::time::{Instant, sleep};
 
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
@@ -19,8 +18,9 @@ use crate::redis::hints;
 use crate::redis::ownership::probe_reported_owners;
 use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::wait::{Interval, PollTimer};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
 
 /// A migration from a former primary of the source or target shard to the current primary of the target shard.
 pub(crate) struct Recovery {
@@ -116,7 +116,7 @@ impl Recovery {
         conn.call(&command(&["CLUSTER", "REPLICATE", self.successor.as_str()])).await?;
         // Valkey becomes a replica by itself when a node of its own shard takes its last slot, and keeps that slot
         // `MIGRATING`. A replica accepts `SETSLOT` only through replication, once it is synchronized.
-        let started = Instant::now();
+        let mut timer = PollTimer::start(POLL_INTERVAL);
         loop {
             let replica = NodeProbe::fetch(&conn, &self.former.node, &[]).await?;
             let open = self.slots.iter().filter(|slot| replica.migrates(**slot));
@@ -124,11 +124,11 @@ impl Recovery {
             if commands.is_empty() {
                 return Ok(());
             }
-            if started.elapsed() >= hints::stall_timeout(pool, job) {
+            if timer.has_lasted(hints::stall_timeout(pool, job)) {
                 return Err(NodeError::Transient(format!("{} still has open slots", replica.node).into()));
             }
             send(pool, job, &self.target, commands).await?;
-            sleep(POLL_INTERVAL).await;
+            timer.pause().await;
         }
     }
 }

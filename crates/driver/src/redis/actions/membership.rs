@@ -102,9 +102,8 @@ pub(in crate::redis) async fn remove(
 ) -> Result<(), DriverError> {
     let topology = mark_lost_nodes(job, Topology::clone(&job.topology));
     let running = topology.nodes().find(|other| other.id == *node && other.state != NodeState::Lost);
-    let deadline = redirecting_since + pool.settings().action_timeouts.redirect;
     let clients = match running {
-        Some(server) => clients::wait_for_departure(pool, job, server, deadline).await?,
+        Some(server) => clients::wait_for_departure(pool, job, server, redirecting_since).await?,
         None => Clients::Gone,
     };
     recall_replicas(pool, job, node).await?;

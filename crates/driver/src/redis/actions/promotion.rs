@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{Health, Role};
 use slotkeeper_core::domain::{Node, NodeId, NodeState, Risk, TopologyShard};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::election;
 use super::replica_migration::has_migrated;
@@ -16,6 +16,7 @@ use crate::nodes::missed_s;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
+use crate::redis::wait::{PollTimer, delay};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
@@ -45,8 +46,8 @@ pub(crate) async fn promote(
     let former = if shard.primary.id == to.id { from } else { &shard.primary.id };
     let former = members(shard).find(|node| node.id == *former && node.id != to.id);
     let started_at = Instant::now();
-    let mut promotion =
-        Promotion { pool, job, shard, former, to, started_at, requested_at: None, stalled_since: started_at };
+    let timer = PollTimer::start_at(started_at, POLL_INTERVAL);
+    let mut promotion = Promotion { pool, job, shard, former, to, started_at, requested_at: None, timer };
     loop {
         job.lease.held().await;
         let reason = match promotion.advance().await {
@@ -54,7 +55,7 @@ pub(crate) async fn promote(
             Ok(Step::Requested) => continue,
             Ok(Step::Migrated) => {
                 set_replica_of(pool, job, &to.id, shard).await?;
-                promotion.stalled_since = Instant::now();
+                promotion.timer.reset_elapsed();
                 continue;
             }
             Ok(Step::Cooldown(reason)) if job.is_ending() => return Err(DriverError::Failed(reason)),
@@ -69,8 +70,8 @@ pub(crate) async fn promote(
             let reason = reason.context(format_args!("{to} did not become the primary of shard {}", shard.id));
             return Err(if job.ending { DriverError::Failed(reason) } else { DriverError::Incomplete(reason) });
         }
-        hints::report_wait(job, promotion.stalled_since, || reason);
-        sleep(POLL_INTERVAL).await;
+        hints::report_wait(job, promotion.timer.started_at(), || reason);
+        promotion.timer.pause().await;
     }
 }
 
@@ -85,7 +86,8 @@ struct Promotion<'a> {
     started_at: Instant,
     /// When `CLUSTER FAILOVER` was last sent.
     requested_at: Option<Instant>,
-    stalled_since: Instant,
+    /// Measures how long the promotion has stalled.
+    timer: PollTimer,
 }
 
 /// The variants of `CLUSTER FAILOVER`.
@@ -114,15 +116,15 @@ impl Promotion<'_> {
     }
 
     fn is_stalled(&self) -> bool {
-        self.stalled_since.elapsed() > self.pool.settings().action_timeouts.stall
+        self.timer.elapsed() > self.pool.settings().action_timeouts.stall
     }
 
     /// A cooldown is no fault, so it gets no hint and does not count as a stall, unless a request has failed before it.
     async fn wait_for_cooldown(&mut self, reason: Reason) {
         self.job.progress.set_waiting(self.job.action.id, Some(reason));
-        sleep(COOLDOWN_POLL_INTERVAL).await;
+        delay(COOLDOWN_POLL_INTERVAL).await;
         if self.requested_at.is_none() {
-            self.stalled_since = Instant::now();
+            self.timer.reset_elapsed();
         }
     }
 

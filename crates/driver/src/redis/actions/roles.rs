@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{NodeEntry, Role};
 use slotkeeper_core::domain::{Node, NodeId, NodeState, TopologyShard};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, text};
@@ -12,10 +12,11 @@ use crate::redis::info::link_lost_ms;
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
 use crate::redis::replication::serves_full_sync;
 use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(50));
 /// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -74,7 +75,7 @@ pub(crate) async fn set_replica_of(
     let Some(node) = known else {
         return Err(DriverError::Failed(format!("the cluster has no node {node}").into()));
     };
-    let mut since = Instant::now();
+    let mut timer = PollTimer::start(POLL_INTERVAL);
     let mut sync_started = None::<Instant>;
     loop {
         job.lease.held().await;
@@ -83,7 +84,7 @@ pub(crate) async fn set_replica_of(
             Ok(SyncState::Syncing) => {
                 // A full sync has no timeout unless the rollout is aborting or rolling back.
                 if !job.is_ending() {
-                    since = Instant::now();
+                    timer.reset_elapsed();
                 }
                 let started = *sync_started.get_or_insert_with(Instant::now);
                 let reason = Reason::from(format!(
@@ -98,12 +99,12 @@ pub(crate) async fn set_replica_of(
                 reason
             }
             Ok(SyncState::Waiting(reason)) | Err(NodeError::Transient(reason)) => {
-                hints::report_wait(job, since, || reason.clone());
+                hints::report_wait(job, timer.started_at(), || reason.clone());
                 reason
             }
             Err(NodeError::Permanent(reason)) => return Err(abandon(pool, job, node, shard, reason).await),
         };
-        if since.elapsed() > pool.settings().action_timeouts.stall {
+        if timer.elapsed() > pool.settings().action_timeouts.stall {
             let reason = reason.context(format_args!("{node} did not become a replica of shard {}", shard.id));
             let is_ending = job.ending || job.is_ending();
             return Err(if is_ending {
@@ -112,7 +113,7 @@ pub(crate) async fn set_replica_of(
                 DriverError::Incomplete(reason)
             });
         }
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     }
 }
 
@@ -135,7 +136,7 @@ async fn abandon(
 /// Makes the node replicate its original shard and returns whether the action may end. It may also end if the node has
 /// become a primary or is unreachable, because the monitor handles those cases.
 async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original: &TopologyShard) -> bool {
-    let start = Instant::now();
+    let mut timer = PollTimer::start(POLL_INTERVAL);
     let probe_node = async || -> Result<NodeProbe, NodeError> {
         let conn = pool.shared(&job.cluster, node).await?;
         NodeProbe::fetch(&conn, node, &[]).await
@@ -149,10 +150,10 @@ async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original:
         {
             return true;
         }
-        if start.elapsed() > REVERT_TIMEOUT {
+        if timer.elapsed() > REVERT_TIMEOUT {
             return current.is_err();
         }
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     }
 }
 

@@ -8,10 +8,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use slotkeeper_core::domain::Host;
 use tokio::net::{TcpStream, lookup_host};
-use tokio::time::sleep;
 
 use super::error::ConnectionError;
 use crate::redis::config::Networks;
+use crate::redis::wait::delay;
 
 /// How long an attempt runs alone before the next address is tried as well. This is the minimum that RFC 8305
 /// recommends, because a health probe can have a short timeout.
@@ -58,7 +58,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<(TcpStream, So
                 Some(Err(error)) => last_error = error,
                 None => return Err(last_error),
             },
-            () = sleep(ATTEMPT_DELAY), if untried.len() > 0 => {}
+            () = delay(ATTEMPT_DELAY), if untried.len() > 0 => {}
         }
     }
 }

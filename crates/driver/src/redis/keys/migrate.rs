@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use redis::{Cmd, Value};
 use slotkeeper_core::domain::{ActionKind, MIGRATE_BYTES_PER_MS, Slot, SlotSet};
-use tokio::time::sleep;
 
 use super::compare::dump_key;
 use super::destination::Destination;
@@ -26,6 +25,7 @@ use crate::redis::hints;
 use crate::redis::migration_state::InDoubtSlots;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
+use crate::redis::wait::delay;
 use crate::{Direction, Job, Reason};
 
 /// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
@@ -191,7 +191,7 @@ impl KeyMigrator<'_> {
                     MigrateErrorKind::Unknown if batch.tries < MAX_RETRIES => {
                         unguarded.insert(batch.slot);
                         batch.tries += 1;
-                        sleep(RETRY_DELAY * batch.tries).await;
+                        delay(RETRY_DELAY * batch.tries).await;
                         batches.push_back(batch);
                     }
                     MigrateErrorKind::Unknown | MigrateErrorKind::Retry => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Role, View};
 use slotkeeper_core::domain::{Address, Condition, Diagnosis, NodeFacts, NodeId, ServerVersion, plural};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use super::{condition, endpoints, facts};
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError};
@@ -17,6 +17,7 @@ use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, list, text};
 use crate::redis::info::Info;
+use crate::redis::wait::{Interval, PollTimer};
 
 /// The default reply timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +25,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an empty server may take to end an earlier snapshot or rewrite, and then ours.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(50));
 
 /// A client for the server at one address.
 pub(super) struct NodeClient<'a> {
@@ -121,31 +122,31 @@ impl<'a> NodeClient<'a> {
     /// `CLUSTER RESET` empties only the memory of a replica, and an emptied primary becomes a replica by default. After
     /// a restart, Redis would bring the keys in the files back, and Valkey may fail to load its AOF.
     pub async fn rewrite_data_files(&self, guard: &LeaseGuard) -> Result<(), NodesError> {
-        let deadline = Instant::now() + REWRITE_TIMEOUT;
-        let info = self.wait_until_saved(deadline).await?;
+        let mut timer = PollTimer::start(POLL_INTERVAL);
+        let info = self.wait_until_saved(&mut timer).await?;
         self.execute(guard, &["SAVE"], "before-save").await?;
         if field(&info, "aof_enabled") == Some("0") {
             return Ok(());
         }
         self.execute(guard, &["BGREWRITEAOF"], "before-save").await?;
-        match field(&self.wait_until_saved(deadline).await?, "aof_last_bgrewrite_status") {
+        match field(&self.wait_until_saved(&mut timer).await?, "aof_last_bgrewrite_status") {
             Some("ok") => Ok(()),
             _ => Err(NodesError::Refused(format!("{} failed to rewrite its AOF", self.address))),
         }
     }
 
     /// Returns `INFO persistence` once the server is writing neither a snapshot nor a new AOF.
-    async fn wait_until_saved(&self, deadline: Instant) -> Result<String, NodesError> {
+    async fn wait_until_saved(&self, timer: &mut PollTimer) -> Result<String, NodesError> {
         const BUSY_FIELDS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
         loop {
             let info = self.info_reply(self.pipeline(vec![command(&["INFO", "persistence"])]).await?.remove(0))?;
             if BUSY_FIELDS.iter().all(|name| field(&info, name) == Some("0")) {
                 return Ok(info);
             }
-            if Instant::now() >= deadline {
+            if timer.has_lasted(REWRITE_TIMEOUT) {
                 return Err(NodesError::Unavailable(format!("{} is still writing its data files", self.address)));
             }
-            sleep(POLL_INTERVAL).await;
+            timer.pause().await;
         }
     }
 
@@ -320,14 +321,14 @@ impl<'a> NodeClient<'a> {
 
     /// Like [`Self::status`], but first waits for handshakes, during which peers have temporary IDs.
     pub async fn status_after_handshakes(&self) -> Result<(Vec<u8>, NodeFacts), NodesError> {
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let mut timer = PollTimer::start(POLL_INTERVAL);
         loop {
             let (text, facts) = self.status().await?;
             let in_handshake = self.parse_view(&text)?.nodes.iter().any(|node| node.role == Role::Handshake);
-            if !in_handshake || Instant::now() >= deadline {
+            if !in_handshake || timer.has_lasted(HANDSHAKE_TIMEOUT) {
                 return Ok((text, facts));
             }
-            sleep(POLL_INTERVAL).await;
+            timer.pause().await;
         }
     }
 

@@ -10,16 +10,16 @@ use slotkeeper_core::domain::{
     Address, Durability, Host, NodeFacts, NodeId, SLOT_COUNT, ServerVersion, SlotSet, Topology, inflect,
 };
 use tokio::net::lookup_host;
-use tokio::time::sleep;
 
 use super::join::check_duplicate;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, other_migrations};
 use crate::drift::owns_slots_alone;
 use crate::nodes::{Discovery, NodesError};
 use crate::redis::tasks::list_running_tasks;
+use crate::redis::wait::{Interval, PollTimer};
 
 const ATTEMPTS_MAX: u32 = 8;
-const RETRY_DELAY: Duration = Duration::from_millis(30);
+const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(30));
 
 /// The result of querying every node once.
 enum Reading {
@@ -56,6 +56,7 @@ pub(super) async fn discover(
     other_seeds: &[Address],
 ) -> Result<Discovery, NodesError> {
     let mut attempts = 1;
+    let mut timer = PollTimer::start(RETRY_DELAY);
     let (reason, primaries) = loop {
         match read_cluster(servers, seed, other_seeds).await? {
             Reading::Consistent(discovery) => return Ok(discovery),
@@ -63,7 +64,7 @@ pub(super) async fn discover(
             Reading::Ambiguous { is_complete: true, .. } if attempts < ATTEMPTS_MAX => attempts += 1,
             Reading::Ambiguous { reason, primaries, .. } => break (reason, primaries),
         }
-        sleep(RETRY_DELAY).await;
+        timer.pause().await;
     };
     let reason = match other_migrations::find(servers, None, &primaries).await.first() {
         Some(evidence) => format!("{evidence}; wait until that migration ends, or stop it"),

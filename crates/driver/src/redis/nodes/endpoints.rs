@@ -8,17 +8,17 @@ use futures::stream;
 use redis::Value;
 use slotkeeper_cluster_nodes::{NodeEntry, View};
 use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology, TopologyShard};
-use tokio::time::{Instant, sleep};
 
 use super::{CONCURRENCY, Servers};
 use crate::drift::{has_expected_id, members, misaddressed};
 use crate::nodes::{Depth, LeaseGuard, NodesError, Survey};
 use crate::redis::conn::reply::{fields, text};
 use crate::redis::probe::member_ids;
+use crate::redis::wait::{Interval, PollTimer};
 
 /// How long the peers may take to learn a node's address.
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
-const MEET_INTERVAL: Duration = Duration::from_millis(500);
+const MEET_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
 
 /// Determines the addresses at which clients and peers reach a server. The controller connected to it at `address`,
 /// which resolved to `ip`. `port` and `bus_port` come from the `myself` line of its `CLUSTER NODES` output, and
@@ -69,7 +69,7 @@ impl Servers {
         topology: &Topology,
         node: &NodeId,
     ) -> Result<(), NodesError> {
-        let deadline = Instant::now() + MEET_TIMEOUT;
+        let mut timer = PollTimer::start(MEET_INTERVAL);
         loop {
             let survey = self.survey_cluster(topology, Depth::Views).await;
             match misaddressed(topology, &survey).get(node) {
@@ -77,13 +77,13 @@ impl Servers {
                 None if survey.report(node).is_some_and(|report| has_expected_id(node, report)) => return Ok(()),
                 None => {}
             }
-            if Instant::now() >= deadline {
+            if timer.has_lasted(MEET_TIMEOUT) {
                 return Err(NodesError::Unavailable(format!(
                     "the peers of node {node} did not learn its address; check that the node is running and that they \
                      can reach its cluster bus port"
                 )));
             }
-            sleep(MEET_INTERVAL).await;
+            timer.pause().await;
         }
     }
 

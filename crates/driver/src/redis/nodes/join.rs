@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Role, View};
 use slotkeeper_core::domain::{Address, NodeFacts, NodeId, Topology, TopologyShard, plural};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::super::{method, peer_address};
 use super::client::to_nodes_error;
@@ -16,10 +16,11 @@ use super::endpoints::{bus_port, can_reach};
 use super::members::{address_of, check_last_copy, has_expected_id, live_shards, members};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::nodes::{Candidate, Depth, LeaseGuard, NodeReport, NodesError, Survey};
+use crate::redis::wait::{Interval, PollTimer};
 
 /// How long the nodes may take to learn of a new node or its role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(100));
 const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
@@ -261,10 +262,10 @@ impl Servers {
                 self.copy_functions(guard, topology, &candidate.address).await?;
             }
         }
-        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut last_meet = MeetTimes::new();
         while let Some(PendingJoin { reason, peers }) = pending_join(self, topology, planned, candidate).await? {
-            if Instant::now() >= deadline {
+            if timer.has_lasted(JOIN_TIMEOUT) {
                 return Err(NodesError::Refused(format!(
                     "{} did not finish joining: {reason}; check that the nodes can reach each other's cluster bus \
                      ports",
@@ -281,7 +282,7 @@ impl Servers {
             if must_succeed {
                 result?;
             }
-            sleep(POLL_INTERVAL).await;
+            timer.pause().await;
         }
         match replica_of {
             Some(primary) => replicate(self, guard, topology, candidate, primary).await,
@@ -309,7 +310,7 @@ impl Servers {
         shard: &TopologyShard,
     ) -> Result<(), NodesError> {
         let address = Address::from(&shard.primary);
-        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let mut timer = PollTimer::start(POLL_INTERVAL);
         let mut facts = self.client(&address).report(Depth::Status).await?.facts;
         if facts.min_replicas == 0 {
             return Ok(());
@@ -321,8 +322,8 @@ impl Servers {
             return Ok(());
         }
         // The primary counts a replica only after its first acknowledgement, up to a second later.
-        while facts.diagnosis.is_some() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
+        while facts.diagnosis.is_some() && !timer.has_lasted(JOIN_TIMEOUT) {
+            timer.pause().await;
             facts = self.client(&address).report(Depth::Status).await?.facts;
         }
         self.copy_functions(guard, planned, &address).await
@@ -337,7 +338,7 @@ async fn replicate(
     candidate: &Candidate,
     primary: &NodeId,
 ) -> Result<(), NodesError> {
-    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut timer = PollTimer::start(POLL_INTERVAL);
     let mut announced_at = None::<Instant>;
     loop {
         let view = servers.client(&candidate.address).view().await?;
@@ -361,31 +362,31 @@ async fn replicate(
             let replicate = ["CLUSTER", "REPLICATE", primary.as_str()];
             servers.client(&candidate.address).execute(guard, &replicate, "before-replicate").await?;
         }
-        if Instant::now() >= deadline {
+        if timer.has_lasted(JOIN_TIMEOUT) {
             let reason = format!("not every node sees {} as a replica of {primary} yet", candidate.address);
             return Err(NodesError::Unavailable(reason));
         }
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     }
 }
 
 /// Waits for `cluster_state:ok` on a new node, because a new primary replies `CLUSTERDOWN` for a few seconds. Returns
 /// early if the rest of the cluster is also down.
 async fn wait_until_serving(servers: &Servers, topology: &Topology, address: &Address) -> Result<(), NodesError> {
-    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut timer = PollTimer::start(POLL_INTERVAL);
     while servers.client(address).serves().await? == Some(false) {
         let survey = survey(servers, topology).await;
         let others = members(topology, &survey);
         if others.is_empty() || others.iter().any(|(_, report)| report.facts.serves == Some(false)) {
             return Ok(());
         }
-        if Instant::now() >= deadline {
+        if timer.has_lasted(JOIN_TIMEOUT) {
             return Err(NodesError::Unavailable(format!(
                 "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO \
                  and log"
             )));
         }
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     }
     Ok(())
 }

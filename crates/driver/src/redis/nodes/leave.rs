@@ -6,12 +6,12 @@ use futures::StreamExt as _;
 use futures::stream;
 use slotkeeper_cluster_nodes::{Flag, Health, NodeEntry, Role};
 use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topology, plural};
-use tokio::time::{Instant, sleep};
 
 use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::drift::node_repairs;
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
+use crate::redis::wait::{Interval, PollTimer};
 
 /// The time limit for making all nodes forget a node. It must be well below 60 s, because `CLUSTER FORGET` stops gossip
 /// from adding the node back only for that long.
@@ -19,7 +19,7 @@ const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long news may take to reach every node. Each node pings each peer within half of the default node timeout of
 /// 15 s.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
 
 /// Removes a node that owns no slots. Returns warnings for the operator.
 async fn forget(
@@ -80,17 +80,17 @@ async fn wait_until_removable(
     topology: &Topology,
     id: &NodeId,
 ) -> Result<Survey, NodesError> {
-    let deadline = Instant::now() + GOSSIP_TIMEOUT;
+    let mut timer = PollTimer::start(RETRY_INTERVAL);
     loop {
         let survey = servers.survey_cluster(topology, Depth::Views).await;
         match check(topology, &survey, id) {
-            Err(NodesError::Refused(_)) if Instant::now() < deadline => {}
+            Err(NodesError::Refused(_)) if !timer.has_lasted(GOSSIP_TIMEOUT) => {}
             result => return result.map(|()| survey),
         }
         for (node, report) in members(topology, &survey) {
             servers.announce_role(guard, (topology, &survey), (&survey.nodes[node].address, &report.view)).await;
         }
-        sleep(RETRY_INTERVAL).await;
+        timer.pause().await;
     }
 }
 
@@ -166,7 +166,7 @@ async fn forget_everywhere(
     survey: &Survey,
     id: &NodeId,
 ) -> Result<(), NodesError> {
-    let deadline = Instant::now() + FORGET_TIMEOUT;
+    let mut timer = PollTimer::start(RETRY_INTERVAL);
     loop {
         // Send to every node in each round, so that gossip cannot reintroduce the node.
         let is_reachable = |node: &NodeId| survey.report(node).is_some_and(|report| has_expected_id(node, report));
@@ -186,10 +186,10 @@ async fn forget_everywhere(
         let Some((_, at)) = nodes_of(topology).find(|(node, _)| *node != id && knows(node)) else {
             return Ok(());
         };
-        if Instant::now() >= deadline {
+        if timer.has_lasted(FORGET_TIMEOUT) {
             return Err(NodesError::Unavailable(format!("{at} still knows node {id}")));
         }
-        sleep(RETRY_INTERVAL).await;
+        timer.pause().await;
     }
 }
 

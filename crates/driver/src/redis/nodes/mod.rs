@@ -25,7 +25,7 @@ use futures::stream;
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use self::client::NodeClient;
 pub(super) use self::condition::diagnose_memory;
@@ -36,6 +36,7 @@ use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::keys::rehearsal;
 use super::method;
+use super::wait::{Interval, PollTimer};
 use crate::hold::Holder;
 use crate::nodes::{
     Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, Resize, Survey,
@@ -49,7 +50,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
 const SLOW_NODE_GRACE: Duration = Duration::from_secs(5);
 /// Multiplies the time limits during that period.
 const SLOW_NODE_FACTOR: u32 = 3;
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(200));
 /// The minimum time between two attempts of the leader's polls to open a new connection to every node.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of nodes queried concurrently.
@@ -103,10 +104,10 @@ impl Servers {
         let mut suspects = Vec::new();
         let mut others = Vec::new();
         for (id, address) in nodes_of(topology) {
-            let retry_until = matches!(depth, Depth::Full).then(|| unreachable_since(id) + SLOW_NODE_GRACE);
+            let retry = matches!(depth, Depth::Full).then(|| PollTimer::start_at(unreachable_since(id), RETRY_DELAY));
             let connects = connects || previous.refusing.contains(id);
             let queue = if previous.unreachable.contains_key(id) { &mut suspects } else { &mut others };
-            queue.push(self.query_node(id.clone(), address, depth, connects, retry_until));
+            queue.push(self.query_node(id.clone(), address, depth, connects, retry));
         }
         let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
         let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
@@ -147,20 +148,23 @@ impl Servers {
     }
 
     /// Queries a node on its pooled connection. If `connects` is set, also tries a new one. A node that accepts
-    /// connections but replies too late is asked again until `retry_until`.
+    /// connections but replies too late is asked again until `retry` has lasted for [`SLOW_NODE_GRACE`].
     async fn query_node(
         &self,
         id: NodeId,
         address: Address,
         depth: Depth,
         connects: bool,
-        retry_until: Option<Instant>,
+        mut retry: Option<PollTimer>,
     ) -> (NodeId, NodeSurvey) {
-        let may_retry = || retry_until.is_some_and(|until| Instant::now() < until);
-        let factor = if may_retry() { SLOW_NODE_FACTOR } else { 1 };
+        let may_retry = |timer: &PollTimer| !timer.has_lasted(SLOW_NODE_GRACE);
+        let factor = if retry.as_ref().is_some_and(may_retry) { SLOW_NODE_FACTOR } else { 1 };
         let mut report = self.read_report(&address, depth, factor).await;
-        while matches!(report, Err(NodesError::Unresponsive(_))) && may_retry() {
-            sleep(RETRY_DELAY).await;
+        while matches!(report, Err(NodesError::Unresponsive(_)))
+            && let Some(timer) = &mut retry
+            && may_retry(timer)
+        {
+            timer.pause().await;
             report = self.read_report(&address, depth, factor).await;
         }
         let server = self.client(&address).with_timeout(QUERY_TIMEOUT);

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Address, ClusterId};
-use tokio::time::{Instant, sleep};
 
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
 use crate::hold::{Holder, PATIENCE};
 use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::reply::{client_field, command, text};
 use crate::redis::tasks::list_running_tasks;
+use crate::redis::wait::{Interval, PollTimer};
 
 /// The commands that only a migration sends, as `CLIENT LIST` names them.
 const MIGRATION_COMMANDS: [&str; 2] = ["migrate", "cluster|setslot"];
@@ -22,7 +22,7 @@ const IDLE_MAX_S: u64 = 3;
 /// `CLIENT LIST` counts whole seconds, so only after this time does `idle=0` prove a command since the first query.
 const IDLE_RESOLUTION: Duration = Duration::from_millis(1_200);
 const OBSERVATION_MAX: Duration = Duration::from_secs(IDLE_MAX_S + 2);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
 
 /// A client that has recently taken part in a migration.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,13 +41,13 @@ pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primari
 
 /// Returns another slotkeeper that the server at `address` keeps listing as the holder.
 pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<Holder> {
-    let started = Instant::now();
+    let mut timer = PollTimer::start(POLL_INTERVAL);
     loop {
         let holder = servers.links.holds.identity(cluster).find_holder(&list_clients(servers, address).await?)?;
-        if started.elapsed() >= PATIENCE {
+        if timer.has_lasted(PATIENCE) {
             return Some(holder);
         }
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     }
 }
 
@@ -69,16 +69,16 @@ async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address:
     if let Some(task) = list_running_tasks(&*server.link().await.ok()?, QUERY_TIMEOUT).await.first() {
         return Some(format!("{address} runs an atomic migration of slots {} (task {})", task.slots, task.id));
     }
-    let started = Instant::now();
-    while started.elapsed() < OBSERVATION_MAX {
-        let is_conclusive = started.elapsed() >= IDLE_RESOLUTION;
+    let mut timer = PollTimer::start(POLL_INTERVAL);
+    while !timer.has_lasted(OBSERVATION_MAX) {
+        let is_conclusive = timer.has_lasted(IDLE_RESOLUTION);
         let clients = list_clients(servers, address).await?;
         let migrators = clients.lines().filter_map(|line| parse_migrator(line, cluster));
         let latest = migrators.min_by_key(|migrator| migrator.idle_s)?;
         if is_conclusive && latest.idle_s == 0 {
             return Some(format!("{} is migrating slots on {address}", latest.description));
         }
-        sleep(POLL_INTERVAL).await;
+        timer.pause().await;
     }
     None
 }

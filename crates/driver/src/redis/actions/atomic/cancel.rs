@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Node, Slot};
-use tokio::time::{Instant, sleep};
 
 use crate::Job;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
@@ -16,6 +15,7 @@ use crate::redis::deadline::{deadline_check, deadline_ms};
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::protocol::atomic::{Dialect, Task};
 use crate::redis::tasks::{self, POLL_INTERVAL};
+use crate::redis::wait::{Interval, PollTimer};
 
 /// How long to wait for a Redis source to mark its slot export as failed after the target has cancelled the import.
 const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,17 +75,17 @@ pub(super) async fn cancel_failed_exports(
     source: &Node,
     slots: &[Slot],
 ) -> Result<(), NodeError> {
-    let started = Instant::now();
+    let mut timer = PollTimer::start(Interval::Fixed(POLL_INTERVAL.0));
     loop {
         let mut exports = tasks::list_tasks(Dialect::Redis, pool, job, source).await?.others;
         exports.retain(|task| is_active(Dialect::Redis, task, slots));
         for task in exports.iter().filter(|task| task.state == "failed") {
             cancel_task(pool, job, source, &task.id).await?;
         }
-        if exports.iter().all(|task| task.state == "failed") || started.elapsed() >= EXPORT_FAILURE_TIMEOUT {
+        if exports.iter().all(|task| task.state == "failed") || timer.has_lasted(EXPORT_FAILURE_TIMEOUT) {
             return Ok(());
         }
-        sleep(POLL_INTERVAL.0).await;
+        timer.pause().await;
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use slotkeeper_core::domain::{Slot, TopologyShard};
-use tokio::time::sleep;
 
 use super::cancel::cancel_failed_exports;
 use crate::Job;
@@ -15,6 +14,7 @@ use crate::redis::method::parse_dialect;
 use crate::redis::probe::{NodeError, NodeProbe, probe_primary};
 use crate::redis::protocol::atomic::Dialect;
 use crate::redis::tasks::POLL_INTERVAL;
+use crate::redis::wait::{Interval, PollTimer};
 
 const CACHE_CAPACITY: usize = 4096;
 
@@ -40,6 +40,8 @@ impl DialectCache {
     ) -> Option<Dialect> {
         let since =
             pool.outages.unreachable_since(&shards.0.primary).min(pool.outages.unreachable_since(&shards.1.primary));
+        let interval = Interval::Growing { divisor: 4, min: POLL_INTERVAL.0, max: POLL_INTERVAL.1 };
+        let mut timer = PollTimer::start_at(since, interval);
         loop {
             job.lease.held().await;
             match self.common(pool, job, shards, slots).await {
@@ -47,12 +49,12 @@ impl DialectCache {
                     job.progress.set_waiting(job.action.id, None);
                     return dialect;
                 }
-                Err(NodeError::Transient(reason)) if since.elapsed() < hints::stall_timeout(pool, job) => {
+                Err(NodeError::Transient(reason)) if !timer.has_lasted(hints::stall_timeout(pool, job)) => {
                     hints::report_wait(job, since, || reason);
                 }
                 Err(_) => return None,
             }
-            sleep((since.elapsed() / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+            timer.pause().await;
         }
     }
 

@@ -1,5 +1,5 @@
 //! Atomic slot migration, in which the servers transfer the data. The driver starts a task and polls until the
-//! ownership changes. [`protocol`] selects each step.
+//! ownership changes. [`crate::redis::protocol::atomic`] selects each step.
 //!
 //! The servers have no rate limit, so the driver enforces the plan's byte rate by delaying later tasks.
 
@@ -16,7 +16,7 @@ use slotkeeper_core::domain::{
     ClusterName, MethodChoice, MigrationMethod, Node, NodeId, ShardId, Slot, SlotSet, TopologyShard,
 };
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use self::cancel::{
@@ -42,6 +42,7 @@ use crate::redis::protocol::atomic::{
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::tasks::{self, POLL_INTERVAL, TaskList};
 use crate::redis::throttle::ByteRateLimiter;
+use crate::redis::wait::{Interval, PollTimer, delay, delay_until};
 use crate::redis::{method, nodes};
 use crate::{Direction, DriverError, Job, Reason, Transfer};
 
@@ -236,7 +237,8 @@ impl AtomicMigration<'_> {
             }
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
             let shortest_interval = if state.permit.is_some() { quick_interval } else { POLL_INTERVAL.0 };
-            sleep((since.elapsed() / 16).clamp(shortest_interval, POLL_INTERVAL.1)).await;
+            let interval = Interval::Growing { divisor: 16, min: shortest_interval, max: POLL_INTERVAL.1 };
+            PollTimer::start_at(since, interval).pause().await;
         }
     }
 
@@ -406,7 +408,7 @@ impl AtomicMigration<'_> {
             return self.wait_for_other_task(slots, state);
         }
         let attempts = state.failures.count.max(state.rejections);
-        sleep(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
+        delay(self.pool.settings().action_timeouts.retry_delay * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
         // This also confirms the previous transfer to the target, whose reservation has ended.
         self.check_target(observed, state).await?;
         if let Some(lag) = &state.lag {
@@ -800,7 +802,7 @@ impl AtomicMigration<'_> {
         // always waits for the rate limit.
         let forward = self.job.direction == Direction::Forward;
         tokio::select! {
-            () = sleep_until(start_at) => {}
+            () = delay_until(start_at) => {}
             () = self.job.progress.wait_until_ending(), if forward => {
                 if observed.pending.remaining == *slots {
                     return Err(abandon(observed, slots, format!("{ROLLOUT_ENDED} (bytes_per_second)")));

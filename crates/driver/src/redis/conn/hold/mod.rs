@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use slotkeeper_core::domain::{ClusterId, ClusterName, Node, NodeId};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, warn};
 
 use self::name::{Identity, Stage, format_name, name_command};
@@ -27,6 +27,7 @@ use super::fence::{kill_clients, name_and_list};
 use super::reply::command;
 use crate::hold::{Hold, HoldRequest, HoldState, Holder, SILENCE_MAX_S};
 use crate::redis::config::Settings;
+use crate::redis::wait::delay;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The range of the random delay before the next bid. Bidders that have seen each other both withdraw.
@@ -156,7 +157,7 @@ impl Keeper {
             if let Some(state) = state {
                 self.publish(state);
             }
-            sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
+            delay(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
         }
     }
 
