@@ -68,6 +68,7 @@ pub(super) fn adopt(
     let name = |member: &Member<'_>| Some((member.node.id.clone(), member.line.name.clone()?));
     let names = members.values().filter_map(name).collect();
     Ok(ImportedCluster {
+        failed: list_failed(&lines, &members),
         nodes: members.into_values().map(|member| member.node).collect(),
         names,
         shards,
@@ -337,6 +338,17 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
         members.insert(id, Member { node, number: *number, line });
     }
     Ok((members, notes))
+}
+
+fn list_failed(lines: &Lines, members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Node> {
+    let mut taken: BTreeSet<(&Host, u16)> =
+        members.values().map(|member| (&member.node.host, member.node.port)).collect();
+    let skipped = lines.values().map(|(_, line)| line).filter(|line| line.role == Role::Master && is_skipped(line));
+    let nodes = skipped.filter_map(|line| {
+        let host = line.host.as_ref().filter(|&host| line.port > 0 && taken.insert((host, line.port)))?.clone();
+        Some(Node { id: line.id.clone(), host, port: line.port, zone: None, state: NodeState::Active, announced: None })
+    });
+    nodes.collect()
 }
 
 fn is_skipped(primary: &Line) -> bool {

@@ -27,6 +27,8 @@ pub struct ImportedCluster {
     pub shards: Vec<Shard>,
     /// The slot owners.
     pub table: SlotTable,
+    /// The failed primaries without slots that were skipped, unless another node has their address.
+    pub failed: Vec<Node>,
     /// Warnings about skipped nodes, failing nodes and unassigned slots.
     pub notes: Vec<String>,
 }

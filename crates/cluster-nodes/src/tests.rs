@@ -291,11 +291,11 @@ fn peer_views_correct_a_stale_host() {
 }
 
 #[test]
-fn suspected_replica_stays_active_in_a_live_import() {
-    for (flags, expected) in [("slave,fail?", NodeState::Active), ("slave,fail", NodeState::Lost)] {
+fn failing_replica_stays_active_in_a_live_import() {
+    for flags in ["slave,fail?", "slave,fail"] {
         let text = primary(A, 7000, "0-16383") + &line(B, "10.0.0.2:1@1", flags, A, "");
         let imported = adopt_running(text.as_bytes(), None, &[], &[]).unwrap();
-        assert_eq!((imported.nodes[1].state, imported.notes.len()), (expected, 1), "{:?}", imported.notes);
+        assert_eq!((imported.nodes[1].state, imported.notes.len()), (NodeState::Active, 1), "{:?}", imported.notes);
         assert_eq!(parse_valid(&text).nodes[1].state, NodeState::Lost);
     }
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use slotkeeper_cluster_nodes::{self as cluster_nodes, ImportedCluster, ParseError};
 use slotkeeper_core::domain::{
-    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Zones,
-    plural,
+    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Weight,
+    Zones, plural,
 };
-use slotkeeper_driver::nodes::Discovery;
+use slotkeeper_driver::nodes::{Discovery, NodeAdmin};
 
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
 
@@ -23,6 +23,8 @@ pub struct ImportOptions {
     pub omit_empty: Vec<NodeId>,
     /// Servers to ask for the nodes and slots that a seed does not lead to.
     pub other_seeds: Vec<Address>,
+    /// Failed primaries without slots to record, so that a plan can remove them.
+    pub keep_failed: Vec<Address>,
 }
 
 /// The result of an import.
@@ -117,6 +119,7 @@ impl Controller {
             let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
             return Err(Rejection::conflict(reason).into());
         }
+        keep_failed(inspector.nodes(), &mut imported, &options.keep_failed).await;
         imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
         let mut caller = caller.clone();
         if before.driver != DriverKind::Redis {
@@ -129,6 +132,22 @@ impl Controller {
         let replaced = options.replace.then_some(before);
         adopt(self, &caller, cluster, imported, options, replaced).await
     }
+}
+
+/// Records each skipped primary at one of `addresses` as a shard that can get no slots.
+async fn keep_failed(servers: &dyn NodeAdmin, imported: &mut ImportedCluster, addresses: &[Address]) {
+    let mut wanted = addresses.to_vec();
+    for address in addresses {
+        wanted.extend(servers.resolve(address).await.unwrap_or_default());
+    }
+    for node in imported.failed.extract_if(.., |node| wanted.contains(&Address::from(&*node))) {
+        let id = ShardId::new(node.id.as_str()).expect("node IDs and shard IDs have the same syntax");
+        if imported.table.add_shard(id.clone()).is_ok() {
+            imported.shards.push(Shard { max_slots: Some(0), ..Shard::new(id, node.id.clone(), Weight::ONE) });
+            imported.nodes.push(node);
+        }
+    }
+    imported.shards.sort_by(|one, other| one.id.cmp(&other.id));
 }
 
 /// Returns the result of an earlier request with the same idempotency key.
@@ -150,7 +169,7 @@ async fn adopt(
     options: &ImportOptions,
     before: Option<Arc<Cluster>>,
 ) -> Result<ImportResult, ControlError> {
-    let ImportedCluster { mut nodes, names, mut shards, mut table, mut notes } = imported;
+    let ImportedCluster { mut nodes, names, mut shards, mut table, mut notes, .. } = imported;
     // A cluster without shards has nothing to compare or preserve, so it accepts any import.
     let before = before.filter(|before| !before.shards.is_empty());
     let others = controller.clusters_in(&controller.scope(&caller.principal));

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ActionKind, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
+use slotkeeper_core::domain::{ActionKind, DriftKind, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
 use slotkeeper_planner::{self as planner, Facts};
 
 use crate::controller::Cluster;
@@ -33,7 +33,13 @@ pub fn add_slot_repairs(
     let mut slots: BTreeMap<Slot, &ShardId> = recorded.map(|(slot, owner)| (*slot, owner)).collect();
     slots.extend(body.reassigned_slots().into_iter().filter(|(slot, _)| facts.leaving_lost_shards.contains(*slot)));
     let mut slots: Vec<(Slot, ShardId)> = slots.into_iter().map(|(slot, owner)| (slot, owner.clone())).collect();
-    // A dead target may own some of these, which keeps the cluster down for the other repairs.
-    slots.sort_by_key(|(slot, _)| !facts.entering_lost_shards.contains(*slot));
+    slots.sort_by_cached_key(|(slot, _)| !is_unserved(*slot, facts));
     planner::with_repairs(body, slots)
+}
+
+/// Returns whether no running node owns `slot`, which keeps the cluster down for all other repairs.
+fn is_unserved(slot: Slot, facts: &Facts) -> bool {
+    let mut kinds = facts.drift.iter().filter(|drift| drift.slots.contains(slot)).map(|drift| drift.kind);
+    let may_have_dead_owner = facts.entering_lost_shards.contains(slot);
+    kinds.any(|kind| kind == DriftKind::Uncovered || kind == DriftKind::ForeignClaim && may_have_dead_owner)
 }

@@ -60,6 +60,7 @@ impl Payload for ImportPayload {
                     default_host,
                     seed,
                     other_seeds,
+                    keep_failed,
                     zones,
                     zone_pattern,
                     omit_empty,
@@ -71,7 +72,11 @@ impl Payload for ImportPayload {
                     None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), default_host),
                 };
                 let zones = Zones { named: zones, pattern: zone_pattern };
-                Ok(Self { source, options: ImportOptions { zones, replace, omit_empty, other_seeds }, reason })
+                Ok(Self {
+                    source,
+                    options: ImportOptions { zones, replace, omit_empty, other_seeds, keep_failed },
+                    reason,
+                })
             }
             other => Err(unsupported(other.unwrap_or("(none)"))),
         }

@@ -68,6 +68,8 @@ pub struct Session {
     pub local: Option<Box<dyn LocalController>>,
     /// The servers that the user has named.
     named: Vec<Address>,
+    /// The servers that the user has declared lost.
+    pub lost: Vec<Address>,
 }
 
 impl Session {
@@ -105,7 +107,7 @@ impl Session {
         settings.seed_flags = Some(args.flags(seed, &settings));
         settings.cluster = seed.to_string();
         let api = Api::with_client(local.client(), "default", &settings)?;
-        Ok(Self { api, settings, local: Some(local), named })
+        Ok(Self { api, settings, local: Some(local), named, lost: Vec::new() })
     }
 
     fn open_group(args: &ServerArgs, settings: &Settings) -> Result<Self, CliError> {
@@ -127,7 +129,7 @@ impl Session {
             );
             return Err(CliError::Exit(Exit::NotFound, message));
         }
-        Ok(Self { api, settings: settings.clone(), local: None, named: Vec::new() })
+        Ok(Self { api, settings: settings.clone(), local: None, named: Vec::new(), lost: Vec::new() })
     }
 
     /// Runs `command`, and adapts the advice in its error to the session.
@@ -163,7 +165,8 @@ impl Session {
 
     pub fn import_request(&self, seed: &Address) -> ImportRequest {
         let other_seeds = self.named.clone();
-        ImportRequest { seed: Some(seed.clone()), other_seeds, replace: true, ..ImportRequest::default() }
+        let keep_failed = self.lost.clone();
+        ImportRequest { seed: Some(seed.clone()), other_seeds, keep_failed, replace: true, ..ImportRequest::default() }
     }
 
     /// Withdraws the plan that an earlier run has stored but not started, and thereby discards its changes.

@@ -31,6 +31,10 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::AddressText>, required = false))]
     pub other_seeds: Vec<Address>,
+    /// Addresses of failed primaries without slots to record, so that a plan can remove them. Others are skipped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::AddressText>, required = false))]
+    pub keep_failed: Vec<Address>,
     /// The zone of each node, by node id, `host:port` or host.
     #[serde(
         default,
@@ -69,6 +73,7 @@ impl ImportRequest {
             (Some(_), Some(_), _) => Err(FieldError::new("seed", "cannot be combined with nodes_text")),
             (None, Some(_), Some(_)) => Err(FieldError::new("default_host", "can only be used with nodes_text")),
             (Some(_), None, _) if !self.other_seeds.is_empty() => Err(FieldError::new("other_seeds", "needs seed")),
+            (Some(_), None, _) if !self.keep_failed.is_empty() => Err(FieldError::new("keep_failed", "needs seed")),
             _ => Ok(()),
         }
     }

@@ -28,7 +28,7 @@ const ENDS: &str = "; the rollout then ends automatically";
 
 pub(crate) fn unreachable_node() -> Hint {
     Hint::fix("start the node and make it reachable from the controller, or let its replica take over")
-        .or("if it is permanently lost, run `rollout abort`, then run `node drain --lost ADDRESS`")
+        .or("if it is permanently lost, run `node drain --lost ADDRESS` once `rollout abort` has ended the rollout")
 }
 
 pub(crate) fn full_target() -> Hint {

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Risk, Route, ServerVersion, SlotSet,
+    Check, CheckName, MethodChoice, MigrationMethod, NodeFacts, NodeId, PlanBody, Risk, Route, ServerVersion, Slot,
+    SlotSet,
 };
 
 use super::facts::Facts;
@@ -68,7 +69,10 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Check> {
         return None;
     }
     let text = format!("{}: {}", format_list(affected.into_iter()), ServerVersion::SLOT_LOSS_WARNING);
-    let at_risk: SlotSet = body.moved_slots().iter().filter(|slot| facts.aborted_slots.contains(*slot)).collect();
+    // The slots of a lost shard were not rolled back, and their keys are gone already.
+    let reassigned = body.reassigned_slots();
+    let is_at_risk = |slot: &Slot| facts.aborted_slots.contains(*slot) && !reassigned.contains_key(slot);
+    let at_risk: SlotSet = body.moved_slots().iter().filter(is_at_risk).collect();
     if at_risk.is_empty() {
         return Some(Check::warn(CheckName::SlotLossBug, text));
     }

@@ -193,7 +193,8 @@ fn data_loss(review: &ReviewInput<'_>) -> Option<Check> {
         return (count > 0).then(|| Check::warn(CheckName::DataLoss, text));
     }
     let reassigned = (count > 0).then(|| {
-        format!("the keys in {count} slots of {names} are lost: the slots are assigned without reading their source")
+        let slots = plural(count, "slot");
+        format!("the keys in {slots} of {names} are lost: the slots are assigned without reading their source")
     });
     let entering = review.facts.iter().flat_map(|facts| facts.entering_lost_shards.iter());
     let repaired = review.body.repaired_slots();

@@ -66,7 +66,10 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let desired = request.desired.as_ref().filter(|_| args.file.is_some());
     let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
-    Session::open(&args.servers, listed, state, settings, start)?.run(|session| {
+    let mut session = Session::open(&args.servers, listed, state, settings, start)?;
+    session.lost =
+        request.desired.iter().filter(|desired| desired.lost).flat_map(|desired| desired.drain.clone()).collect();
+    session.run(|session| {
         session.require_no_holder()?;
         let interrupts = Interrupts::listen()?;
         let Session { api, settings, .. } = session;

@@ -40,6 +40,8 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     input::ensure_single_stdin("FILE and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
     let zones = args.zones.read()?;
     let body = ImportRequest {
+        other_seeds: Vec::new(),
+        keep_failed: Vec::new(),
         omit_empty: Vec::new(),
         nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
         default_host: args.default_host.as_deref().map(Host::new).transpose()?,

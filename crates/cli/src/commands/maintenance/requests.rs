@@ -151,8 +151,7 @@ impl<'a> Requests<'a> {
         let again = "run this command again to continue, or `maintenance end` to cancel";
         match plan.state {
             PlanState::Proposed if local.is_some() => {
-                let risks = plan.checks.iter().filter(|check| plan.required_acks.contains(&check.name.into()));
-                self.require_acks(risks)?;
+                self.require_acks(plan.checks.iter().filter(|check| check.needs_ack))?;
                 let approval = ApprovalRequest { digest: plan.digest, acks: plan.required_acks.clone(), reason: None };
                 api.call(handle.approve(&approval)).map(drop)
             }

@@ -114,6 +114,10 @@ pub struct PlanView {
     pub placement: Option<PlacementView>,
     /// Results of the review and preflight checks.
     pub checks: Vec<CheckView>,
+    /// Names of the checks that an approval must acknowledge.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, required = false))]
+    pub required_acks: Vec<Ack>,
     /// What a rollback would undo.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::rollback))]
     pub rollback: Rollback,
@@ -276,6 +280,7 @@ impl PlanView {
             no_plan_reason: plan.body.no_plan_reason.clone(),
             placement: plan.body.placement.as_ref().map(PlacementView::from),
             checks: plan.checks.iter().map(CheckView::from).collect(),
+            required_acks: plan.required_acks().collect(),
             rollback: plan.rollback(),
             limits: LimitsView::from(&plan.limits),
             approvals: status.approvals,

@@ -143,6 +143,7 @@ fn plan_serializes_to_the_documented_format() {
             {"id": "a-2", "kind": "move_slots", "from": "a", "to": "b", "ranges": [[12001, 16383]]}],
         "waves": [["a-1"], ["a-2"]],
         "checks": [{"name": "stale-cache", "level": "warn", "message": "a", "needs_ack": true}],
+        "required_acks": ["stale-cache"],
         "rollback": "stale_cache",
         "limits": {"moves_per_source": 1, "moves_per_target": 1, "slots_per_move": 1024, "slots_per_second": null,
             "bytes_per_second": null, "overlap": "0s"},

@@ -11,7 +11,7 @@ fn commands(hint: &str) -> Vec<&str> {
 fn hint_commands_contain_the_node_address() {
     const NEW: &str = "00000000000000000000000000000000000000aa";
     let mut dead = NodeOutputs::of(HEALTHY);
-    dead.edit(&[P2, P3], "21000@31000 master -", "21000@31000 master,fail -");
+    dead.edit(&[P2, P3, R1, R2, R3], "21000@31000 master -", "21000@31000 master,fail -");
     assert_eq!(commands(&detect_drift(&dead, &[P1])[0].hint), ["node drain --lost 127.0.0.1:21000"]);
 
     let (topology, texts) = (topology(), NodeOutputs::of(HEALTHY));

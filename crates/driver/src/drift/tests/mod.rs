@@ -251,8 +251,13 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
         access_hint.starts_with("the node is still connected to 127.0.0.1:21002, 127.0.0.1:21001"),
         "{access_hint}"
     );
+    let mut cut_off = NodeOutputs::of(HEALTHY);
+    cut_off.edit(&[P2, P3, R2, R3], "21000@31000 master -", "21000@31000 master,fail -");
+    assert!(hint(&cut_off).starts_with("the node is still connected to"), "its replica reaches it");
+    let without_witness = detect_drift(&texts, &ALL);
+    assert_eq!(without_witness.iter().filter(|drift| !drift.hint.contains("--lost")).count(), ALL.len());
     let mut dead = NodeOutputs::of(HEALTHY);
-    dead.edit(&[P2, P3], "21000@31000 master -", "21000@31000 master,fail -");
+    dead.edit(&[P2, P3, R1, R2, R3], "21000@31000 master -", "21000@31000 master,fail -");
     assert!(
         hint(&dead).starts_with("start the node; if it is permanently lost, run `node drain --lost"),
         "{}",

@@ -74,7 +74,9 @@ fn repair_assigns_no_slots_to_a_lost_shard() {
     let (found, repaired) = detect(&topology, &texts.survey(&topology, &[P1, R1]));
     assert_eq!(kinds(&found), [DriftKind::Uncovered, DriftKind::ForeignClaim, DriftKind::Unreachable]);
     assert!(found[0].hint.starts_with("run `plan create`, which assigns the slots"), "{}", found[0].hint);
-    assert!(found[1].hint.contains(REIMPORT), "{}", found[1].hint);
+    assert_eq!(found[1].hint, found[0].hint);
+    let moves = find_lost_moves(&topology, &texts.survey(&topology, &[P1, R1]));
+    assert_eq!((moves.leaving.to_string().as_str(), moves.entering.len()), ("5000-5460", 0));
     assert_eq!(repaired, BTreeMap::new());
 }
 

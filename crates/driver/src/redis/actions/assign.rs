@@ -587,6 +587,7 @@ impl SlotSurvey {
 impl SlotAssignment<'_> {
     async fn repair_once(&self, slot: Slot) -> Result<(), NodeError> {
         let survey = self.survey_slot(slot).await?;
+        self.update_importers(&survey).await?;
         let is_involved = |probe: &&NodeProbe| probe.id == survey.target.id || probe.slot_state(slot).keys > 0;
         let nodes: Vec<_> = survey.all().filter(is_involved).map(|probe| &probe.node).collect();
         self.loss_check.record(self.pool, self.job, &nodes, &[slot]).await?;
@@ -625,6 +626,33 @@ impl SlotAssignment<'_> {
                 self.check_propagated(target, &[slot], self.reachable_primaries(&[slot]).await).await
             }
         }
+    }
+
+    /// Tells each node the new owner of the slots that it imports from a failed primary. It has missed the failover, and
+    /// rejects `MIGRATE` for every slot while it lists a failed owner for any.
+    async fn update_importers(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
+        let topology = &self.job.topology;
+        // Only the recorded owner keeps the slot in spite of concurrent repairs.
+        let find_successor = |slot: Slot| {
+            let shard = topology.shards.iter().find(|shard| topology.table.owner(slot) == Some(&shard.id))?;
+            survey.all().find(|probe| probe.owns(slot) && member_ids(shard).contains(&probe.id))
+        };
+        for importer in survey.all() {
+            let open = importer.view.myself().into_iter().flat_map(|me| &me.open);
+            let imported = open.filter(|open| matches!(open.flag, Flag::Importing(_))).map(|open| open.slot);
+            let stale =
+                imported.filter(|slot| importer.view.owner(*slot).is_some_and(|old| old.health >= Health::Failed));
+            let updates = stale.filter_map(|slot| {
+                let successor = find_successor(slot).filter(|new| importer.sees_as_running(&new.id))?;
+                Some(set_slot(slot, SetSlot::Node(&successor.id)))
+            });
+            let updates: Vec<Cmd> = updates.take(NOTIFY_MAX).collect();
+            if !updates.is_empty() {
+                self.execute(importer, updates).await?;
+                return Err(NodeError::Transient(format!("{} has missed a failover", importer.node).into()));
+            }
+        }
+        Ok(())
     }
 
     /// Reads the slot's state from all primaries. Fails if a node that was not queried might hold keys of the slot.

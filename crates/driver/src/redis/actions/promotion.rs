@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use slotkeeper_cluster_nodes::{Health, Role};
+use slotkeeper_cluster_nodes::{Flag, Health, Role};
 use slotkeeper_core::domain::{Node, NodeId, NodeState, Risk, TopologyShard};
 use tokio::time::Instant;
 
@@ -248,7 +248,10 @@ impl Promotion<'_> {
         }
         let knows_new_owner = |other: &&NodeProbe| {
             let is_primary = other.view.node(&new.id).is_some_and(|entry| entry.role == Role::Master);
-            is_primary && other.view.nodes.iter().all(|node| node.id == new.id || !owns_for(shard, node))
+            let former_owners = other.view.nodes.iter().filter(|node| node.id != new.id && owns_for(shard, node));
+            let mut stale = former_owners.flat_map(|node| &node.ranges).flat_map(|range| range.slots());
+            // A node ignores gossip about a slot that it imports. A repair of that slot follows.
+            is_primary && stale.all(|slot| matches!(other.view.flag(slot), Some(Flag::Importing(_))))
         };
         if let Some(other) = other_primaries(pool, job, shard).await.iter().find(|other| !knows_new_owner(other)) {
             return Ok(Step::Wait(format!("{} has not learned of the promotion", other.node).into()));

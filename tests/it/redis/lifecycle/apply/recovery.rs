@@ -27,6 +27,18 @@ impl User {
         assert_eq!(self.list_stored_keys(), *keys);
     }
 
+    /// Migrates `count` keys between two servers, and leaves their slots open.
+    fn begin_moves(&self, from: usize, to: usize, count: usize) {
+        let (source, target) = (&self.cluster.servers[from], &self.cluster.servers[to]);
+        let (source_id, target_id) = (source.id(), target.id());
+        for key in source.query(&["KEYS", "*"]).array().into_iter().take(count).map(Reply::text) {
+            let slot = source.query(&["CLUSTER", "KEYSLOT", &key]).number().to_string();
+            target.query(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source_id]);
+            source.query(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target_id]);
+            source.query(&["MIGRATE", "127.0.0.1", &target.port.to_string(), &key, "0", "10000"]);
+        }
+    }
+
     fn write_server_list(&self, replicas: usize) {
         let nodes: Vec<String> = self.cluster.addresses().iter().map(ToString::to_string).collect();
         self.write_file(&format!("nodes = {nodes:?}\nreplicas = {replicas}\n"));
@@ -52,27 +64,21 @@ fn target_that_dies_with_open_slots_is_given_up() {
     assert_eq!(user.layout(0).len(), 3);
 }
 
-fn keys_that_have_left_a_dead_source_are_kept(flavor: Flavor) {
+async fn keys_that_have_left_a_dead_source_are_kept(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &quick_failures(flavor));
-    let (source, target) = (&user.cluster.servers[2], &user.cluster.servers[1]);
-    let on_source: Vec<String> = source.query(&["KEYS", "*"]).array().into_iter().map(Reply::text).collect();
-    let mut surviving = user.list_stored_keys();
-    surviving.retain(|key| !on_source[20..].contains(key));
-    for key in &on_source[..20] {
-        let slot = source.query(&["CLUSTER", "KEYSLOT", key]).number().to_string();
-        target.query(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source.id()]);
-        source.query(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target.id()]);
-        source.query(&["MIGRATE", "127.0.0.1", &target.port.to_string(), key, "0", "10000"]);
-    }
+    user.begin_moves(2, 1, 20);
     user.kill_and_wait_for_failure(2);
+    let surviving = user.list_stored_keys();
     user.run(&format!("apply --seed {} --lost --drain {} --yes --ack data-loss", user.address(0), user.address(2)), 0);
     user.assert_serves(&surviving);
     assert_eq!(user.layout(0), [(8192, 0), (8192, 0)]);
 }
 test_on!(keys_that_have_left_a_dead_source_are_kept: redis7, redis8, valkey);
 
-fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
+async fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
     let mut user = User::with_cluster(3, 1, &quick_failures(flavor));
+    // More slots are open than a rollout repairs at a time.
+    (1..3).for_each(|index| user.begin_moves(index, 0, 70));
     (1..3).for_each(|index| user.cluster.wait_for_replication(index));
     user.cluster.servers[1..3].iter_mut().for_each(Server::kill_9);
     let (seed, lost) = (user.address(0), format!("{} {}", user.address(1), user.address(2)));
@@ -91,7 +97,7 @@ fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
 }
 test_on!(replicas_take_over_from_a_lost_majority: redis7, valkey; matrix: redis8);
 
-fn file_reconnects_nodes_that_all_have_new_addresses(flavor: Flavor) {
+async fn file_reconnects_nodes_that_all_have_new_addresses(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &Options { durable: true, ..quick_failures(flavor) });
     user.cluster.servers.iter_mut().for_each(Server::kill_9);
     for (host, server) in (2..).zip(&mut user.cluster.servers) {
@@ -104,7 +110,7 @@ fn file_reconnects_nodes_that_all_have_new_addresses(flavor: Flavor) {
 }
 test_on!(file_reconnects_nodes_that_all_have_new_addresses: redis7; matrix: redis8, valkey);
 
-fn file_forms_a_cluster_from_one_backup_per_shard(flavor: Flavor) {
+async fn file_forms_a_cluster_from_one_backup_per_shard(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &options(flavor));
     for server in &mut user.cluster.servers {
         server.query(&["SAVE"]);
@@ -127,6 +133,19 @@ fn check_fails_for_a_dead_replica_until_it_is_given_up() {
     assert_contains(&user.run(&check, 3), &give_up);
     user.run(&format!("{give_up} --yes"), 0);
     user.run(&check, 0);
+}
+
+#[test]
+fn primary_whose_replica_has_taken_over_is_removed() {
+    let mut user = User::with_cluster(3, 1, &quick_failures(Flavor::Redis7));
+    user.cluster.wait_for_replication(2);
+    user.kill_and_wait_for_failure(2);
+    until("all nodes know the new primary", || {
+        [0, 1, 3, 4, 5].into_iter().all(|index| user.layout(index)[0] == (0, 0)).then_some(())
+    });
+    user.run(&format!("apply --seed {} --lost --drain {} --yes", user.address(0), user.address(2)), 0);
+    assert_eq!(user.cluster.view(0).len(), 5);
+    user.assert_intact();
 }
 
 #[test]
