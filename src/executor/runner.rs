@@ -650,7 +650,13 @@ impl RolloutRunner {
         if let Some(outage) = report.outage.filter(|_| result.is_ok()) {
             // An abort or a rollback must be able to end while a shard is down. It retries once, because a pooled
             // connection fails after a restart.
-            match record.plan.body.actions.first().filter(|_| ending && self.verifications > 0) {
+            match record
+                .plan
+                .body
+                .actions
+                .first()
+                .filter(|_| ending && (self.verifications > 0 || has_unfinished(record)))
+            {
                 Some(first) => {
                     let slots = report.unchecked;
                     self.progress.warn(first.id, &format!("the moved keys could not be checked in slots {slots}"));
@@ -673,7 +679,8 @@ impl RolloutRunner {
             return Verification::RetryAfter((base_delay_ms << self.verifications).min(RETRY_MS_MAX));
         }
         if is_aborting(record) {
-            let message = format!("the abort leaves open slots, which need a repair: {}", error.reason().message);
+            let message =
+                format!("the abort leaves open slots, which need a repair; for example, {}", error.reason().message);
             let warning = Cause::new(CauseCode::SlotsOpen, message).with_hint(CHECK_HINT);
             self.try_report(record, Step::Warn(warning)).await;
             return Verification::Passed;

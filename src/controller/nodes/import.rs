@@ -142,7 +142,7 @@ async fn keep_failed(servers: &dyn NodeAdmin, imported: &mut ImportedCluster, ad
     }
     for node in imported.failed.extract_if(.., |node| wanted.contains(&Address::from(&*node))) {
         let id = ShardId::new(node.id.as_str()).expect("node IDs and shard IDs have the same syntax");
-        if imported.table.add_shard(id.clone()).is_ok() {
+        if imported.table.insert_shard(id.clone()) {
             imported.shards.push(Shard { max_slots: Some(0), ..Shard::new(id, node.id.clone(), Weight::ONE) });
             imported.nodes.push(node);
         }

@@ -629,7 +629,7 @@ fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRe
 }
 
 /// Returns the draining shards of which no node has the data.
-fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
+pub fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
     let is_lost = |node: &NodeId| !cluster.may_hold_data(node);
     let shards = cluster.shards.values().map(|shard| &shard.value);
     let lost = shards.filter(|shard| shard.state == ShardState::Draining && shard.nodes().all(is_lost));
@@ -645,7 +645,10 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId
         .filter_map(|shard| {
             let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
             let fitness = |node: &&NodeId| {
-                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), sync_status(facts, node))
+                let (is_linked, offset) = sync_status(facts, node);
+                // A link to a lost primary seems up only if the replica was cut off before the failure.
+                let catches_up = is_linked && rank(cluster, &shard.primary) > 0;
+                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), catches_up, offset)
             };
             // A new replica gets its data from the primary when it joins. A cache needs no data.
             let can_sync = rank(cluster, &shard.primary) > 0 || !cluster.driver.capabilities().moves_data;
@@ -788,4 +791,35 @@ fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
     }
     let what = format!("bytes in one plan (this plan has {bytes}; raise slots_per_move or set a move budget)");
     Err(Rejection::LimitExceeded { what, limit: limit as u64 })
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_core::domain::{ClusterName, DriverKind, NodeFacts};
+
+    use super::*;
+    use crate::state::State;
+    use crate::state::fixture::{command, create, id};
+
+    #[test]
+    fn lost_primary_is_replaced_by_the_replica_with_the_most_writes() {
+        let [old, cut_off, current] = ["a", "b", "c"].map(|digit| id::<NodeId>(&digit.repeat(40)));
+        let text = format!(
+            "{old} h:1@2 master - 0 0 1 connected 0-16383\n{cut_off} h:3@4 slave {old} 0 0 1 connected\n\
+             {current} h:5@6 slave {old} 0 0 1 connected\n"
+        );
+        let imported = slotkeeper_cluster_nodes::adopt(text.as_bytes(), None).unwrap();
+        let import =
+            Change::Import { nodes: imported.nodes, shards: imported.shards, table: imported.table, replaces: None };
+        let mut state = State::default();
+        state.apply(&command(0, create("main", DriverKind::Redis))).outcome.unwrap();
+        let cluster = state.clusters[&id::<ClusterName>("main")].with_changes(&[import]).unwrap();
+        let replica = |is_linked, offset| NodeFacts { link_up: Some(is_linked), offset, ..NodeFacts::default() };
+        let nodes = [(cut_off.clone(), replica(true, 100)), (current.clone(), replica(false, 400))].into();
+        let facts = Facts { nodes, ..Facts::default() };
+        for (lost, expected) in [(true, &current), (false, &cut_off)] {
+            let drained = cluster.with_changes(&[Change::DrainNode { node: old.clone(), lost }]).unwrap();
+            assert_eq!(promotions(&drained, Some(&facts), &[])[0].nodes(), [&old, expected]);
+        }
+    }
 }

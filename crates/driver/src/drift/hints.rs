@@ -38,6 +38,9 @@ pub const FORGET: &str = "if the node is permanently lost, run `plan create --re
 pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without the keys on \
     the lost nodes";
 
+/// The hint for a lost primary that has a replica.
+pub const PROMOTE: &str = "run `plan create`, which promotes a replica";
+
 /// The hint for an unreachable node if no other node replies either.
 pub const NO_WITNESS: &str = "no node can be reached at its recorded address, so check the network access from the \
     controller and start the nodes";
@@ -70,6 +73,14 @@ pub(crate) fn restore_owner_command(slot: Slot, has_more: bool, address: &impl D
     format!(
         "run `redis-cli --cluster call {address} CLUSTER SETSLOT {slot} NODE {owner} --cluster-only-masters`{repeat}"
     )
+}
+
+/// Returns the command that gives up several nodes. No plan could remove one of them while the others are down. Returns
+/// `None` for a single node, and for more than a hint can list.
+pub(crate) fn give_up_together(nodes: &[impl Display]) -> Option<String> {
+    const NODES_MAX: usize = 32;
+    let flags: Vec<String> = nodes.iter().map(|node| format!("--drain {node}")).collect();
+    (2..=NODES_MAX).contains(&nodes.len()).then(|| format!("`plan create --lost {}`", flags.join(" ")))
 }
 
 /// Returns the default hint for a kind of drift.

@@ -40,9 +40,12 @@ pub fn find_lost_moves(topology: &Topology, survey: &Survey) -> LostMoves {
     }
     for open in index.primaries().filter_map(|(_, view)| view.myself()).flat_map(|me| &me.open) {
         let (Flag::Migrating(other) | Flag::Importing(other)) = &open.flag;
+        // After an interrupted `MIGRATE`, the source names a third node instead of its target.
+        let hides_target = matches!(open.flag, Flag::Migrating(_))
+            && index.view(other).is_some_and(|view| view.flag(open.slot).is_none());
         if has_lost_owner(open.slot) {
             moves.leaving.insert(open.slot);
-        } else if is_lost(other) {
+        } else if is_lost(other) || hides_target && !lost.is_empty() {
             moves.entering.insert(open.slot);
         }
     }

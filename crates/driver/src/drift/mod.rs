@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Health, Role};
 use slotkeeper_core::domain::{
-    Address, Condition, Drift, DriftKind, NodeId, NodeState, ShardId, Slot, SlotSet, Topology,
+    Address, Condition, Drift, DriftKind, NodeId, NodeState, ShardId, Slot, SlotSet, Topology, TopologyShard,
 };
 
 pub use self::addresses::{address_updates, misaddressed, relocate};
@@ -127,7 +127,7 @@ pub fn failovers(topology: &Topology, survey: &Survey, expected_changes: &Expect
 /// Returns the slots that a repair can fix, each with the shard that should own it. A slot that is unassigned in the
 /// table stays with the node that has it.
 ///
-/// Slots are skipped if the repair cannot read their keys, or if their shard is lost or has no primary.
+/// Slots are skipped if the repair cannot read their keys, or if their shard is lost, is down or has no primary.
 #[must_use]
 pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> BTreeMap<Slot, ShardId> {
     use DriftKind::{Disagreement, ForeignClaim, OpenSlot, TwoOwners, Uncovered};
@@ -135,7 +135,10 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     let found = drift(topology, survey, expected_changes);
     let index = SurveyIndex::new(topology, survey);
     let unrepairable = index.unrepairable_slots();
-    let shards = topology.shards.iter().map(|shard| &shard.id);
+    let replies = |shard: &&TopologyShard| {
+        std::iter::once(&shard.primary).chain(&shard.replicas).any(|node| survey.report(&node.id).is_some())
+    };
+    let shards = topology.shards.iter().filter(replies).map(|shard| &shard.id);
     let eligible: BTreeSet<&ShardId> =
         shards.filter(|shard| !index.is_shard_lost(shard) && index.foreign_replication(shard).is_none()).collect();
     let mut destinations = BTreeMap::new();
@@ -175,6 +178,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         shard: index.shard_of(node).cloned(),
         ..new_drift(kind, message)
     };
+    let hint_if_down = choose_outage_hint(index);
     let mut found = Vec::new();
     for (id, node) in &index.survey.nodes {
         let (kind, message) = match node.report.as_ref().map(|report| report.view.myself()) {
@@ -194,7 +198,8 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             if index.owns(id) {
                 let message = format!("{message}; it is marked as lost but still owns slots");
                 let slots = index.unavailable_slots(id);
-                let hint = hints::REASSIGN.into();
+                let is_shard_lost = index.shard_of(id).is_some_and(|shard| index.is_shard_lost(shard));
+                let hint = if is_shard_lost { hints::REASSIGN } else { hints::PROMOTE }.into();
                 found.push(Drift { slots, hint, ..node_drift(id, DriftKind::Unreachable, message) });
             }
             continue;
@@ -231,21 +236,37 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                     index.names(&peers)
                 )
                 .into(),
-                // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
-                Condition::Unreachable if index.views.is_empty() => {
-                    format!("{}; {}", hints::NO_WITNESS, hints::MOVED).into()
-                }
-                // Most primaries are unreachable, so the nodes may all have changed their addresses.
-                Condition::Unreachable if 2 * index.primaries().count() < index.topology.shards.len() => {
-                    format!("{}; {}", hints::for_kind(kind), hints::MOVED).into()
-                }
-                Condition::Unreachable => hints::for_kind(kind).into(),
+                Condition::Unreachable => hint_if_down.clone().into(),
                 other => other.hint().unwrap_or_default().into(),
             };
         }
         found.push(drift);
     }
     found
+}
+
+/// Returns the hint for the nodes that neither the controller nor a peer reaches.
+fn choose_outage_hint(index: &SurveyIndex<'_>) -> String {
+    // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
+    if index.views.is_empty() {
+        return format!("{}; {}", hints::NO_WITNESS, hints::MOVED);
+    }
+    let unreachable = index.survey.nodes.iter().filter(|(_, node)| node.condition() == Condition::Unreachable);
+    let down = unreachable.filter(|(id, _)| index.connected_peers(id).is_empty());
+    let down: Vec<&Address> = down.map(|(_, node)| &node.address).collect();
+    let hint = hints::give_up_together(&down).map_or_else(
+        || hints::for_kind(DriftKind::Unreachable).to_owned(),
+        |command| {
+            format!(
+                "start the node; if all {} that are down are permanently lost, run {command}, which promotes replicas \
+                 or else abandons their data",
+                down.len()
+            )
+        },
+    );
+    // If most primaries are unreachable, the nodes may all have changed their addresses.
+    let is_minority = 2 * index.primaries().count() < index.topology.shards.len();
+    if is_minority { format!("{hint}; {}", hints::MOVED) } else { hint }
 }
 
 /// Puts the node's address in front of `detail`, unless that begins with it.

@@ -136,7 +136,11 @@ pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
             }
         }
         let differs = |slot: &Slot| owners[slot.index()] != 0 && owners[slot.index()] != reported[slot.index()];
-        let slots: SlotSet = Slot::all().filter(differs).collect();
+        // A server learns a claim only from the node that makes it, so one that has just joined misses those of the dead.
+        let cannot_know = |slot: &Slot| {
+            view.owner(*slot).is_none() && index.claims.of(*slot).iter().all(|owner| index.view(owner).is_none())
+        };
+        let slots: SlotSet = Slot::all().filter(differs).filter(|slot| !cannot_know(slot)).collect();
         if !slots.is_empty() {
             let down = if index.serves(observer) == Some(false) { "; its clients receive CLUSTERDOWN" } else { "" };
             let slot_list = format_slots(&slots);

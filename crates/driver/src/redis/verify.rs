@@ -85,7 +85,10 @@ pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slo
         let numbers: Vec<Slot> = open.iter().map(|open| open.slot).collect();
         let ranges: Vec<String> = ranges_of(numbers).iter().take(4).map(ToString::to_string).collect();
         let reason = format!("{} has slots {} of the plan open ({})", probe.node, ranges.join(","), first.flag);
-        return Err(NodeError::Transient(reason.into()));
+        // A repair cannot close the slots on a server with several databases.
+        let conn = pool.shared_at(None, &probe.node.host, probe.node.port).await?;
+        let hint = probe.check_single_database(&conn).await.err().map(|error| error.reason().hint.clone());
+        return Err(NodeError::Transient(Reason::new(reason, hint.unwrap_or_default())));
     }
     Ok(())
 }

@@ -255,6 +255,7 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
         let to = facts.nodes.get(to)?;
         let missed_s = to.missed_s?;
         let age = match missed_s {
+            u64::MAX if to.is_empty() => "it is empty, so all keys of the shard are lost".to_owned(),
             u64::MAX => "the age of its data is unknown".to_owned(),
             seconds => format!("it missed the last {seconds} s of writes"),
         };

@@ -241,6 +241,9 @@ async fn collect_observations(
 ) -> Observations {
     let topology = Arc::new(cluster.topology());
     let expected_changes = Arc::new(expected_changes(cluster));
+    let lost = draft::lost_shards(cluster);
+    let has_keys = |slot: &Slot| cluster.table.owner(*slot).is_none_or(|owner| !lost.contains(owner));
+    let slots: &SlotSet = &slots.iter().filter(has_keys).collect();
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Send these queries concurrently, because each may wait for unreachable nodes.

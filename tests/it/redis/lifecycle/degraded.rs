@@ -149,7 +149,7 @@ async fn dead_owner_is_adopted_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn migration_to_a_lost_owner_is_closed_before_its_slots_are_reassigned() {
+async fn migration_to_a_lost_owner_is_closed_by_the_plan_that_reassigns_its_slots() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start_with_small_shard(dir.path(), Flavor::Redis7).await;
     let (member, servers) = (&fixture.member, &mut fixture.cluster.servers);
@@ -159,10 +159,7 @@ async fn migration_to_a_lost_owner_is_closed_before_its_slots_are_reassigned() {
     for server in &servers[..2] {
         wait_for_reply(server, &["CLUSTER", "NODES"], "master,fail ");
     }
-    let output = run_printed(member, &import(member, &servers[0])).unwrap();
-    assert!(output.contains("open-slots"), "{output}");
-    follow(member, member.cli_ok(&["plan", "create", "--repair"]));
-    follow(member, check_output(member));
+    follow(member, import(member, &servers[0]));
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
 }
 

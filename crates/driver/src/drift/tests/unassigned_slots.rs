@@ -2,8 +2,6 @@
 
 use super::*;
 
-const REIMPORT: &str = "cluster import --replace --seed";
-
 fn shard(primary: &str) -> ShardId {
     ShardId::new(primary).unwrap()
 }

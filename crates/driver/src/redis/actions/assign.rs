@@ -794,6 +794,8 @@ impl SlotAssignment<'_> {
             }
             self.execute(to, commands).await?;
         } else if target.flag.is_some() {
+            // An interrupted move in the other direction may have left copies of keys that clients have deleted since.
+            resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, to, from, &[slot]).await?;
             self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
         }
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, from, to, &[slot]).await?;

@@ -95,7 +95,7 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
         )));
     }
     let mut located = Vec::new();
-    for (text, node) in locate(servers, &view, &statuses, other_seeds).await {
+    for (text, node) in locate(servers, &view, &statuses, other_seeds).await? {
         located.push(Located { address: node.at.clone(), text });
         statuses.extend(Some(node).filter(|node| node.id() != Some(&me.id)));
     }
@@ -117,18 +117,21 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
 
 /// Asks `addresses` for what the seed's `view` has not led to: its nodes that are not among those `reached`, and
 /// servers without peers that own only slots which it lacks. Returns each with its `CLUSTER NODES` output.
+///
+/// # Errors
+/// Fails if slots are missing, and a server without peers owns a slot that has another owner.
 async fn locate(
     servers: &Servers,
     view: &View,
     reached: &[NodeStatus],
     addresses: &[Address],
-) -> Vec<(Vec<u8>, NodeStatus)> {
+) -> Result<Vec<(Vec<u8>, NodeStatus)>, NodesError> {
     let reached: BTreeSet<&NodeId> = reached.iter().filter_map(NodeStatus::id).collect();
     let peers = view.nodes.iter().filter(|node| !node.myself && node.role != Role::Handshake);
     let mut missing: BTreeSet<&NodeId> = peers.map(|node| &node.id).filter(|id| !reached.contains(id)).collect();
-    let mut owned = list_assigned(view);
-    let is_whole = missing.is_empty() && owned.len() == SLOT_COUNT;
-    let Some(me) = view.myself().filter(|_| !is_whole && !addresses.is_empty()) else { return Vec::new() };
+    let is_covered = list_assigned(view).len() == SLOT_COUNT;
+    let is_whole = missing.is_empty() && is_covered;
+    let Some(me) = view.myself().filter(|_| !is_whole && !addresses.is_empty()) else { return Ok(Vec::new()) };
     // A node keeps reporting its old address until a peer contacts it.
     if let Some(host) = me.host.clone().filter(|_| reached.is_empty())
         && query(servers, &me.id, Address { host, port: me.port }).await.is_none()
@@ -137,19 +140,30 @@ async fn locate(
     }
     let queries: Vec<_> = addresses.iter().map(|address| read_status(servers, address.clone())).collect();
     let replies: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
-    let mut located = Vec::new();
+    let mut located: Vec<(Vec<u8>, NodeStatus)> = Vec::new();
     for (text, node) in replies.into_iter().flatten() {
-        let Some(id) = node.id() else { continue };
-        let slots = list_assigned(&node.view);
-        let fills_gaps = owns_slots_alone(&node.view) && slots.iter().all(|slot| !owned.contains(slot));
-        if node.view.node(&me.id).is_some() && missing.remove(id) {
+        let Some(id) = node.id().filter(|id| located.iter().all(|(_, other)| other.id() != Some(id))) else { continue };
+        if missing.contains(id) && node.view.node(&me.id).is_some() {
             located.push((text, node));
-        } else if fills_gaps {
-            owned = owned.iter().chain(slots.iter()).collect();
+        } else if !is_covered && view.node(id).is_none() && owns_slots_alone(&node.view) {
+            check_disjoint(&node, view)?;
+            located.iter().try_for_each(|(_, other)| check_disjoint(&node, &other.view))?;
             located.push((text, node));
         }
     }
-    located
+    Ok(located)
+}
+
+/// Fails if `view` has an owner for a slot of the `restored` server. One of the two would delete its keys if they met.
+fn check_disjoint(restored: &NodeStatus, view: &View) -> Result<(), NodesError> {
+    let shared = list_assigned(&restored.view).iter().find_map(|slot| Some((slot, view.owner(slot)?)));
+    let Some((slot, owner)) = shared else { return Ok(()) };
+    let address = owner.host.clone().map(|host| Address { host, port: owner.port });
+    let owner = address.map_or_else(|| format!("node {}", owner.id), |address| address.to_string());
+    Err(NodesError::Refused(format!(
+        "{} and {owner} cannot form one cluster: both own slot {slot}, and one would delete its keys",
+        restored.at
+    )))
 }
 
 fn list_assigned(view: &View) -> SlotSet {

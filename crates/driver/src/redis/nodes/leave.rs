@@ -9,6 +9,7 @@ use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topo
 
 use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
 use super::{CONCURRENCY, Servers, nodes_of};
+use crate::drift::hints::give_up_together;
 use crate::drift::node_repairs;
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
 use crate::redis::wait::{Interval, PollTimer};
@@ -217,9 +218,10 @@ pub(super) fn check_others(
             _ => continue,
         };
         let at = Address::from(node);
+        let lost: Vec<&Node> = topology.nodes().filter(|other| other.state == NodeState::Lost).chain([node]).collect();
+        let command = give_up_together(&lost).unwrap_or_else(|| format!("`node drain --lost {at}`"));
         return Err(NodesError::Unavailable(format!(
-            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run `node drain --lost \
-             {at}`"
+            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run {command}"
         )));
     }
     Ok(())

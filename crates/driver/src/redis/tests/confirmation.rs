@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redis::{cmd, pipe};
 use slotkeeper_core::domain::{Action, ActionId, CauseCode, DataLossReport, Evidence, Slot};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
-use super::fixture::{Cluster, Server, TIMEOUT, driver, key_in};
+use super::fixture::{Cluster, Server, driver, execute_with_retries, key_in};
 use crate::redis::{Failpoints, MethodSetting, Settings};
 use crate::{Driver as _, DriverError, Job, ProgressReporter, ShardQuery, ShardReport};
 
@@ -234,15 +234,7 @@ async fn action_waits_until_the_replica_knows_the_owner_on_redis8() {
     }));
     let is_finished = AtomicBool::new(false);
     let execute = async {
-        // The replica learns the owner from the target's next ping, which can come after an attempt has stalled. The
-        // executor then repeats the action.
-        let mut result = driver.execute(&job).await;
-        let repeated = Job { resumed: true, ..job.clone() };
-        let started = Instant::now();
-        while matches!(result, Err(DriverError::Incomplete(_))) && started.elapsed() < TIMEOUT {
-            result = driver.execute(&repeated).await;
-        }
-        result.unwrap();
+        execute_with_retries(&driver, &job).await.unwrap();
         is_finished.store(true, Ordering::Relaxed);
     };
     let observe = async {

@@ -48,7 +48,7 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
     }
     let verification = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await;
     let message = verification.unwrap_err().to_string();
-    assert!(message.contains(&format!("slots {SLOT} of the plan open")) && message.contains("STABLE"), "{message}");
+    assert!(message.contains(&format!("slots {SLOT} of the plan open")) && !message.contains("redis-cli"), "{message}");
     let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
     let (reason, hint) = (reason.message, reason.hint.to_string());
     let address = |server: usize| format!("127.0.0.1:{}", cluster.servers[server].port);
@@ -99,12 +99,12 @@ async fn external_migration_is_left_open_without_stable_hint() {
     set_slot(&cluster, 1, "IMPORTING", &cluster.servers[0].id());
     set_slot(&cluster, 0, "MIGRATING", &cluster.servers[1].id());
     let untouched = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
-    assert!(untouched.contains("SETSLOT 700 STABLE"), "{untouched}");
+    assert!(untouched.contains("slots 700 of the plan open") && !untouched.contains("STABLE"), "{untouched}");
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(cluster.servers[1].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();
     let split = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
-    assert!(split.contains("--cluster fix") && !split.contains("STABLE"), "{split}");
+    assert!(split.contains("slots 700 of the plan open") && !split.contains("STABLE"), "{split}");
     for ending in [false, true] {
         let job = Job { ending, ..cluster.job(&topology, 0, 3, &[(SLOT, SLOT)]) };
         let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };

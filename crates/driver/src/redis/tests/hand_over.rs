@@ -9,7 +9,7 @@ use slotkeeper_test_support::{Flavor, test_on};
 use tokio::sync::Notify;
 
 use super::confirmation::{fill, once_at};
-use super::fixture::{Cluster, Server, driver, key_in};
+use super::fixture::{Cluster, Server, driver, execute_with_retries, key_in};
 use crate::redis::{Failpoints, MethodSetting, Settings};
 use crate::{Driver as _, DriverError, Job};
 
@@ -125,7 +125,7 @@ async fn replica_that_missed_the_claim_cannot_win_the_slots_back(flavor: Flavor)
     for slot in (200..240).step_by(2).take_while(|_| !has_stood.load(Ordering::Relaxed)) {
         fill(&cluster.servers[SOURCE], slot, KEYS);
         let job = cluster.job(&job.topology, SOURCE, TARGET, &[(slot, slot + 1)]);
-        driver.execute(&job).await.unwrap();
+        execute_with_retries(&driver, &job).await.unwrap();
         cluster.assert_owned(slot, TARGET);
         assert_eq!((cluster.servers[TARGET].keys_in(slot), job.progress.pending_data_loss()), (KEYS, None));
     }
@@ -219,7 +219,7 @@ async fn late_atomic_hand_over_is_reported_by_a_classic_retry(flavor: Flavor) {
     let slot = slot.expect("a hand-over was late");
     target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "MIGRATING", source.id().as_str()]);
     let job = Job { resumed: true, ..cluster.job(&topology, SOURCE, TARGET, &[(slot, slot)]) };
-    cluster.execute(&job).await.unwrap();
+    execute_with_retries(&driver(Settings::default()), &job).await.unwrap();
     assert_eq!(job.progress.pending_data_loss().expect("the loss is reported").slots.to_string(), slot.to_string());
 }
 test_on!(late_atomic_hand_over_is_reported_by_a_classic_retry: redis8);
@@ -284,7 +284,8 @@ async fn replica_that_missed_the_claim_does_not_inherit_the_slots() {
     let has_forgotten = || replica.text(&["INFO", "commandstats"]).contains("cluster|delslots");
     // A ping can bring the news in time, so try until none has.
     for slot in (SLOT..SLOT + 20).take_while(|_| !has_forgotten()) {
-        cluster.execute(&cluster.job(&job.topology, SOURCE, TARGET, &[(slot, slot)])).await.unwrap();
+        let job = cluster.job(&job.topology, SOURCE, TARGET, &[(slot, slot)]);
+        execute_with_retries(&driver(Settings::default()), &job).await.unwrap();
         assert_eq!(owner(replica, slot), Some(cluster.servers[TARGET].id()));
     }
     replica.call(&["DEBUG", "DROP-CLUSTER-PACKET-FILTER", NO_PACKET]);

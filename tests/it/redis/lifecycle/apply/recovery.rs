@@ -81,14 +81,15 @@ async fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
     (1..3).for_each(|index| user.begin_moves(index, 0, 70));
     (1..3).for_each(|index| user.cluster.wait_for_replication(index));
     user.cluster.servers[1..3].iter_mut().for_each(Server::kill_9);
-    let (seed, lost) = (user.address(0), format!("{} {}", user.address(1), user.address(2)));
     until("the survivors suspect both", || {
         let count =
             |index: usize| user.cluster.servers[index].query(&["CLUSTER", "NODES"]).text().matches("fail").count();
         [0, 3, 4, 5].into_iter().all(|index| count(index) == 2).then_some(())
     });
+    let report = user.run(&format!("check --seed {}", user.address(0)), 3);
+    let advice = report.split('`').find(|part| part.contains("--lost")).unwrap().strip_prefix("slotkeeper ").unwrap();
     // The servers report the age of a broken link in whole seconds, so a replica can seem to have missed one.
-    let give_up = format!("apply --seed {seed} --lost --drain {lost} --yes --ack stale-replica");
+    let give_up = format!("{advice} --yes --ack stale-replica");
     assert_contains(&user.run(&give_up, 8), "1 of 3 primaries are left, which is no majority");
     assert_eq!(user.primaries(), [0]);
     user.run(&format!("{give_up} --ack takeover"), 0);
@@ -123,6 +124,47 @@ async fn file_forms_a_cluster_from_one_backup_per_shard(flavor: Flavor) {
     user.assert_intact();
 }
 test_on!(file_forms_a_cluster_from_one_backup_per_shard: redis7; matrix: redis8, valkey);
+
+#[test]
+fn overlapping_backups_are_refused_before_any_server_meets() {
+    let user = User::with_empty_servers(3, &options(Flavor::Redis7));
+    user.cluster.skip_final_check("the servers form no cluster");
+    for (server, slot) in user.cluster.servers.iter().zip(["1", "2", "2"]) {
+        server.query(&["CLUSTER", "ADDSLOTS", slot]);
+    }
+    user.write_server_list(0);
+    assert_contains(&user.run("apply -f cluster.toml --yes", 3), "cannot form one cluster: both own slot 2");
+    assert!((0..3).all(|index| user.cluster.view(index).len() == 1));
+}
+
+#[test]
+fn replacement_of_a_dead_primary_continues_without_its_state() {
+    let mut user = User::with_cluster(3, 0, &quick_failures(Flavor::Redis7));
+    user.kill_and_wait_for_failure(2);
+    let surviving = user.list_stored_keys();
+    let (seed, old, new) = (user.address(0), user.address(2), user.add_server());
+    let replace = format!("apply --seed {seed} --add {new} --lost --drain {old} --yes --ack data-loss");
+    let first = user.start(&format!("{replace} --slots-per-second 32"));
+    let owns_slots = || user.cluster.primaries().iter().any(|(index, line)| *index == 3 && !line.slots.is_empty());
+    until("the new server has its first slots", || if owns_slots() { Ok(()) } else { Err(first.text()) });
+    drop(first);
+    std::fs::remove_dir_all(user.state_dir()).unwrap();
+    user.run(&replace, 0);
+    user.assert_serves(&surviving);
+}
+
+#[test]
+fn repair_warns_of_the_copies_that_an_interrupted_migrate_may_have_left() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.begin_moves(0, 1, 1);
+    let view = user.cluster.servers[0].query(&["CLUSTER", "NODES"]).text();
+    let slot = view.split_once('[').unwrap().1.split_once('-').unwrap().0;
+    // This is how the source marks a slot after a `MIGRATE` with an unknown outcome.
+    user.cluster.servers[0].query(&["CLUSTER", "SETSLOT", slot, "MIGRATING", &user.cluster.servers[2].id()]);
+    let output = user.run(&format!("apply --seed {} --repair --yes", user.address(0)), 0);
+    assert_contains(&output, &format!("slots {slot}: a MIGRATE to {} was interrupted", user.address(1)));
+    user.assert_intact();
+}
 
 #[test]
 fn check_fails_for_a_dead_replica_until_it_is_given_up() {
@@ -164,7 +206,8 @@ fn roll_that_would_lock_someone_out_restarts_nothing() {
 
 #[test]
 fn check_warns_of_a_shard_on_one_of_several_hosts() {
-    let mut user = User::with_empty_servers(4, &options(Flavor::Redis7));
+    let extra_args = ["--protected-mode", "no"].map(str::to_owned).to_vec();
+    let mut user = User::with_empty_servers(4, &Options { extra_args, ..options(Flavor::Redis7) });
     let apart = &mut user.cluster.servers[3];
     apart.kill_9();
     apart.ip = Ipv4Addr::new(127, 0, 0, 2);
