@@ -70,7 +70,9 @@ impl RolloutShards<'_> {
         let mut moved = SlotSet::new();
         for action in &self.record.plan.body.actions {
             if let ActionKind::MoveSlots { ranges, .. } = &action.kind {
-                ranges.iter().for_each(|range| moved.insert_range(*range));
+                for range in ranges {
+                    moved.insert_range(*range);
+                }
             }
         }
         for (id, arrival) in &self.rollout.evidence.arrivals {

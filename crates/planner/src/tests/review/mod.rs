@@ -144,7 +144,12 @@ fn promoting_a_stale_replica_requires_acknowledgement() {
         found.map(|(level, _, text, needs_ack)| (level, text, needs_ack))
     };
     assert_eq!(lost(&facts), None, "the replica was in sync");
-    for (missed_s, phrase) in [(33, "it missed the last 33 s of writes"), (u64::MAX, "age of its data is unknown")] {
+    for (missed_s, keys, phrase) in [
+        (33, 5, "it missed the last 33 s of writes"),
+        (u64::MAX, 5, "age of its data is unknown"),
+        (u64::MAX, 0, "it is empty"),
+    ] {
+        facts.nodes.get_mut(&to).unwrap().keys = keys;
         facts.nodes.get_mut(&to).unwrap().missed_s = Some(missed_s);
         let (level, text, needs_ack) = lost(&facts).unwrap();
         assert_eq!((level, needs_ack), (CheckLevel::Warn, true));
