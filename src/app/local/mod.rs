@@ -19,6 +19,7 @@ use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
 use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Seed};
 use slotkeeper_client::{Client, Transport};
+use slotkeeper_cluster_nodes::Health;
 use slotkeeper_core::domain::{Address, CheckName, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::NodesError;
@@ -133,7 +134,11 @@ impl LocalController for Local {
 
     fn require_no_holder(&self) -> Result<(), LocalError> {
         let servers = self.drivers[&DriverKind::Redis].nodes().expect("the Redis driver queries nodes");
-        let holder = self.runtimes.serving.block_on(servers.find_holder(None, &self.seed.address));
+        let holder = self.runtimes.serving.block_on(async {
+            let witnesses = list_witnesses(&self.servers, &self.seed.address).await;
+            let holders = join_all(witnesses.iter().map(|address| servers.find_holder(None, address))).await;
+            holders.into_iter().flatten().next()
+        });
         let Some(holder) = holder else { return Ok(()) };
         Err(LocalError::Conflict(format!("{}: {holder}\n  try again when it has finished", CheckName::OtherMigration)))
     }
@@ -175,6 +180,15 @@ impl Drop for Local {
         self.stop.send_replace(true);
         self.runtimes.serving.block_on(self.controller.shutdown());
     }
+}
+
+/// Returns the servers to ask for a holder. The seed alone lists none just after a roll has restarted it.
+async fn list_witnesses(servers: &Servers, seed: &Address) -> Vec<Address> {
+    const PEERS_MAX: usize = 2;
+    let nodes = servers.read_view(seed).await.unwrap_or_default().nodes.into_iter();
+    let owners = nodes.filter(|node| !node.myself && node.health == Health::Good && !node.ranges.is_empty());
+    let peers = owners.filter_map(|node| Some(Address { host: node.host?, port: node.port }));
+    std::iter::once(seed.clone()).chain(peers.take(PEERS_MAX)).collect()
 }
 
 /// Returns `USER@HOST/PID`, with which a colleague can find this command.

@@ -65,6 +65,18 @@ fn roll_holds_the_cluster_while_its_command_runs() {
     assert_eq!(user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
 }
 
+/// A seed that has just restarted lists no holder. Denying `CLIENT LIST` makes that moment last.
+#[test]
+fn holder_is_found_although_the_seed_does_not_list_it() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let hide = "redis-cli -p {port} ACL SETUSER default '-client|list'";
+    let rival = format!("{hide}; {BINARY} apply --seed {{address}} --yes --state-dir other; echo rival: $?; false");
+    let mut roll = user.command(&format!("maintenance roll --seed {} --yes --exec", user.address(0)));
+    let output = user.spawn(roll.arg(rival)).finish(1);
+    assert_contains(&output, "holds the cluster for maintenance");
+    assert_contains(&output, "rival: 3");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn group_holds_a_paused_rollout_through_a_leader_change() {
     let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
