@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, ClusterName, DriftKind, NodeId,
-    PlanId, Rejection, Rollout, RolloutState, Slot, SlotSet,
+    PlanId, Rejection, Rollback, Rollout, RolloutState, Slot, SlotSet,
 };
 use slotkeeper_driver::hold::HoldState;
 use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter, Reason};
@@ -524,10 +524,9 @@ impl RolloutRunner {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed"
             }
-            DriverError::Incomplete(reason) if local.is_abort_overdue(self.now_ms()) => {
-                self.progress.warn(id, &describe_unfinished(&merged_action(record, id)));
-                local.failed.insert(id, Cause::new(CauseCode::ActionIncomplete, &reason.message).with_hint(CHECK_HINT));
-                "action is incomplete; leaving it to a repair"
+            DriverError::Incomplete(_) if local.is_abort_overdue(self.now_ms()) => {
+                local.failed.insert(id, cause(CauseCode::ActionIncomplete));
+                "action is incomplete, and the abort is overdue"
             }
             DriverError::Incomplete(_) => {
                 local.mark_incomplete(id, cause(CauseCode::ActionIncomplete), self.now_ms());
@@ -560,6 +559,14 @@ impl RolloutRunner {
                 return WaitFor::Nothing;
             };
             step = prepared;
+        }
+        if let Step::Fail(id, cause @ Cause { code: CauseCode::ActionIncomplete, .. }) = &mut step {
+            if !self.prepare_to_give_up(*id, cluster, record, driver).await {
+                local.failed.remove(id);
+                local.mark_incomplete(*id, cause.clone(), self.now_ms());
+                return WaitFor::Nothing;
+            }
+            cause.hint = Some(CHECK_HINT.to_owned());
         }
         if matches!(step, Step::ReportDataLoss(_)) {
             // The same fault may have hit finished actions. Find them now, so that the operator sees the entire loss.
@@ -610,6 +617,23 @@ impl RolloutRunner {
             return WaitFor::Nothing;
         }
         self.handle_commit_error(&error, record).await
+    }
+
+    /// Commits the warning about an action that an abort leaves unfinished. Returns `false` if it must stay in flight.
+    async fn prepare_to_give_up(
+        &self,
+        id: ActionId,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+    ) -> bool {
+        // A repair returns keys to their source. If that cannot read them, only this action can still close its slots.
+        let is_one_way = record.plan.rollback() == Rollback::Refused;
+        if is_one_way && !self.shards(cluster, record, driver).has_outage(&[id]).await {
+            return false;
+        }
+        let warning = Cause::new(CauseCode::ActionWarning, describe_unfinished(&merged_action(record, id)));
+        self.submit(record, Step::Warn(warning.for_action(id)), &BTreeMap::new()).await.is_ok()
     }
 
     /// Updates the local progress after `step` was committed. `record` is the state before the commit.

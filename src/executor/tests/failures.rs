@@ -237,6 +237,19 @@ async fn abort_ends_within_a_minute_and_names_what_it_could_not_finish() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn abort_of_a_one_way_plan_gives_up_only_during_an_outage() {
+    let driver = scripted_redis(|_, _| ready(Err(DriverError::Incomplete("node-c is out of memory".into()))));
+    let checks = vec![Check::warn(CheckName::NoRollback, "")];
+    let fixture = Fixture::start_with_checks(Arc::new(driver.clone()), 4, |_| {}, checks).await;
+    fixture.until_rollout(RolloutState::Blocked).await;
+    fixture.steer(SteerVerb::Abort, &[]).await;
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Begun));
+    driver.set_outage(Some("node-c is unreachable".into()));
+    fixture.until_rollout(RolloutState::Aborted).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn wait_is_reported_while_running_and_then_cleared() {
     let gate = Arc::new(Semaphore::new(0));
     let driver = scripted_redis({

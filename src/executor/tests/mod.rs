@@ -61,6 +61,15 @@ fn moves(slots: usize) -> Vec<(&'static str, &'static str, String)> {
 impl Fixture {
     /// Creates a cluster with the shards `a`, `b` and the empty `c`, and starts a plan with the given limits.
     async fn start(driver: Arc<dyn Driver>, slots: usize, limits: impl FnOnce(&mut Limits)) -> Self {
+        Self::start_with_checks(driver, slots, limits, Vec::new()).await
+    }
+
+    async fn start_with_checks(
+        driver: Arc<dyn Driver>,
+        slots: usize,
+        limits: impl FnOnce(&mut Limits),
+        checks: Vec<slotkeeper_core::domain::Check>,
+    ) -> Self {
         let group = InMemoryGroup::new();
         let controller = controller_on_tokio_clock(group.clone());
         let Op::CreateCluster { name, id: identity, driver: kind, mut policy } = create("main", driver.kind()) else {
@@ -74,7 +83,12 @@ impl Fixture {
         let moves = moves(slots);
         let moves: Vec<_> = moves.iter().map(|(from, to, range)| (*from, *to, range.as_str())).collect();
         let now = fixture.controller.now();
-        let plan = Plan { created_at: now, expires_at: now.plus_ms(60_000), ..plan(&fixture.cluster(), "p-1", &moves) };
+        let plan = Plan {
+            checks,
+            created_at: now,
+            expires_at: now.plus_ms(60_000),
+            ..plan(&fixture.cluster(), "p-1", &moves)
+        };
         let changes: Vec<Change> = Vec::new();
         fixture.submit(Op::Change { cluster: main_cluster(), changes, plan: Some(Arc::new(plan)) }).await;
         fixture.submit(Op::Start { cluster: main_cluster(), plan: id("p-1") }).await;
