@@ -103,6 +103,7 @@ fn is_exact(propose: &Propose) -> bool {
     propose.goal.is_none_or(|goal| goal == Goal::EXACT_BALANCE)
         && propose.reverts.is_none()
         && !propose.repair
+        && !propose.repair_options.changes_topology
         && propose.remove.is_empty()
         && propose.switchover.is_none()
 }

@@ -24,8 +24,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use slotkeeper_core::domain::{
-    ActionKind, ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, Plan,
-    PlanId, Principal, Rejection, ShardId, Slot, Statistics, TokenId, Version,
+    ActionKind, Address, ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, NodeRepair, Objective,
+    PlacementGoal, Plan, PlanId, Principal, Rejection, ShardId, Slot, Statistics, TokenId, Version,
 };
 use slotkeeper_driver::Lease;
 use slotkeeper_driver::nodes::Resize;
@@ -115,12 +115,44 @@ pub struct Propose {
     pub repair: bool,
     /// Whether to limit the repair to what an interrupted rollout leaves behind.
     pub clean_up: bool,
+    /// The choices of a repair.
+    pub repair_options: RepairOptions,
     /// Nodes to remove. If there are any, the plan does nothing else, and the goal is ignored.
     pub remove: Vec<NodeId>,
     /// What the plan does besides reaching its goal. If it is set, an equivalent open plan is reused.
     pub node_actions: Option<NodeActions>,
     /// The primaries to change. If set, the plan does nothing else, and the goal is ignored.
     pub switchover: Option<Switchover>,
+}
+
+/// What a repair does besides making the servers match the topology.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RepairOptions {
+    /// Whether to delete stray keys instead of collecting them.
+    pub discards_stray_keys: bool,
+    /// The servers to take in with their keys, each with its shard if the request names one.
+    pub servers: Vec<(Address, Option<ShardId>)>,
+    /// The IDs of those servers, and of the ones that the controller has found.
+    pub returning: BTreeSet<NodeId>,
+    /// Whether the repair also changes the topology. It is then planned like any other change, without
+    /// [`Propose::repair`], and moves only the slots of lost shards.
+    pub changes_topology: bool,
+}
+
+impl RepairOptions {
+    /// Returns the options that repeat `plan`.
+    #[must_use]
+    pub fn of(plan: &Plan) -> Self {
+        let body = &plan.body;
+        let has_moves = body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }));
+        let returning: BTreeSet<NodeId> = plan.list_returning_servers().cloned().collect();
+        Self {
+            discards_stray_keys: body.node_repairs().any(|(repair, _)| repair == NodeRepair::DiscardKeys),
+            servers: Vec::new(),
+            changes_topology: !returning.is_empty() || body.has_repairs() && !body.is_repair() && !has_moves,
+            returning,
+        }
+    }
 }
 
 /// The primaries that a plan changes.

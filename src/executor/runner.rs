@@ -7,9 +7,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use slotkeeper_core::domain::{
     Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, ClusterName, DriftKind, NodeId,
-    PlanId, Rejection, Rollback, Rollout, RolloutState, Slot, SlotSet,
+    PlanId, Rejection, Rollback, Rollout, RolloutState, Slot, SlotSet, Topology,
 };
+use slotkeeper_driver::drift::{ExpectedChanges, drift};
 use slotkeeper_driver::hold::HoldState;
+use slotkeeper_driver::nodes::Depth;
 use slotkeeper_driver::{Direction, Driver, DriverError, Job, ProgressReporter, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -688,6 +690,9 @@ impl RolloutRunner {
                 None => result = Err(DriverError::Retry(outage.message.into())),
             }
         }
+        if result.is_ok() && !ending {
+            self.warn_of_misplaced_nodes(&topology, record, driver).await;
+        }
         // Let the scheduler commit what the check has reported. A finished rollout accepts no reports.
         if self.progress.pending_data_loss().is_some() || self.progress.pending_warning().is_some() {
             return Verification::RetryAfter(0);
@@ -717,6 +722,17 @@ impl RolloutRunner {
         let mut cause = error.reason().to_cause(CauseCode::VerificationFailed).context("final verification failed");
         cause.hint.get_or_insert_with(|| CHECK_HINT.to_owned()).push_str("; the rollout then continues automatically");
         Verification::Failed(cause)
+    }
+
+    /// Reports the nodes that a failure during the rollout has left in the wrong role. Only a repair may change that.
+    async fn warn_of_misplaced_nodes(&self, topology: &Topology, record: &PlanRecord, driver: &dyn Driver) {
+        let (Some(nodes), Some(last)) = (driver.nodes(), record.plan.body.actions.last()) else { return };
+        let survey = nodes.survey(topology, Depth::Views).await;
+        for finding in drift(topology, &survey, &ExpectedChanges::default()) {
+            if finding.kind == DriftKind::ReplicaElsewhere {
+                self.progress.warn(last.id, &format!("the cluster needs a repair: {}", finding.message));
+            }
+        }
     }
 
     /// Backs off after a failed commit. Repeated rejections mean that the scheduler and the state machine disagree, so

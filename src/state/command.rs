@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, Address, Arrival, Cause, CheckName, Checkpoint, ClusterId, ClusterName, ClusterScope,
     DataLossReport, Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId,
-    Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId,
-    Version, Weight, Zone, double_option,
+    Permission, Plan, PlanId, Policy, Principal, PrincipalName, Risk, Role, Shard, ShardId, SlotRange, SlotTable,
+    TokenId, Version, Weight, Zone, double_option,
 };
 
 use super::Precondition;
@@ -701,6 +701,7 @@ impl Op {
         match self {
             Self::InTerm { what, .. } => what.version(),
             Self::SetClaim { .. } | Self::ScheduleStart { .. } | Self::RemoveDrained { .. } => 2,
+            Self::Steer { acks, .. } if acks.iter().any(|ack| matches!(ack, Ack::DiscardValues(_))) => 2,
             _ if self.proposed_plan().is_some_and(needs_version_2) => 2,
             _ => 1,
         }
@@ -750,7 +751,7 @@ impl Op {
         plan.intent.roll = None;
         plan.checks.retain(|check| check.name != CheckName::Roll);
         for check in &mut plan.checks {
-            check.risks.clear();
+            check.risks.retain(Risk::selects_steps);
         }
         Some(op)
     }

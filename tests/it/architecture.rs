@@ -52,8 +52,14 @@ const IMPURE: &[&str] = &[
     "HashSet",
     "async fn",
 ];
-const PURE_DIRS: &[&str] =
-    &["crates/core/src/domain", "crates/cluster-nodes/src", "crates/planner/src", "crates/hashing/src", "src/state"];
+const PURE_DIRS: &[&str] = &[
+    "crates/core/src/domain",
+    "crates/cluster-nodes/src",
+    "crates/planner/src",
+    "crates/hashing/src",
+    "crates/driver/src/drift",
+    "src/state",
+];
 
 /// Pure files that may use `f64` because their algorithms are defined in floating point.
 const FLOATS: &[&str] = &["crates/hashing/src/families/rendezvous.rs", "crates/hashing/src/families/jump.rs"];

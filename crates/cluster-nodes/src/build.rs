@@ -19,12 +19,15 @@ pub(super) fn adopt(
 ) -> Result<ImportedCluster, ParseError> {
     let mut lines = parse_lines(text, default_host)?;
     let mut corrections = Vec::new();
+    let mut is_contested = false;
     if let Some(others) = running {
         corrections.extend(relocate(&mut lines, others));
         for node in located {
             corrections.extend(insert_located(&mut lines, node)?);
         }
-        corrections.extend(super::merge::merge(&mut lines, &[&[&view(text, default_host)?], others].concat())?);
+        let notes;
+        (notes, is_contested) = super::merge::merge(&mut lines, &[&[&view(text, default_host)?], others].concat());
+        corrections.extend(notes);
     }
     if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
         return Err(malformed(*number, "the replica has no primary ID"));
@@ -68,6 +71,7 @@ pub(super) fn adopt(
     let name = |member: &Member<'_>| Some((member.node.id.clone(), member.line.name.clone()?));
     let names = members.values().filter_map(name).collect();
     Ok(ImportedCluster {
+        is_contested,
         failed: list_failed(&lines, &members),
         nodes: members.into_values().map(|member| member.node).collect(),
         names,

@@ -19,6 +19,8 @@ pub const TEXT_MAX_BYTES: usize = 8 << 20;
 /// A cluster built from `CLUSTER NODES` output. Each shard is named after its primary's node ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedCluster {
+    /// Whether two nodes of a running cluster may own the same slot.
+    pub is_contested: bool,
     /// The imported nodes, sorted by ID.
     pub nodes: Vec<Node>,
     /// The host names that the nodes announce.
@@ -55,10 +57,6 @@ pub enum ParseError {
         /// The slot's state: `migrating to NODE` or `importing from NODE`.
         reason: String,
     },
-    /// The nodes of a running cluster disagree about a slot's owner. The message tells the operator how to resolve
-    /// this.
-    #[error("slot ownership is ambiguous: {0}")]
-    Ambiguous(String),
 }
 
 /// Parses and validates a cluster for import. `default_host` is used if the `myself` line has no host.
@@ -83,7 +81,7 @@ pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster
 /// these nodes later.
 ///
 /// # Errors
-/// Returns [`ParseError::Malformed`] for invalid input and [`ParseError::Ambiguous`] for a disputed slot.
+/// Returns [`ParseError::Malformed`] for invalid input.
 pub fn adopt_running(
     text: &[u8],
     default_host: Option<&Host>,

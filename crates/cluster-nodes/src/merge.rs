@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Address, Host, NodeId, SLOT_COUNT, Slot, SlotRange, ranges_of};
+use slotkeeper_core::domain::{Host, NodeId, SLOT_COUNT, Slot, SlotRange, ranges_of};
 
-use super::line::Lines;
-use super::{Health, NodeEntry, ParseError, Role, View};
+use super::line::{Line, Lines};
+use super::{Health, NodeEntry, Role, View};
 
 /// The evidence that a node owns a slot, weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,10 +26,19 @@ enum Evidence {
 type Reporters<'a> = BTreeMap<&'a NodeId, &'a NodeEntry>;
 
 /// Corrects the roles and slot owners in `lines`, the seed node's `CLUSTER NODES` output, using the output of all nodes
-/// in `views`. Clears migrating and importing markers. Returns notes for the operator.
-pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> Result<Vec<String>, ParseError> {
+/// in `views`. Clears migrating and importing markers. Returns notes for the operator, and whether a slot has
+/// competing claims.
+pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> (Vec<String>, bool) {
     let reporters: Reporters<'_> = views.iter().filter_map(|view| view.myself()).map(|me| (&me.id, me)).collect();
-    let mut owned = resolve_owners(lines, views, &reporters)?;
+    let (mut owned, rivals) = resolve_owners(views, &reporters);
+    let may_hold_keys = |id: &NodeId| rivals.contains(id) || views.iter().any(|view| view.depends_on(id));
+    // The seed may have forgotten a node.
+    for entry in views.iter().flat_map(|view| &view.nodes) {
+        let id = &entry.id;
+        if !lines.contains_key(id) && (reporters.contains_key(id) || owned.contains_key(id) || may_hold_keys(id)) {
+            lines.insert(id.clone(), (0, Line::from(entry)));
+        }
+    }
     for (id, (_, line)) in lines.iter_mut() {
         line.ranges = ranges_of(owned.remove(id).unwrap_or_default());
         line.open = Vec::new();
@@ -46,21 +55,43 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> Result<Vec<String>, P
             line.role = roles.find(|role| *role != Role::Unknown).unwrap_or(Role::Unknown);
         }
     }
-    if let Some((id, slots)) = owned.first_key_value() {
-        let reason = format!("the seed does not know node {id}, which owns slot {}; use another seed", slots[0]);
-        return Err(ParseError::Ambiguous(reason));
-    }
     flatten_replication(lines);
-    Ok(keep_dead_primaries(lines, views, &reporters))
+    // A running replica whose primary no node knows is as good as an empty primary, which a repair can attach.
+    for (_, (_, line)) in
+        lines.iter_mut().filter(|(id, (_, line))| reporters.contains_key(id) && line.role == Role::Unknown)
+    {
+        line.role = Role::Master;
+    }
+    (keep_dead_primaries(lines, may_hold_keys, &reporters), !rivals.is_empty())
+}
+
+impl From<&NodeEntry> for Line {
+    fn from(entry: &NodeEntry) -> Self {
+        Self {
+            id: entry.id.clone(),
+            host: entry.host.clone(),
+            name: None,
+            port: entry.port,
+            myself: false,
+            role: entry.role.clone(),
+            health: entry.health,
+            orphaned: false,
+            ping_sent_ms: entry.ping_sent_ms,
+            pong_received_ms: entry.pong_received_ms,
+            config_epoch: entry.config_epoch,
+            connected: entry.connected,
+            ranges: Vec::new(),
+            open: Vec::new(),
+        }
+    }
 }
 
 /// Decides which node owns each slot, and returns the slots of each node. If the views disagree, the node with the
-/// strongest `Evidence` wins. Fails if a slot has no clear owner.
+/// strongest `Evidence` wins, and then the one with the highest config epoch. Also returns the losers that may hold keys.
 fn resolve_owners<'a>(
-    lines: &Lines,
     views: &[&'a View],
     reporters: &Reporters<'a>,
-) -> Result<BTreeMap<&'a NodeId, Vec<Slot>>, ParseError> {
+) -> (BTreeMap<&'a NodeId, Vec<Slot>>, BTreeSet<&'a NodeId>) {
     let mut claims: BTreeSet<(Evidence, u64, &NodeId, SlotRange)> = BTreeSet::new();
     for entry in views.iter().flat_map(|view| &view.nodes).filter(|entry| !entry.ranges.is_empty()) {
         let evidence = match reporters.get(&entry.id) {
@@ -72,7 +103,7 @@ fn resolve_owners<'a>(
         claims.extend(entry.ranges.iter().map(|range| (evidence, entry.config_epoch, &entry.id, *range)));
     }
     let mut owners = vec![None; SLOT_COUNT];
-    let mut disputed: BTreeMap<[&NodeId; 2], BTreeSet<Slot>> = BTreeMap::new();
+    let mut rivals = BTreeSet::new();
     for (evidence, epoch, node, range) in claims.into_iter().rev() {
         for slot in range.slots() {
             let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
@@ -80,12 +111,9 @@ fn resolve_owners<'a>(
             // `node` is unreachable and has a higher config epoch, because Redis gives the slot back to that node when
             // it returns.
             if node != owner && (evidence == best || evidence == Evidence::Reported && epoch > best_epoch) {
-                disputed.entry([owner, node]).or_default().insert(slot);
+                rivals.insert(node);
             }
         }
-    }
-    if let Some((nodes, slots)) = disputed.pop_first() {
-        return Err(describe_dispute(lines, nodes, slots));
     }
     let mut slots: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
     for (slot, owner) in Slot::all().zip(owners) {
@@ -93,25 +121,7 @@ fn resolve_owners<'a>(
             slots.entry(node).or_default().push(slot);
         }
     }
-    Ok(slots)
-}
-
-fn describe_dispute(lines: &Lines, nodes: [&NodeId; 2], slots: BTreeSet<Slot>) -> ParseError {
-    const RANGES_MAX: usize = 8;
-    let [first, second] = nodes.map(|id| {
-        let address = lines.get(id).and_then(|(_, line)| Some(Address { host: line.host.clone()?, port: line.port }));
-        address.map_or_else(|| format!("node {id}"), |address| format!("{address} (node {id})"))
-    });
-    let ranges = ranges_of(slots);
-    let shown: Vec<String> = ranges.iter().take(RANGES_MAX).map(ToString::to_string).collect();
-    let more = if ranges.len() > RANGES_MAX { " and more" } else { "" };
-    ParseError::Ambiguous(format!(
-        "both {first} and {second} may own slots {}{more}; if either is down, start it; if a retry fails too, \
-         choose the owner by comparing `CLUSTER COUNTKEYSINSLOT SLOT`, and on every primary that names the other \
-         node run `CLUSTER DELSLOTS SLOT` and `CLUSTER SETSLOT SLOT NODE OWNER-ID`; on the other node, then run \
-         `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` so that a repair collects its keys",
-        shown.join(",")
-    ))
+    (slots, rivals)
 }
 
 /// Points each replica at the primary at the end of its replication chain. If the chain does not end at a primary, the
@@ -130,12 +140,16 @@ fn flatten_replication(lines: &mut Lines) {
 
 /// Marks dead primaries that may hold keys as healthy, so that the import keeps them. Only an operator may decide to
 /// give up their keys. Returns notes for the operator.
-fn keep_dead_primaries(lines: &mut Lines, views: &[&View], reporters: &Reporters<'_>) -> Vec<String> {
+fn keep_dead_primaries(
+    lines: &mut Lines,
+    may_hold_keys: impl Fn(&NodeId) -> bool,
+    reporters: &Reporters<'_>,
+) -> Vec<String> {
     let running = lines.iter().filter(|(id, _)| reporters.contains_key(id));
     let mut addresses: BTreeSet<_> = running.map(|(_, (_, line))| (line.host.clone(), line.port)).collect();
     let mut notes = Vec::new();
     for (id, (_, line)) in lines.iter_mut().filter(|(id, _)| !reporters.contains_key(id)) {
-        if line.role != Role::Master || line.ranges.is_empty() && !views.iter().any(|view| view.depends_on(id)) {
+        if line.role != Role::Master || line.ranges.is_empty() && !may_hold_keys(id) {
             continue;
         }
         if line.health == Health::Addressless || !addresses.insert((line.host.clone(), line.port)) {
@@ -154,6 +168,7 @@ fn keep_dead_primaries(lines: &mut Lines, views: &[&View], reporters: &Reporters
 #[cfg(test)]
 mod tests {
     use crate::{ImportedCluster, ParseError, adopt, adopt_running, view};
+    use slotkeeper_core::domain::Slot;
 
     const HEALTHY: &str = include_str!("../../../tests/fixtures/redis/01-3m3r.nodes.txt");
     const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
@@ -191,13 +206,13 @@ mod tests {
     }
 
     #[test]
-    fn competing_claims_are_refused() {
-        for (range, port) in [("5461-10922", 21001), ("10923-16383", 21002)] {
+    fn competing_claims_are_recorded_for_a_running_claimant() {
+        // The second node replies and has a higher config epoch than the seed. The third node does not reply.
+        for (range, neighbor) in [("5461-10922", 5461), ("10923-16383", 2)] {
             let second = HEALTHY.replace("0-5460", "2-5460").replace(range, &format!("0-1 {range}"));
-            let Err(ParseError::Ambiguous(reason)) = import(HEALTHY, &second) else { panic!("{second}") };
-            for expected in ["slots 0-1;", "127.0.0.1:21000", &format!("127.0.0.1:{port}")] {
-                assert!(reason.contains(expected), "{reason}");
-            }
+            let imported = import(HEALTHY, &second).unwrap();
+            assert!(imported.is_contested);
+            assert_eq!(imported.table.owner(Slot::at(0)), imported.table.owner(Slot::at(neighbor)));
         }
     }
 

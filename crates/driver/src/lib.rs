@@ -93,6 +93,11 @@ impl Job {
         risk.is_accepted(&self.checks, &self.acks)
     }
 
+    /// Returns whether an operator has given `ack`, also since the job began.
+    pub(crate) fn has_ack(&self, ack: &Ack) -> bool {
+        self.acks.contains(ack) || self.progress.has_ack(ack)
+    }
+
     /// Attaches a permanent warning to the rollout. The executor commits it before the action's outcome.
     pub fn warn(&self, message: &str) {
         warn!(cluster = %self.cluster, action = %self.action.id, warning = message, "action reported a warning");

@@ -23,7 +23,7 @@ pub trait NodeAdmin: Send + Sync {
     /// Returns whether a connection to `address` sends a password.
     fn sends_credentials_to(&self, address: &Address) -> bool;
 
-    /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
+    /// Discovers the cluster that `seed` belongs to. Changes nothing.
     /// Looks among `other_seeds` for nodes that have moved, and for servers that own the cluster's missing slots.
     fn discover<'a>(
         &'a self,
@@ -40,6 +40,9 @@ pub trait NodeAdmin: Send + Sync {
         topology: &'a Topology,
         address: &'a Address,
     ) -> BoxFuture<'a, Result<NodeId, NodesError>>;
+
+    /// Returns the nodes that the server at `address` knows, including itself.
+    fn read_view<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<View, NodesError>>;
 
     /// Checks that the server at `address`, which is no node of the cluster, has no slots, keys or primary.
     fn check_unused<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<(), NodesError>>;
@@ -216,8 +219,10 @@ pub enum Depth {
     Status,
     /// Also `CLUSTER NODES` and [`NodeFacts::endpoints`].
     Views,
-    /// `CLUSTER NODES` and all [`NodeFacts`].
+    /// `CLUSTER NODES` and all [`NodeFacts`] except for stray keys.
     Full,
+    /// Also [`NodeFacts::stray_keys`], which blocks each primary for a few milliseconds.
+    Keys,
 }
 
 /// A running cluster, as reported by its primaries.
@@ -227,6 +232,8 @@ pub struct Discovery {
     pub imported: ImportedCluster,
     /// The total number of keys on the reachable primaries.
     pub keys: u64,
+    /// The nodes that have replied and belong to no other cluster.
+    pub running: BTreeSet<NodeId>,
 }
 
 /// The results of querying every node of a cluster.

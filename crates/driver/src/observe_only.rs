@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
+use slotkeeper_cluster_nodes::View;
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
 };
@@ -58,6 +59,10 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
 
     fn identify<'a>(&'a self, _: &'a Topology, _: &'a Address) -> BoxFuture<'a, Result<NodeId, NodesError>> {
         unreachable!("unexpected identify")
+    }
+
+    fn read_view<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<View, NodesError>> {
+        unreachable!("unexpected read_view")
     }
 
     fn check_unused<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<(), NodesError>> {

@@ -78,7 +78,6 @@ impl fmt::Display for Reason {
 pub struct Hint {
     fix: Option<String>,
     alternative: Option<String>,
-    is_per_slot: bool,
 }
 
 impl Hint {
@@ -99,23 +98,11 @@ impl Hint {
         Self { alternative: Some(alternative.into()), ..self }
     }
 
-    /// Notes that the suggested command fixes only one slot, so the operator must repeat it for each affected slot.
-    pub(super) fn per_slot(self) -> Self {
-        Self { is_per_slot: true, ..self }
-    }
-
-    /// Returns the hint for `count` slots that have the same problem.
-    pub(super) fn for_slot_count(&self, count: usize) -> Self {
-        let suffix = if self.is_per_slot && count > 1 { " (repeat for each slot)" } else { "" };
-        Self { fix: self.fix.as_ref().map(|fix| format!("{fix}{suffix}")), ..self.clone() }
-    }
-
     /// Combines the hints for several problems, omitting duplicates.
     pub(super) fn merge(hints: &[Self]) -> Self {
         Self {
             fix: join_distinct(hints.iter().filter_map(|hint| hint.fix.as_deref())),
             alternative: join_distinct(hints.iter().filter_map(|hint| hint.alternative.as_deref())),
-            is_per_slot: false,
         }
     }
 
@@ -157,9 +144,9 @@ mod tests {
 
     #[test]
     fn merged_hint_has_follow_up_between_fixes_and_alternatives() {
-        let hints = [Hint::fix("close 5").or("abort").per_slot(), Hint::alternative("abort"), Hint::fix("start it")];
-        let hint = Hint::merge(&hints.map(|hint| hint.for_slot_count(2)));
+        let hints = [Hint::fix("close 5").or("abort"), Hint::alternative("abort"), Hint::fix("start it")];
+        let hint = Hint::merge(&hints);
         let hint = Reason::new("stalled", hint).followed_by(", then resume").hint;
-        assert_eq!(hint.to_string(), "close 5 (repeat for each slot); start it, then resume; or abort");
+        assert_eq!(hint.to_string(), "close 5; start it, then resume; or abort");
     }
 }

@@ -46,7 +46,7 @@ pub use error::{Change, PlacementError, PlanError, Remedy, Setting};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use repair::{repair, with_repairs};
-pub use revert::{revert, with_leading_waves, with_removals};
+pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
 pub use review::facts::Facts;
 pub use review::preflight::{obstacles, unacknowledged};
 pub use review::standing::standing_warnings;

@@ -94,7 +94,8 @@ pub fn with_removals(body: PlanBody, nodes: Vec<NodeId>) -> PlanBody {
 }
 
 /// Appends waves of actions that move no slots. No wave may be empty.
-pub(crate) fn with_trailing_waves(mut body: PlanBody, trailing: Vec<Vec<ActionKind>>) -> PlanBody {
+#[must_use]
+pub fn with_trailing_waves(mut body: PlanBody, trailing: Vec<Vec<ActionKind>>) -> PlanBody {
     for kinds in trailing {
         let first = body.actions.last().map_or(1, |last| last.id.0 + 1);
         let actions: Vec<Action> = (first..).zip(kinds).map(|(id, kind)| Action { id: ActionId(id), kind }).collect();

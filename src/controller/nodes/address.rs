@@ -110,7 +110,8 @@ pub(in crate::controller) async fn verify_address(
     name: &ClusterName,
     change: &mut Change,
 ) -> Result<(), ControlError> {
-    let changes_address = matches!(change, Change::SetNode { host, port, .. } if host.is_some() || port.is_some());
+    let changes_address =
+        matches!(change, Change::SetNode { host, port, verified: false, .. } if host.is_some() || port.is_some());
     let is_exempt =
         || caller.principal.role.may(Permission::Administer) && controller.scope(&caller.principal).is_all();
     if !changes_address || is_exempt() || controller.linearize().await.is_err() {

@@ -25,6 +25,10 @@ pub struct ImportOptions {
     pub other_seeds: Vec<Address>,
     /// Failed primaries without slots to record, so that a plan can remove them.
     pub keep_failed: Vec<Address>,
+    /// Whether to record running primaries without slots as replicas of the shards that lack one.
+    pub infer_replicas: bool,
+    /// Whether the present topology says which nodes should be replicas. That of a local controller can be outdated.
+    pub has_history: bool,
 }
 
 /// The result of an import.
@@ -62,7 +66,7 @@ impl Controller {
         }
         let imported = cluster_nodes::adopt(text, default_host).map_err(|error| match error {
             ParseError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
-            ParseError::OpenSlot { .. } | ParseError::Ambiguous(_) => {
+            ParseError::OpenSlot { .. } => {
                 Rejection::conflict(format!("{error}; run `cluster import --seed HOST:PORT` instead"))
             }
         })?;
@@ -73,7 +77,7 @@ impl Controller {
     /// `cluster` is empty, it is switched to the Redis driver.
     ///
     /// # Errors
-    /// Fails if the seed is unreachable or conflicting claims to a slot cannot be resolved. Also returns the errors of
+    /// Fails if the seed is unreachable or does not belong to the cluster of its peers. Also returns the errors of
     /// [`Controller::change`].
     pub async fn import_seed(
         &self,
@@ -114,12 +118,13 @@ impl Controller {
         for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
             super::address::authorize_connection(self, caller, inspector.nodes(), cluster, address).await?;
         }
-        let Discovery { mut imported, keys } = inspector.nodes().discover(seed, &options.other_seeds).await?;
+        let Discovery { mut imported, keys, running } = inspector.nodes().discover(seed, &options.other_seeds).await?;
         if imported.table.range_count() == 0 && before.table.range_count() > 0 {
             let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
             return Err(Rejection::conflict(reason).into());
         }
         keep_failed(inspector.nodes(), &mut imported, &options.keep_failed).await;
+        attach_empty_primaries(&mut imported, &running, &before, options);
         imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
         let mut caller = caller.clone();
         if before.driver != DriverKind::Redis {
@@ -132,6 +137,37 @@ impl Controller {
         let replaced = options.replace.then_some(before);
         adopt(self, &caller, cluster, imported, options, replaced).await
     }
+}
+
+/// Records running primaries without slots as replicas, where the earlier topology or the other shards suggest that.
+fn attach_empty_primaries(
+    imported: &mut ImportedCluster,
+    running: &BTreeSet<NodeId>,
+    before: &Cluster,
+    options: &ImportOptions,
+) {
+    let ImportedCluster { shards, table, .. } = imported;
+    for id in running {
+        let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
+        let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_empty(shard)) else { continue };
+        let old = before.shard_of(id).map(|old| &old.value).filter(|old| options.has_history && old.primary != *id);
+        let recorded =
+            old.and_then(|old| shards.iter().position(|shard| shard.nodes().any(|node| *node == old.primary)));
+        if let Some(home) = recorded.or_else(|| find_short_shard(shards, table).filter(|_| options.infer_replicas)) {
+            shards[home].replicas.push(id.clone());
+            table.remove_shard(&shards.remove(index).id).expect("the shard has no slots");
+        }
+    }
+}
+
+/// Returns the index of a shard with slots that has fewer replicas than half of the others, or none while another has.
+fn find_short_shard(shards: &[Shard], table: &SlotTable) -> Option<usize> {
+    let owners = shards.iter().enumerate().filter(|(_, shard)| table.count_of(&shard.id) > 0);
+    let mut counts: Vec<(usize, usize)> = owners.map(|(index, shard)| (shard.replicas.len(), index)).collect();
+    counts.sort_unstable();
+    let (fewest, index) = *counts.first()?;
+    let usual = if fewest == 0 { counts.last()?.0 } else { counts[counts.len() / 2].0 };
+    (fewest < usual).then_some(index)
 }
 
 /// Records each skipped primary at one of `addresses` as a shard that can get no slots.

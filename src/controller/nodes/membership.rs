@@ -60,7 +60,8 @@ pub(in crate::controller) async fn check_request(
     let joins = changes.iter().filter_map(|change| {
         let Change::AddNode { node, place } = change else { return None };
         let replica_of = if let Place::ReplicaOf { shard } = place { Some(shard.clone()) } else { None };
-        Some(ActionKind::Join { node: node.id.clone(), replica_of })
+        let returns = propose.is_some_and(|propose| propose.repair_options.returning.contains(&node.id));
+        (!returns).then(|| ActionKind::Join { node: node.id.clone(), replica_of })
     });
     let mut actions: Vec<ActionKind> = joins.collect();
     let removals = propose.map(|propose| draft::removals(before, propose)).transpose()?;

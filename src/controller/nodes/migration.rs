@@ -69,7 +69,8 @@ async fn rollback_error(controller: &Controller, cluster: &Cluster) -> Option<Ro
 /// the answers in `facts` for the preflight checks.
 pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
     if body.actions.iter().any(|action| action.kind.changes_membership()) {
-        let kinds: Vec<ActionKind> = body.actions.iter().map(|action| action.kind.clone()).collect();
+        let mut kinds: Vec<ActionKind> = body.actions.iter().map(|action| action.kind.clone()).collect();
+        kinds.retain(|kind| !matches!(kind, ActionKind::Join { node, .. } if facts.returning.contains(node)));
         let errors = nodes.check_membership(&cluster.topology(), &cluster.planned_topology(), &kinds).await;
         facts.membership_errors = errors.iter().map(ToString::to_string).collect();
     }
@@ -99,12 +100,7 @@ pub(super) async fn rehearse(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &Pl
 
 /// Checks that the keys of each slot in `repairs` can be migrated to the shard that should own the slot. Stores any
 /// errors in `facts.repair_errors`.
-pub(super) async fn probe_repairs(
-    nodes: &dyn NodeAdmin,
-    cluster: &Cluster,
-    repairs: &BTreeMap<Slot, ShardId>,
-    facts: &mut Facts,
-) {
+async fn probe_repairs(nodes: &dyn NodeAdmin, cluster: &Cluster, repairs: &BTreeMap<Slot, ShardId>, facts: &mut Facts) {
     if repairs.is_empty() {
         return;
     }

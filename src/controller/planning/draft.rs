@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, CheckName, DriftKind, Goal, HealthStatus, Instant, Intent, Invalid, Limits,
-    Node, NodeId, NodeRepair, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId,
-    ShardMemory, ShardState, Slot, Statistics, Weight, plural,
+    Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId, ShardMemory,
+    ShardState, Slot, Statistics, Weight, plural,
 };
+use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput, Roles};
 
 use super::independent::{find_superseded, is_independent};
@@ -24,6 +25,8 @@ const PLAN_BASE_BYTES: usize = 512 * 1024;
 /// Extra plan size allowed per node. It fits the address, one shard's slot counts and several actions, with ids of
 /// maximum length.
 const PLAN_BYTES_PER_NODE: usize = 1536;
+/// Extra plan size allowed per repaired slot, which needs an action of its own.
+const PLAN_BYTES_PER_REPAIR: usize = 160;
 
 /// Live node data collected for a plan.
 #[derive(Debug, Default)]
@@ -31,10 +34,7 @@ pub struct Observations {
     pub facts: Facts,
     /// The slots that need repair, with the shard that should own each.
     pub repairs: BTreeMap<Slot, ShardId>,
-    /// The nodes that need repair.
-    pub node_repairs: BTreeSet<(NodeRepair, NodeId)>,
-    /// The nodes at whose address a peer has found another server, as it does after a reset.
-    pub replaced: BTreeSet<NodeId>,
+    pub nodes: recovery::NodeFindings,
 }
 
 /// A plan, or the reason why none is needed.
@@ -69,6 +69,7 @@ pub fn draft(
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
     let facts = observations.map(|observations| &observations.facts);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
+    let propose = &recovery::limit_moves(cluster, propose, &lost);
     let scope = find_scope(cluster, &input, changes, propose)?;
     let goal = propose.goal.or_else(|| scope.keeps_slots.then_some(Goal::Budget { max_moves: 0 }));
     let propose = &Propose { goal, ..propose.clone() };
@@ -77,7 +78,7 @@ pub fn draft(
         (Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
         (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
         _ if !propose.remove.is_empty() => plan_removal(cluster, &input, &limits, propose)?,
-        _ if propose.repair => repair(cluster, &input, &limits, observations, propose.clean_up)?,
+        _ if propose.repair => repair(cluster, &input, &limits, observations, propose)?,
         _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?,
     };
     let remove = list_record_removals(cluster, &body, propose)?;
@@ -200,10 +201,10 @@ fn plan_goal(
     })?;
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
     let mut body = planner::with_leading_waves(body, joins(cluster));
-    if let Some(observations) = observations.filter(|_| recovery::has_lost_primary(cluster)) {
-        body = recovery::add_meets(body, &observations.node_repairs);
+    let repairs = propose.repair_options.changes_topology || recovery::has_lost_primary(cluster);
+    if let Some(observations) = observations.filter(|_| repairs) {
         body = recovery::add_slot_repairs(body, cluster, &observations.repairs, &observations.facts);
-        check_repair_count(body.repaired_slots().len())?;
+        body = recovery::add_node_repairs(body, cluster, propose, &observations.nodes, &observations.facts);
     }
     let mut removals = order_removals(cluster, &body, &removals, propose.goal)?;
     removals.retain(|node| cluster.needs_plan_to_remove(node));
@@ -348,22 +349,6 @@ fn plan_switchover(
     Ok(body)
 }
 
-/// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
-const REPAIRED_MAX: usize = 4_096;
-
-fn check_repair_count(count: usize) -> Result<(), Rejection> {
-    if count <= REPAIRED_MAX {
-        return Ok(());
-    }
-    Err(Rejection::conflict(format!(
-        "{count} slots need repair, but the limit per plan is {REPAIRED_MAX}: import the nodes' slot table (`cluster \
-         import --replace --seed HOST:PORT`)"
-    )))
-}
-
-/// Maximum slots without an owner that a repair assigns. A plan for the desired state assigns them much faster.
-const COVERED_MAX: usize = 1_024;
-
 /// Chooses a shard for each slot that neither the table nor a node assigns: that of the nearest assigned slot, which
 /// most likely has its keys. While such a slot exists, the cluster is down, and no other repair can migrate keys.
 fn cover_unclaimed_slots(cluster: &Cluster, facts: &Facts) -> BTreeMap<Slot, ShardId> {
@@ -392,7 +377,7 @@ fn repair(
     input: &Input<'_>,
     limits: &Limits,
     observations: Option<&Observations>,
-    clean_up: bool,
+    propose: &Propose,
 ) -> Result<PlanBody, ControlError> {
     let Some(observations) = observations else {
         let name = &cluster.name;
@@ -400,25 +385,15 @@ fn repair(
         let reason = format!("cannot repair cluster {name}: the {driver} driver does not query nodes");
         return Err(Rejection::conflict(reason).into());
     };
-    check_repair_count(observations.repairs.len())?;
     // The slot table may have changed since the nodes were queried. Drop the repairs that no longer match it.
     let is_current = |(slot, owner): &(&Slot, &ShardId)| {
         cluster.shards.contains_key(*owner) && cluster.table.owner(**slot).is_none_or(|current| current == *owner)
     };
-    let mut slots = if clean_up { BTreeMap::new() } else { cover_unclaimed_slots(cluster, &observations.facts) };
+    let mut slots =
+        if propose.clean_up { BTreeMap::new() } else { cover_unclaimed_slots(cluster, &observations.facts) };
     slots.extend(observations.repairs.iter().filter(is_current).map(|(slot, owner)| (*slot, owner.clone())));
-    let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
-    for (repair, node) in observations.node_repairs.iter().cloned() {
-        let is_current = match cluster.shard_of(&node) {
-            Some(shard) if repair == NodeRepair::Reattach => shard.value.primary != node,
-            shard => shard.is_none() == (repair == NodeRepair::Forget),
-        };
-        let is_leftover = repair == NodeRepair::Forget && observations.replaced.contains(&node);
-        if is_current && (is_leftover || repair == NodeRepair::Meet || !clean_up) {
-            waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
-        }
-    }
-    let mut body = planner::with_leading_waves(planner::repair(input, &slots, limits)?, waves.into_values().collect());
+    let body = planner::repair(input, &slots, limits)?;
+    let mut body = recovery::add_node_repairs(body, cluster, propose, &observations.nodes, &observations.facts);
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
         body.no_plan_reason =
@@ -648,11 +623,16 @@ fn promotions(cluster: &Cluster, facts: Option<&Facts>, replica_moves: &[(NodeId
                 let (is_linked, offset) = sync_status(facts, node);
                 // A link to a lost primary seems up only if the replica was cut off before the failure.
                 let catches_up = is_linked && rank(cluster, &shard.primary) > 0;
-                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), catches_up, offset)
+                // The offset of a node that is no replica says nothing about the shard's data.
+                let copy =
+                    facts.and_then(|facts| facts.nodes.get(*node)).map(|node| (node.keys > 0, node.link_up.is_some()));
+                (rank(cluster, node), !cluster.is_reserved(node), is_healthy(node), catches_up, copy, offset)
             };
             // A new replica gets its data from the primary when it joins. A cache needs no data.
             let can_sync = rank(cluster, &shard.primary) > 0 || !cluster.driver.capabilities().moves_data;
-            let will_have_data = |node: &&NodeId| cluster.has_joined(node) || can_sync && will_join(cluster, node);
+            let returns = |node: &NodeId| facts.is_some_and(|facts| facts.returning.contains(node));
+            let will_have_data =
+                |node: &&NodeId| cluster.has_joined(node) || returns(node) || can_sync && will_join(cluster, node);
             let stays = |node: &&NodeId| replica_moves.iter().all(|(moved, to)| moved != *node || *to == shard.id);
             let best = shard.replicas.iter().rev().filter(will_have_data).filter(stays).max_by_key(fitness)?;
             (rank(cluster, best) > rank(cluster, &shard.primary)).then(|| ActionKind::Promote {
@@ -785,7 +765,8 @@ fn new_plan_id(cluster: &Cluster, changes: &[Change], random: &dyn Fn() -> ids::
 
 fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
     let bytes = serde_json::to_vec(plan).expect("a plan serializes to JSON: all map keys are strings").len();
-    let limit = PLAN_BASE_BYTES + nodes * PLAN_BYTES_PER_NODE;
+    let limit =
+        PLAN_BASE_BYTES + nodes * PLAN_BYTES_PER_NODE + plan.body.repaired_slots().len() * PLAN_BYTES_PER_REPAIR;
     if bytes <= limit {
         return Ok(());
     }

@@ -1,25 +1,74 @@
-//! Adds the repairs that a plan needs when it gives up a primary.
+//! Adds repairs to a plan, in this order: addresses, primaries, owners, keys, replicas, members.
 //!
-//! They cannot be a plan of their own: the servers migrate no key while a dead primary owns slots, and its slots cannot
-//! be reassigned without regard for the keys that had already left it.
+//! A plan that gives up a primary needs them too: the servers migrate no key while a dead primary owns slots, and its
+//! slots cannot be reassigned without regard for the keys that had already left it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, DriftKind, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
+use slotkeeper_core::domain::{ActionKind, DriftKind, Goal, NodeId, NodeRepair, NodeState, PlanBody, ShardId, Slot};
 use slotkeeper_planner::{self as planner, Facts};
 
-use crate::controller::Cluster;
+use crate::controller::{Cluster, Propose};
+
+/// The nodes that need a repair.
+#[derive(Debug, Default)]
+pub struct NodeFindings {
+    pub repairs: BTreeSet<(NodeRepair, NodeId)>,
+    /// The nodes that a peer has forgotten, or that have forgotten their peers.
+    pub unmet: BTreeSet<NodeId>,
+    /// The nodes at whose address a peer has found another server, as it does after a reset.
+    pub replaced: BTreeSet<NodeId>,
+}
 
 /// Returns whether the primary of a shard is marked as lost.
 pub fn has_lost_primary(cluster: &Cluster) -> bool {
     cluster.shards.values().any(|shard| cluster.nodes[&shard.value.primary].value.state == NodeState::Lost)
 }
 
-/// Prepends the actions that reconnect nodes, on which all others depend.
-pub fn add_meets<'a>(body: PlanBody, repairs: impl IntoIterator<Item = &'a (NodeRepair, NodeId)>) -> PlanBody {
-    let meets = repairs.into_iter().filter(|(repair, _)| *repair == NodeRepair::Meet).cloned();
-    let wave = meets.map(|(repair, node)| ActionKind::RepairNode { node, repair }).collect();
-    planner::with_leading_waves(body, vec![wave])
+/// Adds the repairs of nodes. Unless the request is a full repair, adds only those that the plan cannot do without.
+pub fn add_node_repairs(
+    body: PlanBody,
+    cluster: &Cluster,
+    propose: &Propose,
+    found: &NodeFindings,
+    facts: &Facts,
+) -> PlanBody {
+    let is_full = propose.repair && !propose.clean_up || propose.repair_options.changes_topology;
+    let promoted: BTreeSet<&NodeId> = body
+        .actions
+        .iter()
+        .filter_map(|action| match &action.kind {
+            ActionKind::Promote { to, .. } => Some(to),
+            _ => None,
+        })
+        .collect();
+    let clear =
+        if propose.repair_options.discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
+    let holders = facts.nodes.iter().filter(|(_, node)| node.stray_keys > 0 && !node.lost);
+    let mut repairs = found.repairs.clone();
+    repairs.extend(holders.map(|(id, _)| (clear, id.clone())));
+    repairs.extend(facts.returning.iter().map(|id| (NodeRepair::Reattach, id.clone())));
+    repairs.extend(found.unmet.iter().filter(|_| is_full).map(|id| (NodeRepair::Meet, id.clone())));
+    // The repair of a slot collects its keys from every primary, including stray keys.
+    let repaired = body.repaired_slots();
+    let exposes_keys = |node: &NodeId| repaired.iter().any(|slot| facts.nodes[node].foreign_slots.contains(slot));
+    let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
+    for (repair, node) in repairs {
+        // The topology may have changed since the nodes were queried.
+        let is_recorded = cluster.nodes.contains_key(&node);
+        let is_needed = match repair {
+            NodeRepair::Meet => is_recorded,
+            _ if promoted.contains(&node) => false,
+            NodeRepair::CollectKeys | NodeRepair::DiscardKeys => is_recorded && (is_full || exposes_keys(&node)),
+            NodeRepair::Reattach => is_recorded && is_full && !cluster.is_primary(&node),
+            NodeRepair::Forget => !is_recorded && (is_full || propose.clean_up && found.replaced.contains(&node)),
+        };
+        if is_needed {
+            waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
+        }
+    }
+    let body = planner::with_leading_waves(body, Vec::from_iter(waves.remove(&NodeRepair::Meet)));
+    planner::with_trailing_waves(body, waves.into_values().collect())
 }
 
 /// Appends `repairs`, and a repair of each slot that `body` takes from a lost shard and a running node has a part of.
@@ -29,8 +78,16 @@ pub fn add_slot_repairs(
     repairs: &BTreeMap<Slot, ShardId>,
     facts: &Facts,
 ) -> PlanBody {
+    let has_heir = |shard: &ShardId| facts.returning.iter().any(|node| cluster.shards.containing(node) == Some(shard));
     let recorded = repairs.iter().filter(|(slot, owner)| cluster.table.owner(**slot) == Some(*owner));
     let mut slots: BTreeMap<Slot, &ShardId> = recorded.map(|(slot, owner)| (*slot, owner)).collect();
+    slots.extend(
+        facts
+            .leaving_lost_shards
+            .iter()
+            .filter_map(|slot| Some((slot, cluster.table.owner(slot)?)))
+            .filter(|(_, owner)| has_heir(owner)),
+    );
     slots.extend(body.reassigned_slots().into_iter().filter(|(slot, _)| facts.leaving_lost_shards.contains(*slot)));
     let mut slots: Vec<(Slot, ShardId)> = slots.into_iter().map(|(slot, owner)| (slot, owner.clone())).collect();
     slots.sort_by_cached_key(|(slot, _)| !is_unserved(*slot, facts));
@@ -42,4 +99,11 @@ fn is_unserved(slot: Slot, facts: &Facts) -> bool {
     let mut kinds = facts.drift.iter().filter(|drift| drift.slots.contains(slot)).map(|drift| drift.kind);
     let may_have_dead_owner = facts.entering_lost_shards.contains(slot);
     kinds.any(|kind| kind == DriftKind::Uncovered || kind == DriftKind::ForeignClaim && may_have_dead_owner)
+}
+
+/// Gives a repair the goal that moves the slots of the `lost` shards and no others.
+pub fn limit_moves(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId>) -> Propose {
+    let max_moves = lost.iter().map(|shard| cluster.table.count_of(shard)).sum();
+    let goal = propose.repair_options.changes_topology.then_some(Goal::Budget { max_moves });
+    Propose { goal: goal.or(propose.goal), ..propose.clone() }
 }

@@ -94,6 +94,8 @@ impl Controller {
         if let Some(receipt) = self.previous_receipt(caller, name)? {
             return Ok((self.change_result(name, receipt, None, None)?, Reconciliation::default()));
         }
+        let expanded = Box::pin(self.expand_repair(caller, seen, request)).await?;
+        let request = expanded.as_ref().unwrap_or(request);
         let mut propose = request.propose.clone();
         if propose.as_ref().is_some_and(|propose| propose.repair || propose.switchover.is_some()) {
             let changed = self.change(caller, name, Vec::new(), propose, request.dry_run).await?;

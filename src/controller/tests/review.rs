@@ -69,7 +69,14 @@ async fn empty_repair_reports_the_remaining_drift() {
     let fixture = Fixture::of(DriverKind::Redis, &THIRDS).await;
     let message = "slot 5: another node owns it".to_owned();
     let slots = std::iter::once(Slot::at(5)).collect();
-    let drift = vec![Drift { kind: DriftKind::ForeignClaim, node: None, shard: None, slots, message, hint: "".into() }];
+    let drift = vec![Drift {
+        kind: DriftKind::ForeignClaim,
+        node: None,
+        shard: None,
+        slots,
+        message,
+        remedy: slotkeeper_core::domain::Remedy::Repair,
+    }];
     let observations = Observations { facts: Facts { drift, ..Facts::default() }, ..Observations::default() };
     let propose = Propose { repair: true, ..balance() };
     let cluster = fixture.cluster();

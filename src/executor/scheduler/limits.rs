@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Action, ActionKind, ActionState, Limits, NodeRepair, ShardId};
+use slotkeeper_core::domain::{Action, ActionKind, ActionState, Limits, NodeId, NodeRepair, ShardId};
 
 use super::Scheduler;
 use super::roles::RoleOrder;
@@ -36,27 +36,38 @@ const fn is_meet(kind: &ActionKind) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Owners,
-    Repairs,
+    Slots,
+    Keys,
+    Replicas,
+    Members,
     Moves,
 }
 
 impl Stage {
-    const fn of(kind: &ActionKind) -> Option<Self> {
+    fn of(kind: &ActionKind, holders: &BTreeSet<&NodeId>) -> Option<Self> {
         match kind {
             ActionKind::Promote { .. } | ActionKind::AssignSlots { .. } => Some(Self::Owners),
-            ActionKind::RepairSlot { .. } => Some(Self::Repairs),
+            ActionKind::RepairSlot { .. } => Some(Self::Slots),
+            ActionKind::RepairNode { node, repair } => match repair {
+                NodeRepair::Meet => None,
+                NodeRepair::CollectKeys | NodeRepair::DiscardKeys => Some(Self::Keys),
+                NodeRepair::Reattach if holders.contains(node) => Some(Self::Replicas),
+                // With `min-replicas-to-write`, a primary accepts no key until it has its replica.
+                NodeRepair::Reattach => Some(Self::Slots),
+                NodeRepair::Forget => Some(Self::Members),
+            },
             ActionKind::MoveSlots { .. } => Some(Self::Moves),
             _ => None,
         }
     }
 
     /// Returns the first stage with an unfinished action, or `None` if the plan needs no such order.
-    fn find_current(Scheduler { body, rollout, .. }: &Scheduler<'_>) -> Option<Self> {
+    fn find_current(Scheduler { body, rollout, .. }: &Scheduler<'_>, holders: &BTreeSet<&NodeId>) -> Option<Self> {
         if !body.has_repairs() {
             return None;
         }
         let unfinished = body.actions.iter().filter(|action| rollout.state_of(action.id) != Some(ActionState::Done));
-        unfinished.filter_map(|action| Self::of(&action.kind)).min()
+        unfinished.filter_map(|action| Self::of(&action.kind, holders)).min()
     }
 }
 
@@ -79,6 +90,8 @@ pub(super) struct ConcurrencyLimits<'a> {
     /// Whether a `CLUSTER MEET` repair is unfinished. Other actions wait for it, because they need a connected cluster.
     meeting: bool,
     stage: Option<Stage>,
+    /// The nodes whose stray keys the plan collects or deletes.
+    holders: BTreeSet<&'a NodeId>,
 }
 
 impl<'a> ConcurrencyLimits<'a> {
@@ -92,6 +105,8 @@ impl<'a> ConcurrencyLimits<'a> {
         let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };
         let mut meets = scheduler.body.actions.iter().take_while(|action| is_meet(&action.kind));
         let meeting = meets.any(|action| scheduler.rollout.state_of(action.id) != Some(ActionState::Done));
+        let holders =
+            scheduler.body.node_repairs().filter(|(repair, _)| repair.clears_keys()).map(|(_, node)| node).collect();
         let mut usage = Self {
             limits: scheduler.limits,
             has_live_nodes: scheduler.has_live_nodes,
@@ -104,7 +119,8 @@ impl<'a> ConcurrencyLimits<'a> {
             moved,
             roles,
             meeting,
-            stage: Stage::find_current(scheduler),
+            stage: Stage::find_current(scheduler, &holders),
+            holders,
         };
         for id in scheduler.rollout.jobs() {
             let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
@@ -143,7 +159,7 @@ impl<'a> ConcurrencyLimits<'a> {
         if self.roles.must_wait(kind, reverting) || self.meeting && !reverting && !is_meet(kind) {
             return false;
         }
-        if !reverting && self.stage.is_some() && Stage::of(kind) > self.stage {
+        if !reverting && self.stage.is_some() && Stage::of(kind, &self.holders) > self.stage {
             return false;
         }
         if kind.changes_membership() {

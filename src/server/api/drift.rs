@@ -43,7 +43,7 @@ pub async fn show_drift(
         shard: drift.shard,
         ranges: drift.slots.ranges(),
         message: drift.message,
-        hint: drift.hint.to_string(),
+        hint: drift.remedy.hint(),
     });
     Ok(Json(DriftView {
         generation: report.version.generation.0,

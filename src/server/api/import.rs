@@ -61,6 +61,7 @@ impl Payload for ImportPayload {
                     seed,
                     other_seeds,
                     keep_failed,
+                    infer_replicas,
                     zones,
                     zone_pattern,
                     omit_empty,
@@ -74,7 +75,15 @@ impl Payload for ImportPayload {
                 let zones = Zones { named: zones, pattern: zone_pattern };
                 Ok(Self {
                     source,
-                    options: ImportOptions { zones, replace, omit_empty, other_seeds, keep_failed },
+                    options: ImportOptions {
+                        zones,
+                        replace,
+                        omit_empty,
+                        other_seeds,
+                        keep_failed,
+                        infer_replicas,
+                        has_history: false,
+                    },
                     reason,
                 })
             }
@@ -100,7 +109,11 @@ pub async fn import_cluster(
     let body = &input.body;
     let query = &input.query;
     let caller = input.caller_for(Resource::Cluster, body.reason.as_ref().or(query.reason.as_ref()));
-    let options = ImportOptions { replace: body.options.replace || query.replace, ..body.options.clone() };
+    let options = ImportOptions {
+        replace: body.options.replace || query.replace,
+        has_history: !app.config.is_local,
+        ..body.options.clone()
+    };
     let imported = match &body.source {
         Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &options).await,
         Source::Text(text, default_host) => {

@@ -82,7 +82,9 @@ impl HasConsistency for ExplainQuery {
 /// Collects the request's additions, then its drains, then its new weights.
 async fn collect_edits(edits: &mut Edits<'_>, caller: &Caller, request: &PlanRequest) -> Result<(), ApiError> {
     let requested = request.add.iter().enumerate().map(|(index, spec)| (spec, format!("add[{index}]."))).collect();
-    edits.add(caller, requested).await?;
+    if !request.repair {
+        edits.add(caller, requested).await?;
+    }
     for (index, node) in request.drain.iter().enumerate() {
         edits.drain(caller, node, request.lost).await.map_err(|error| error.field(format!("drain[{index}]")))?;
     }
@@ -267,9 +269,17 @@ async fn try_proposal(
     let Body(request) = &input.body;
     request.validate()?;
     let mut edits = app.edit(name).await?;
-    let propose = build_proposal(request, &edits.cluster)?;
+    let mut propose = build_proposal(request, &edits.cluster)?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
     collect_edits(&mut edits, &caller, request).await?;
+    propose.repair_options.discards_stray_keys = request.discard_stray_keys;
+    for spec in request.add.iter().filter(|_| request.repair) {
+        let shard = match &spec.replica_of {
+            Some(named) => Some(edits.resolve_shard(&caller, named).await?),
+            None => None,
+        };
+        propose.repair_options.servers.push((spec.address(), shard));
+    }
     let PlanRequest { keep, start, .. } = *request;
     let mut typed = Request { keep, start, dry_run: input.query.dry_run, ..edits.to_request(Some(propose)) };
     if let Some(desired) = &request.desired {

@@ -8,7 +8,9 @@ use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::respond;
 use super::{ConditionalHeaders, PlanPath, with_etag};
-use crate::controller::{Caller, Choice, Cluster, NodeActions, Op, Propose, Reconciliation, Resource, Switchover};
+use crate::controller::{
+    Caller, Choice, Cluster, NodeActions, Op, Propose, Reconciliation, RepairOptions, Resource, Switchover,
+};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
@@ -136,6 +138,7 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
         placement: plan.intent.placement,
         repair: plan.body.is_repair(),
         clean_up: false,
+        repair_options: RepairOptions::of(plan),
         remove,
         node_actions: Some(actions),
         switchover: plan.intent.switchover.then(|| Switchover::of(plan.body.actions.iter().map(|action| &action.kind))),

@@ -1,7 +1,8 @@
 //! Changes to individual nodes and shards. A shard is draining if and only if none of its nodes is active.
 
 use slotkeeper_core::domain::{
-    Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable, Zone, plural,
+    Address, Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
+    Zone, plural,
 };
 
 use super::{ChangeLog, check_revision};
@@ -168,11 +169,21 @@ pub(super) fn remove(
         shard: shard.id.clone(),
         shard_removed: shard.primary == *id,
     });
+    let address = Address::from(&cluster.nodes[id].value);
     cluster.remove_node(id);
+    return_address(cluster, address);
     log.node = Some(id.clone());
     log.shard = Some(shard.id);
     log.revision = None;
     Ok(())
+}
+
+/// Gives a vacated address back to the node from which a repair plan has taken it.
+fn return_address(cluster: &mut Cluster, address: Address) {
+    if let Some(id) = address.to_former().and_then(|former| cluster.nodes.at(&former.host, former.port).cloned()) {
+        let node = Node { host: address.host, port: address.port, ..cluster.nodes[&id].value.clone() };
+        cluster.nodes.set(node);
+    }
 }
 
 /// Removes a node whose server has left the Redis cluster, together with its pending changes.

@@ -84,10 +84,10 @@ pub(super) fn steer(
         SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
     let rollout = active_rollout(cluster, id, name)?;
-    let lost = lost_nodes(cluster, acks)?;
+    let node_acks = resolve_node_acks(cluster, acks)?;
     // Accept a resume that acknowledges lost nodes even if the rollout is not blocked, because an abort or a rollback
     // can also be waiting for such a node.
-    let unchanged = (verb == RolloutVerb::Resume && !lost.is_empty()).then_some(rollout.state);
+    let unchanged = (verb == RolloutVerb::Resume && !node_acks.is_empty()).then_some(rollout.state);
     let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
     let body = &cluster.plans[id].plan.body;
     let removes = |action: &Action| matches!(action.kind, ActionKind::Remove { .. });
@@ -128,9 +128,9 @@ pub(super) fn steer(
     }
     let in_flight = rollout.in_flight().count();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
-    for node in lost {
-        cluster.record_mut(id)?.acks.insert(Ack::LostNode(node.clone()));
-        events.push(AuditEvent::NodeLossAcknowledged { node });
+    for (ack, event) in node_acks {
+        cluster.record_mut(id)?.acks.insert(ack);
+        events.push(event);
     }
     Ok(end_when_idle(cluster, context, id, events))
 }
@@ -200,8 +200,8 @@ pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) 
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
 }
 
-/// Returns the nodes that `acks` declares lost. Each may be given as an unambiguous prefix of its id.
-fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<NodeId>, Rejection> {
+/// Returns the acknowledgements that name a node, each with its audit event. An unambiguous prefix stands for an id.
+fn resolve_node_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(Ack, AuditEvent)>, Rejection> {
     let resolve = |prefix: &NodeId| {
         let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix.as_str()));
         match (matches.next(), matches.next()) {
@@ -209,10 +209,15 @@ fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<NodeId>, Re
             _ => Err(Rejection::invalid("acks", &format!("expected the id of one node, got {prefix}"))),
         }
     };
-    acks.iter()
-        .filter_map(|ack| if let Ack::LostNode(prefix) = ack { Some(prefix) } else { None })
-        .map(resolve)
-        .collect()
+    let mut resolved = Vec::new();
+    for ack in acks {
+        let Some(node) = ack.node().map(resolve).transpose()? else { continue };
+        resolved.push(match ack {
+            Ack::DiscardValues(_) => (Ack::DiscardValues(node.clone()), AuditEvent::ValueLossAcknowledged { node }),
+            _ => (Ack::LostNode(node.clone()), AuditEvent::NodeLossAcknowledged { node }),
+        });
+    }
+    Ok(resolved)
 }
 
 /// Returns the rollout's state after the operator command `verb`, or `None` if the command is not allowed now. If

@@ -65,6 +65,7 @@ pub enum AuditEvent {
     RolloutStarted { actions: usize, slots: usize },
     RolloutControlled { command: SteerVerb, in_flight: usize },
     NodeLossAcknowledged { node: NodeId },
+    ValueLossAcknowledged { node: NodeId },
     RolloutBlocked { cause: Cause },
     RolloutWaiting { cause: Option<Cause> },
     RolloutWarning { warning: Cause },

@@ -1,6 +1,5 @@
 //! Tests that run the real binary without a controller.
 
-mod drift_hints;
 mod plan_files;
 mod compare;
 mod help;

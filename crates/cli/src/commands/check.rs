@@ -36,7 +36,9 @@ pub struct CheckArgs {
 
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem. Warnings do not count.
 pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
-    Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?.run(|session| {
+    let mut session = Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?;
+    session.infers_replicas = true;
+    session.run(|session| {
         session.read_cluster()?;
         session.local.iter().for_each(|local| local.start_monitor());
         let health = Health::read(&session.api)?;

@@ -67,9 +67,11 @@ pub struct Session {
     /// The controller, if it runs in this process.
     pub local: Option<Box<dyn LocalController>>,
     /// The servers that the user has named.
-    named: Vec<Address>,
+    pub named: Vec<Address>,
     /// The servers that the user has declared lost.
     pub lost: Vec<Address>,
+    /// Whether an empty primary counts as the missing replica of a shard.
+    pub infers_replicas: bool,
 }
 
 impl Session {
@@ -107,7 +109,7 @@ impl Session {
         settings.seed_flags = Some(args.flags(seed, &settings));
         settings.cluster = seed.to_string();
         let api = Api::with_client(local.client(), "default", &settings)?;
-        Ok(Self { api, settings, local: Some(local), named, lost: Vec::new() })
+        Ok(Self { api, settings, local: Some(local), named, lost: Vec::new(), infers_replicas: false })
     }
 
     fn open_group(args: &ServerArgs, settings: &Settings) -> Result<Self, CliError> {
@@ -129,7 +131,14 @@ impl Session {
             );
             return Err(CliError::Exit(Exit::NotFound, message));
         }
-        Ok(Self { api, settings: settings.clone(), local: None, named: Vec::new(), lost: Vec::new() })
+        Ok(Self {
+            api,
+            settings: settings.clone(),
+            local: None,
+            named: Vec::new(),
+            lost: Vec::new(),
+            infers_replicas: false,
+        })
     }
 
     /// Runs `command`, and adapts the advice in its error to the session.
@@ -166,7 +175,14 @@ impl Session {
     pub fn import_request(&self, seed: &Address) -> ImportRequest {
         let other_seeds = self.named.clone();
         let keep_failed = self.lost.clone();
-        ImportRequest { seed: Some(seed.clone()), other_seeds, keep_failed, replace: true, ..ImportRequest::default() }
+        ImportRequest {
+            seed: Some(seed.clone()),
+            other_seeds,
+            keep_failed,
+            infer_replicas: self.infers_replicas,
+            replace: true,
+            ..ImportRequest::default()
+        }
     }
 
     /// Withdraws the plan that an earlier run has stored but not started, and thereby discards its changes.

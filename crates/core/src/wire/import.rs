@@ -35,6 +35,10 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::AddressText>, required = false))]
     pub keep_failed: Vec<Address>,
+    /// Whether to record a running primary without slots as a replica of a shard that lacks one. A repair then attaches it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub infer_replicas: bool,
     /// The zone of each node, by node id, `host:port` or host.
     #[serde(
         default,

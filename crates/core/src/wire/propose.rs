@@ -81,10 +81,15 @@ pub struct PlanRequest {
     pub revert: Option<PlanId>,
     /// Whether to propose a repair plan, which changes the servers to match the slot owners, replicas and nodes that
     /// the controller has recorded. A slot with no recorded owner is assigned to the shard that serves it, or else to
-    /// that of the nearest slot. Can only be combined with `reason` and `limits`.
+    /// that of the nearest slot. Can be combined with `drain` and `lost` for the nodes to give up, and with `add` for
+    /// servers that have dropped out of the cluster and may hold its keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub repair: bool,
+    /// Whether the repair deletes stray keys instead of moving them to the owners of their slots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    pub discard_stray_keys: bool,
     /// Like `repair`, but only for what stands in the way of a change: it reconnects nodes, closes open slots, and makes
     /// the nodes forget servers that were reset. Failed nodes and unassigned slots stay as they are.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -244,7 +249,14 @@ impl PlanRequest {
             }
             desired.validate()?;
         }
-        let has_changes = changes_nodes
+        if self.discard_stray_keys && !self.repair {
+            return Err(FieldError::new("discard_stray_keys", "needs repair"));
+        }
+        if self.repair && !self.drain.is_empty() && !self.lost {
+            return Err(FieldError::new("repair", "can drain only lost nodes"));
+        }
+        let resizes = !self.drain_shards.is_empty() || !self.reweight.is_empty() || self.placement.is_some();
+        let has_changes = changes_nodes && (resizes || !self.repair)
             || self.desired.is_some()
             || self.goal.is_some()
             || self.objective.is_some()
@@ -261,7 +273,8 @@ impl PlanRequest {
             ("balance_primaries", self.balance_primaries),
         ] {
             if is_set && has_other {
-                return Err(FieldError::new(field, "can only be combined with reason and limits"));
+                let nodes = if field == "repair" { "add, drain, lost, " } else { "" };
+                return Err(FieldError::new(field, format!("can only be combined with {nodes}reason and limits")));
             }
             has_other |= is_set;
         }

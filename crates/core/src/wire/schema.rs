@@ -34,7 +34,7 @@ pub fn plan_state() -> Object {
 /// The schema that lists the serialized values of [`NodeRepair`].
 #[must_use]
 pub fn node_repair() -> Object {
-    one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
+    one_of(NodeRepair::ALL.map(NodeRepair::as_str))
 }
 
 /// The schema that lists the serialized values of [`DriftKind`].

@@ -65,8 +65,7 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
 /// Whether the node's host is a real DNS name. Names that end in `.invalid` are placeholders, which `cluster import`
 /// gives to nodes that have no address.
 fn has_dns_name(node: &Node) -> bool {
-    let host = node.host.as_str();
-    host.parse::<IpAddr>().is_err() && host.rsplit('.').next() != Some("invalid")
+    node.host.as_str().parse::<IpAddr>().is_err() && !Address::from(node).is_placeholder()
 }
 
 /// Returns the address at which a majority of the `CLUSTER NODES` outputs in `voters` show a working link to `node`.

@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::claims::Claims;
-use super::members::owns_slots_alone;
+use super::members::{can_return, has_no_peers, owns_slots_alone};
 use super::{ExpectedChanges, Failover, has_expected_id, members};
 use crate::nodes::Survey;
 
@@ -66,6 +66,30 @@ impl<'a> SurveyIndex<'a> {
         report.is_some_and(|report| has_expected_id(node, report) || report.view.nodes.len() == 1)
     }
 
+    /// Returns the active nodes that have kept their ID but have no peers and no slots, as after a soft reset.
+    pub fn list_isolated(&self) -> impl Iterator<Item = &'a NodeId> {
+        let active = self.topology.nodes().filter(|node| node.state == NodeState::Active).map(|node| &node.id);
+        active.filter(|node| self.is_isolated(node))
+    }
+
+    fn is_isolated(&self, node: &NodeId) -> bool {
+        let report = self.survey.report(node).filter(|report| has_expected_id(node, report));
+        self.view(node).is_none()
+            && report.is_some_and(|report| has_no_peers(&report.view) && !owns_slots_alone(&report.view))
+    }
+
+    /// Returns the new ID of the server at an active node's address, if it can take that node's place.
+    pub fn find_new_identity(&self, node: &NodeId) -> Option<&'a NodeId> {
+        let view = &self.survey.report(node)?.view;
+        let id = &view.myself()?.id;
+        let is_active = || self.topology.nodes().any(|other| other.id == *node && other.state == NodeState::Active);
+        (self.shard_of(id).is_none()
+            && can_return(self.topology, view)
+            && self.connected_peers(node).is_empty()
+            && is_active())
+        .then_some(id)
+    }
+
     /// Whether every node of a shard is marked as lost.
     pub fn is_shard_lost(&self, shard: &ShardId) -> bool {
         self.members.values().filter(|(entry, ..)| *entry == shard).all(|(.., lost)| *lost)
@@ -83,12 +107,6 @@ impl<'a> SurveyIndex<'a> {
             Role::ReplicaOf(upstream) if self.shard_of(upstream) != Some(shard) => Some((node, upstream)),
             _ => None,
         })
-    }
-
-    /// Whether the table assigns all slots claimed by `node` to `shard`.
-    pub fn owns_only_of(&self, shard: &ShardId, node: &NodeId) -> bool {
-        let claimed = self.claims.runs().filter(|(_, claimants)| claimants.contains(&node));
-        claimed.flat_map(|(run, _)| self.topology.table.runs_in(run)).all(|(owner, _)| owner == Some(shard))
     }
 
     /// Whether a node still owns slots and neither the controller nor any peer can reach it.

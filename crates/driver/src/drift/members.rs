@@ -1,7 +1,7 @@
 //! Determines which nodes of the topology still belong to the cluster.
 
 use slotkeeper_cluster_nodes::{Role, View};
-use slotkeeper_core::domain::{Node, NodeId, NodeState, SlotSet, Topology, TopologyShard};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, SLOT_COUNT, SlotSet, Topology, TopologyShard};
 
 use crate::nodes::{NodeReport, Survey};
 
@@ -30,8 +30,23 @@ pub(crate) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a N
 
 /// Returns whether a server owns slots and knows no peer, as it does after loading a backup without a `nodes.conf`.
 pub(crate) fn owns_slots_alone(view: &View) -> bool {
-    view.myself().is_some_and(|me| !me.ranges.is_empty())
-        && view.nodes.iter().all(|entry| entry.myself || entry.role == Role::Handshake)
+    view.myself().is_some_and(|me| !me.ranges.is_empty()) && has_no_peers(view)
+}
+
+pub(crate) fn has_no_peers(view: &View) -> bool {
+    view.nodes.iter().all(|entry| entry.myself || entry.role == Role::Handshake)
+}
+
+/// Returns whether a repair can bring an unrecorded server into the cluster without harm to another cluster: it has
+/// no peers and is no cluster by itself, or it has no slots and knows most slot owners of this cluster.
+#[must_use]
+pub fn can_return(topology: &Topology, view: &View) -> bool {
+    let claimed: usize = view.myself().into_iter().flat_map(|me| &me.ranges).map(|range| range.count()).sum();
+    if has_no_peers(view) {
+        return claimed < SLOT_COUNT || topology.shards.len() == 1;
+    }
+    let shards = shards(topology);
+    claimed == 0 && 2 * shards.iter().filter(|shard| view.node(&shard.primary.id).is_some()).count() > shards.len()
 }
 
 /// Returns whether a node can meet the others without a change of owners: it knows no node outside the topology, and

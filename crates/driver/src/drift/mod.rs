@@ -1,33 +1,38 @@
-//! Detects drift: differences between the recorded topology and a survey of the nodes. Performs no I/O. Only the
-//! results of [`failovers`] and [`address_updates`] are applied to the topology automatically.
+//! The diagnosis: finds the differences between the recorded topology and a survey of the nodes, each with a remedy.
+//! Performs no I/O. Only the results of [`failovers`] and [`address_updates`] are applied automatically.
 //!
 //! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
 //! of the primaries list for it.
 
 mod addresses;
 mod claims;
-pub mod hints;
 mod index;
 mod lost;
 mod members;
 mod open;
 mod owners;
+mod remedies;
 mod repairs;
+mod stray_keys;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Health, Role};
 use slotkeeper_core::domain::{
-    Address, Condition, Drift, DriftKind, NodeId, NodeState, ShardId, Slot, SlotSet, Topology, TopologyShard,
+    Address, Chore, Condition, Drift, DriftKind, NodeId, NodeState, Remedy, ShardId, Slot, SlotSet, Topology,
+    TopologyShard, Until,
 };
 
 pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
 pub(crate) use self::index::count_recorded_slots;
 pub use self::lost::{LostMoves, find_lost_moves};
-pub(super) use self::members::{has_expected_id, live_shards, members, owns_slots_alone};
-pub use self::repairs::{find_replaced_nodes, node_repairs};
+pub use self::members::can_return;
+pub(super) use self::members::{has_expected_id, has_no_peers, live_shards, members, owns_slots_alone};
+pub use self::repairs::{find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
+pub use self::stray_keys::COVERED_MAX;
+pub(crate) use self::stray_keys::list_foreign_slots;
 use super::nodes::{NodesError, Survey};
 
 /// Changes made by the controller, which drift detection takes into account.
@@ -42,6 +47,8 @@ pub struct ExpectedChanges {
     pub roles: BTreeSet<NodeId>,
     /// Nodes that a rollout action is joining or removing.
     pub membership: BTreeSet<NodeId>,
+    /// Nodes that may be down for maintenance.
+    pub stopped: BTreeSet<NodeId>,
 }
 
 impl ExpectedChanges {
@@ -98,11 +105,8 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
     found.extend(owners::disagreement(&index, expected_changes));
     found.extend(down(&index, &found));
     found.retain(|drift| !expected_changes.explains_membership(drift));
-    for drift in &mut found {
-        if let Some(node) = drift.node.as_ref().filter(|_| drift.hint.contains(hints::NODE)) {
-            drift.hint = drift.hint.replace(hints::NODE, &index.name(node)).into();
-        }
-    }
+    found.extend(stray_keys::find(&index));
+    remedies::order(&index, expected_changes, &mut found);
     // Sort by kind, but put an unreachable or replaced primary first in two cases: its slots are unavailable, or its
     // shard has no slots. The second case is urgent because Redis does not fail over such a primary, and no repair plan
     // can start without it.
@@ -130,8 +134,6 @@ pub fn failovers(topology: &Topology, survey: &Survey, expected_changes: &Expect
 /// Slots are skipped if the repair cannot read their keys, or if their shard is lost, is down or has no primary.
 #[must_use]
 pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &ExpectedChanges) -> BTreeMap<Slot, ShardId> {
-    use DriftKind::{Disagreement, ForeignClaim, OpenSlot, TwoOwners, Uncovered};
-    let kinds = [Uncovered, TwoOwners, ForeignClaim, OpenSlot, Disagreement];
     let found = drift(topology, survey, expected_changes);
     let index = SurveyIndex::new(topology, survey);
     let unrepairable = index.unrepairable_slots();
@@ -141,9 +143,20 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     let shards = topology.shards.iter().filter(replies).map(|shard| &shard.id);
     let eligible: BTreeSet<&ShardId> =
         shards.filter(|shard| !index.is_shard_lost(shard) && index.foreign_replication(shard).is_none()).collect();
+    let is_forgotten = |node: &NodeId| index.is_lost(node) && !index.claims.has(node);
+    let forgotten: Vec<_> = topology.shards.iter().filter(|shard| is_forgotten(&shard.primary.id)).collect();
     let mut destinations = BTreeMap::new();
-    for drift in found.iter().filter(|drift| kinds.contains(&drift.kind)) {
-        for slot in drift.slots.iter().filter(|slot| !unrepairable.contains(*slot)) {
+    for drift in found.iter().filter(|drift| drift.kind.affects_ownership() || drift.kind == DriftKind::Disagreement) {
+        let view = drift.node.as_ref().and_then(|node| index.view(node));
+        // A node learns the slots of a peer when they meet, and a promotion claims those of a forgotten primary.
+        let needs_action = |slot: &Slot| match drift.kind {
+            DriftKind::Disagreement => {
+                index.claims.of(*slot).iter().all(|owner| view.is_some_and(|view| view.node(owner).is_some()))
+            }
+            DriftKind::Uncovered => !forgotten.iter().any(|shard| drift.shard.as_ref() == Some(&shard.id)),
+            _ => true,
+        };
+        for slot in drift.slots.iter().filter(|slot| !unrepairable.contains(*slot)).filter(needs_action) {
             let owner = topology.table.owner(slot).or_else(|| index.shard_for_unassigned(slot, drift.node.as_ref()));
             destinations.extend(owner.filter(|owner| eligible.contains(owner)).map(|owner| (slot, owner.clone())));
         }
@@ -151,24 +164,12 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     destinations
 }
 
-/// Returns the hint for drift in `slots`: `default`, or manual instructions if a repair cannot fix some of the slots.
-fn hint_for_slots(
-    index: &SurveyIndex<'_>,
-    unrepairable: &SlotSet,
-    slots: &SlotSet,
-    default: &'static str,
-) -> &'static str {
-    let Some(slot) = slots.iter().find(|slot| unrepairable.contains(*slot)) else { return default };
-    let is_down = index.claims.of(slot).iter().any(|node| index.is_failed_unknown_owner(node));
-    if is_down { hints::START_UNKNOWN_NODE } else { hints::RESHARD_UNKNOWN_NODE }
-}
-
 const fn is_node_absent(kind: DriftKind) -> bool {
     matches!(kind, DriftKind::Unreachable | DriftKind::OtherNode)
 }
 
 fn new_drift(kind: DriftKind, message: String) -> Drift {
-    Drift { kind, node: None, shard: None, slots: SlotSet::new(), message, hint: hints::for_kind(kind).into() }
+    Drift { kind, node: None, shard: None, slots: SlotSet::new(), message, remedy: remedies::choose_default(kind) }
 }
 
 /// Finds nodes that are unreachable, were reset, or were replaced by another server.
@@ -178,7 +179,6 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         shard: index.shard_of(node).cloned(),
         ..new_drift(kind, message)
     };
-    let hint_if_down = choose_outage_hint(index);
     let mut found = Vec::new();
     for (id, node) in &index.survey.nodes {
         let (kind, message) = match node.report.as_ref().map(|report| report.view.myself()) {
@@ -198,19 +198,17 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             if index.owns(id) {
                 let message = format!("{message}; it is marked as lost but still owns slots");
                 let slots = index.unavailable_slots(id);
-                let is_shard_lost = index.shard_of(id).is_some_and(|shard| index.is_shard_lost(shard));
-                let hint = if is_shard_lost { hints::REASSIGN } else { hints::PROMOTE }.into();
-                found.push(Drift { slots, hint, ..node_drift(id, DriftKind::Unreachable, message) });
+                let remedy = remedies::give_up(&node.address, false);
+                found.push(Drift { slots, remedy, ..node_drift(id, DriftKind::Unreachable, message) });
             }
             continue;
         }
+        let remedy = choose_for_absent(index, id);
         if index.has_departed(id) && !index.owns(id) {
-            let is_empty = index.survey.report(id).is_some_and(|report| report.facts.is_empty());
-            let hint = if is_empty { hints::DEPARTED } else { hints::DEPARTED_WITH_KEYS };
-            found.push(Drift { hint: hint.into(), ..node_drift(id, DriftKind::MissingNode, message) });
+            found.push(Drift { remedy, ..node_drift(id, DriftKind::MissingNode, message) });
             continue;
         }
-        let mut drift = node_drift(id, kind, message);
+        let mut drift = Drift { remedy, ..node_drift(id, kind, message) };
         let peers = index.connected_peers(id);
         let is_reset = index.survey.report(id).is_some_and(|report| has_expected_id(id, report));
         let is_denied = matches!(node.report, Err(NodesError::Denied(_) | NodesError::Closed(_)));
@@ -218,55 +216,46 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             drift.slots = index.unavailable_slots(id);
             drift.message += &describe_outage(index, id, drift.slots.len());
         }
-        if is_reset {
-            drift.hint = hints::RESET.into();
-        } else if let Some(Address { host, port }) = peers.first().and_then(|peer| index.moved(id, peer)) {
-            let peers = index.names(&peers);
-            drift.hint = format!(
-                "the node is connected to {peers} at another address, which the leader records once it can reach the \
-                 node there; if this persists, check allow_networks in [redis] and the controller's access to the \
-                 node, or, if it moved, run `node set {} --host {host} --port {port}`",
-                node.address
-            )
-            .into();
-        } else if let Err(error) = &node.report {
-            drift.hint = match error.condition() {
-                Condition::Unreachable if !peers.is_empty() => format!(
-                    "the node is still connected to {}; if this lasts, check the controller's network access to it",
-                    index.names(&peers)
-                )
-                .into(),
-                Condition::Unreachable => hint_if_down.clone().into(),
-                other => other.hint().unwrap_or_default().into(),
-            };
-        }
         found.push(drift);
     }
     found
 }
 
-/// Returns the hint for the nodes that neither the controller nor a peer reaches.
-fn choose_outage_hint(index: &SurveyIndex<'_>) -> String {
-    // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
-    if index.views.is_empty() {
-        return format!("{}; {}", hints::NO_WITNESS, hints::MOVED);
+/// Returns the remedy for a node that does not reply as a member at its address.
+fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
+    let node = &index.survey.nodes[id];
+    let peers = index.connected_peers(id);
+    if node.report.is_ok() && (index.find_new_identity(id).is_some() || index.list_isolated().any(|other| other == id))
+    {
+        return Remedy::Repair;
     }
-    let unreachable = index.survey.nodes.iter().filter(|(_, node)| node.condition() == Condition::Unreachable);
-    let down = unreachable.filter(|(id, _)| index.connected_peers(id).is_empty());
-    let down: Vec<&Address> = down.map(|(_, node)| &node.address).collect();
-    let hint = hints::give_up_together(&down).map_or_else(
-        || hints::for_kind(DriftKind::Unreachable).to_owned(),
-        |command| {
-            format!(
-                "start the node; if all {} that are down are permanently lost, run {command}, which promotes replicas \
-                 or else abandons their data",
-                down.len()
-            )
-        },
-    );
-    // If most primaries are unreachable, the nodes may all have changed their addresses.
-    let is_minority = 2 * index.primaries().count() < index.topology.shards.len();
-    if is_minority { format!("{hint}; {}", hints::MOVED) } else { hint }
+    if let Some(to) = peers.first().and_then(|peer| index.moved(id, peer)) {
+        return Remedy::Outside(Chore::FollowMove { from: node.address.clone(), to });
+    }
+    let is_active = || index.topology.nodes().any(|node| node.id == *id && node.state == NodeState::Active);
+    let chore = match &node.report {
+        // The peers notice the new ID with their next ping.
+        Ok(report) if has_no_peers(&report.view) && !peers.is_empty() && is_active() => {
+            return Remedy::Wait(Until::Gossip);
+        }
+        Ok(_) if index.has_departed(id) && !index.owns(id) => return remove(index, id),
+        Ok(report) if has_expected_id(id, report) => Chore::StopDeparted,
+        Ok(_) => return remedies::give_up(&node.address, true),
+        Err(error) if error.condition() != Condition::Unreachable => Chore::Treat(error.condition()),
+        Err(_) if !peers.is_empty() => Chore::ReachNode,
+        // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
+        Err(_) if index.views.is_empty() => Chore::ReachCluster(node.address.clone()),
+        // If most primaries are unreachable, the nodes may all have changed their addresses.
+        Err(_) => return remedies::give_up(&node.address, 2 * index.primaries().count() < index.topology.shards.len()),
+    };
+    Remedy::Outside(chore)
+}
+
+/// Returns the removal of a node. A primary can be removed only after its replicas.
+fn remove(index: &SurveyIndex<'_>, node: &NodeId) -> Remedy {
+    let led = index.topology.shards.iter().filter(|shard| shard.primary.id == *node);
+    let replicas = led.flat_map(|shard| &shard.replicas).map(Address::from);
+    Remedy::Remove(replicas.chain([index.survey.nodes[node].address.clone()]).collect())
 }
 
 /// Puts the node's address in front of `detail`, unless that begins with it.
@@ -283,7 +272,7 @@ fn duplicates(index: &SurveyIndex<'_>) -> Vec<Drift> {
         Some(Drift {
             node: Some(id.clone()),
             shard: index.shard_of(id).cloned(),
-            hint: hints::DUPLICATE.into(),
+            remedy: Remedy::Outside(Chore::StopDuplicate),
             ..new_drift(DriftKind::OtherNode, message)
         })
     });
@@ -321,7 +310,7 @@ pub fn unhealthy_nodes(
             unhealthy.push(Drift {
                 node: Some(node.id.clone()),
                 shard: Some(shard.id.clone()),
-                hint: diagnosis.condition.hint().unwrap_or_default().into(),
+                remedy: Remedy::Outside(Chore::Treat(diagnosis.condition)),
                 ..new_drift(DriftKind::UnhealthyNode, name_node(&node.into(), &diagnosis.detail))
             });
         }
@@ -378,26 +367,25 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
                 Role::Master if !is_primary => {
                     format!("{name} should be a replica in shard {}, but is a primary", shard.id)
                 }
+                Role::ReplicaOf(other)
+                    if !expected_changes.roles.contains(other) && repairs::can_reattach(index, shard, &node.id) =>
+                {
+                    format!("{name} replicates {}, which is not the primary of shard {}", index.name(other), shard.id)
+                }
                 _ => continue,
             };
             let id = Some(node.id.clone());
             let shard_id = Some(shard.id.clone());
-            let mut drift = Drift { node: id, shard: shard_id, ..new_drift(DriftKind::ReplicaElsewhere, message) };
-            if let Role::ReplicaOf(primary) = role
-                && index.is_unreachable_owner(primary)
-            {
-                drift.hint = hints::LAST_COPY.into();
-            } else if repairs::can_reattach(index, shard, &node.id) {
-                drift.hint = hints::REATTACH.into();
-            } else if !index.claims.has(&node.id)
-                && (index.topology.table.count_of(&shard.id) == 0 || node.state == NodeState::Draining && !is_primary)
-            {
-                // A primary can be removed only after its replicas.
-                let nodes = shard.replicas.iter().filter(|_| node.id == shard.primary.id).chain([node]);
-                let commands: Vec<String> = nodes.map(|node| format!("`node remove {node}`")).collect();
-                drift.hint = format!("the node is drained; run {}", commands.join(", then ")).into();
-            }
-            found.push(drift);
+            let is_drained =
+                index.topology.table.count_of(&shard.id) == 0 || node.state != NodeState::Active && !is_primary;
+            let remedy = match role {
+                _ if repairs::can_reattach(index, shard, &node.id) => Remedy::Repair,
+                Role::ReplicaOf(other) if index.is_unreachable_owner(other) => remedies::import(index),
+                _ if is_drained && !index.claims.has(&node.id) => remove(index, &node.id),
+                _ if index.is_second_primary(&shard.id, &node.id, expected_changes) => Remedy::Repair,
+                _ => remedies::import(index),
+            };
+            found.push(Drift { node: id, shard: shard_id, remedy, ..new_drift(DriftKind::ReplicaElsewhere, message) });
         }
     }
     found
@@ -444,17 +432,15 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
             (false, true) => format!("node {node} at {address} was removed but is still known to {peers}{down}"),
             (false, false) => format!("node {node} at {address} is not in the topology but is known to {peers}{down}"),
         };
-        // Do not suggest `CLUSTER FORGET` for a node that owns slots, because the keys in those slots would be lost.
-        let hint = match (index.claims.has(node), &known_address) {
-            (true, _) if is_down => hints::START_UNKNOWN_NODE.into(),
-            (true, _) => hints::RESHARD_UNKNOWN_NODE.into(),
-            _ if repairs::is_ghost(index, node) => hints::FORGET.into(),
-            (false, Some(address)) => {
-                format!("run `node add {address}`, or {}", hints::for_kind(DriftKind::UnknownNode)).into()
-            }
-            (false, None) => hints::for_kind(DriftKind::UnknownNode).into(),
+        let is_in_use = || index.views.iter().any(|(_, view)| view.depends_on(node));
+        let remedy = if repairs::is_ghost(index, node) {
+            Remedy::Forget
+        } else if index.claims.has(node) || !handshake && !index.connected_peers(node).is_empty() || is_in_use() {
+            remedies::import(index)
+        } else {
+            Remedy::Wait(Until::Gossip)
         };
-        Drift { node: Some(node.clone()), hint, ..new_drift(DriftKind::UnknownNode, message) }
+        Drift { node: Some(node.clone()), remedy, ..new_drift(DriftKind::UnknownNode, message) }
     };
     let mut found: Vec<Drift> = unknown.into_iter().map(to_drift).collect();
     found.extend(missing.into_iter().map(|(node, peers)| {
@@ -511,11 +497,7 @@ fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
             new_drift(DriftKind::ClusterDown, message)
         } else {
             let message = format!("{message}; {} are unassigned", format_slots(&slots));
-            Drift {
-                slots,
-                hint: "run `plan create`, which assigns the slots".into(),
-                ..new_drift(DriftKind::ClusterDown, message)
-            }
+            Drift { slots, remedy: Remedy::Cover, ..new_drift(DriftKind::ClusterDown, message) }
         });
     }
     drifts

@@ -6,7 +6,7 @@ use slotkeeper_cluster_nodes::{Flag, Role};
 use slotkeeper_core::domain::{Drift, DriftKind, NodeId, Slot, SlotSet};
 
 use super::index::SurveyIndex;
-use super::{ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+use super::{ExpectedChanges, format_slots, new_drift, remedies};
 
 /// Finds unexpected migrating and importing flags on primaries.
 pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
@@ -28,11 +28,8 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
         };
         let message = format!("{}: {} is {direction} {}", format_slots(&slots), index.name(node), index.name(other));
         let shard = index.shard_of(node).cloned();
-        let is_shard_lost =
-            |slot: Slot| index.topology.table.owner(slot).is_some_and(|owner| index.is_shard_lost(owner));
-        let hint = if slots.iter().any(is_shard_lost) { hints::REASSIGN } else { hints::for_kind(DriftKind::OpenSlot) };
-        let hint = hint_for_slots(index, &unrepairable, &slots, hint).into();
-        Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::OpenSlot, message) }
+        let remedy = remedies::choose_for_slots(index, &unrepairable, &slots);
+        Drift { node: Some(node.clone()), shard, slots, remedy, ..new_drift(DriftKind::OpenSlot, message) }
     };
     found.into_iter().map(to_drift).collect()
 }
@@ -50,17 +47,16 @@ pub(super) fn on_replicas(index: &SurveyIndex<'_>, expected_changes: &ExpectedCh
         };
         let is_stale = |slot: &Slot| primary_view.flag(*slot).is_none() && !expected_changes.busy.contains_key(slot);
         let slots: SlotSet = me.open.iter().map(|open| open.slot).filter(is_stale).collect();
-        let Some(first) = slots.iter().next() else { continue };
-        let each = if slots.len() > 1 { " (repeat for each slot)" } else { "" };
+        if slots.is_empty() {
+            continue;
+        }
         let replica = index.name(node);
         let primary = index.name(primary);
         let message =
             format!("{}: open on replica {replica}, but closed on its primary {primary}", format_slots(&slots));
-        let hint =
-            format!("CLUSTER SETSLOT {first} STABLE at {primary}{each}, which propagates to its replicas").into();
         let shard = index.shard_of(node).cloned();
         let node = Some(node.clone());
-        found.push(Drift { node, shard, slots, hint, ..new_drift(DriftKind::OpenAtReplica, message) });
+        found.push(Drift { node, shard, slots, ..new_drift(DriftKind::OpenAtReplica, message) });
     }
     found
 }

@@ -1,12 +1,11 @@
 //! Compares slot ownership on the nodes with the slot table.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Drift, DriftKind, NodeId, ShardId, Slot, SlotSet};
 
 use super::index::SurveyIndex;
-use super::{ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+use super::{ExpectedChanges, format_slots, new_drift, remedies};
 
 /// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
 /// recorded owner are reported as one item.
@@ -56,32 +55,18 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
             _ => format!("{slot_list}: owned by {}; recorded owner: {table}", names.join(" and ")),
         };
         let node = claimants.first().map(|node| (*node).clone());
-        let hint = match owner {
-            Some(owner) if index.is_shard_lost(owner) => hints::REASSIGN,
-            None if !claimants.iter().any(|node| index.role(node).is_some()) => hints::UNREACHABLE_OWNER,
-            _ => hints::for_kind(kind),
+        let is_out_of_reach = owner.map_or_else(
+            || claimants.iter().all(|node| index.role(node).is_none()),
+            |owner| index.foreign_replication(owner).is_some(),
+        );
+        let remedy = if is_out_of_reach {
+            remedies::import(index)
+        } else {
+            remedies::choose_for_slots(index, &unrepairable, &slots)
         };
-        let restore = owner.and_then(|owner| demoted_shard_hint(index, owner, claimants));
-        let hint = restore.unwrap_or_else(|| hint_for_slots(index, &unrepairable, &slots, hint).into());
-        Drift { node, shard: owner.cloned(), slots, hint, ..new_drift(kind, message) }
+        Drift { node, shard: owner.cloned(), slots, remedy, ..new_drift(kind, message) }
     };
     found.into_iter().map(to_drift).collect()
-}
-
-/// Returns the hint for a shard that has no primary because its nodes now replicate another shard.
-fn demoted_shard_hint(index: &SurveyIndex<'_>, owner: &ShardId, claimants: &[&NodeId]) -> Option<Cow<'static, str>> {
-    const REIMPORT: &str = "run `cluster import --replace --seed HOST:PORT` to accept the current topology";
-    let (replica, upstream) = index.foreign_replication(owner).filter(|_| !claimants.is_empty())?;
-    if *claimants == [upstream] && index.owns_only_of(owner, upstream) {
-        return Some(
-            format!(
-                "run CLUSTER FAILOVER at {}, which replicates the current owner; or {REIMPORT}",
-                index.name(replica)
-            )
-            .into(),
-        );
-    }
-    Some(REIMPORT.into())
 }
 
 /// Finds slots that a rollout is moving but that are claimed by a node outside the move's source and target shards.
@@ -104,14 +89,7 @@ pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &Exp
              owner: {table}"
         );
         let shard = owner.cloned();
-        let first = slots.iter().next().expect("each entry of `found` has at least one slot");
-        let restore = recorded
-            .map(|shard| hints::restore_owner_command(first, slots.len() > 1, &shard.primary, &shard.primary.id));
-        let restore = restore.map_or_else(String::new, |restore| {
-            format!("{restore}, only if no keys were moved, then run `rollout resume`; or ")
-        });
-        let hint = format!("{restore}run `rollout abort`, then run `plan create --repair`").into();
-        Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::ForeignClaim, message) }
+        Drift { node: Some(node.clone()), shard, slots, ..new_drift(DriftKind::ForeignClaim, message) }
     };
     found.into_iter().map(to_drift).collect()
 }

@@ -1,6 +1,6 @@
 //! Finds the nodes that a repair plan can fix.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Health, Role};
 use slotkeeper_core::domain::{NodeId, NodeRepair, NodeState, Topology, TopologyShard};
@@ -18,10 +18,35 @@ pub fn node_repairs(topology: &Topology, survey: &Survey) -> BTreeSet<(NodeRepai
         let detached = shard.replicas.iter().filter(|node| can_reattach(&index, shard, &node.id));
         repairs.extend(detached.map(|node| (NodeRepair::Reattach, node.id.clone())));
     }
+    let open = super::open::on_replicas(&index, &super::ExpectedChanges::default());
+    repairs.extend(open.into_iter().filter_map(|drift| Some((NodeRepair::Reattach, drift.node?))));
     let entries = index.views.iter().flat_map(|(_, view)| &view.nodes);
     let failed: BTreeSet<&NodeId> = entries.filter(|node| node.health >= Health::Failed).map(|node| &node.id).collect();
     repairs.extend(failed.into_iter().filter(|id| is_ghost(&index, id)).map(|id| (NodeRepair::Forget, id.clone())));
     repairs
+}
+
+/// Maps each running node to the peers that must meet it, because they have forgotten it or it has forgotten them.
+#[must_use]
+pub fn find_unmet<'a>(topology: &'a Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
+    let index = SurveyIndex::new(topology, survey);
+    let mut members = super::members(topology, survey);
+    members.retain(|(id, _)| !index.is_lost(id));
+    let mut unmet = BTreeMap::<_, Vec<_>>::new();
+    for (node, _) in &members {
+        for (peer, _) in members.iter().filter(|(_, report)| report.view.node(node).is_none()) {
+            unmet.entry(*node).or_default().push(*peer);
+        }
+    }
+    unmet.extend(index.list_isolated().map(|node| (node, members.iter().map(|(id, _)| *id).collect())));
+    unmet
+}
+
+/// Maps each node whose server now runs with another ID, as it does after losing its `nodes.conf`, to that ID.
+#[must_use]
+pub fn find_new_identities(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, NodeId> {
+    let index = SurveyIndex::new(topology, survey);
+    topology.nodes().filter_map(|node| Some((node.id.clone(), index.find_new_identity(&node.id)?.clone()))).collect()
 }
 
 /// Returns the nodes that a peer flags as `noaddr`, because a server with another ID has replied at their address.
@@ -31,35 +56,45 @@ pub fn find_replaced_nodes(survey: &Survey) -> BTreeSet<NodeId> {
     entries.filter(|node| node.health == Health::Addressless).map(|node| node.id.clone()).collect()
 }
 
-/// Whether it is safe to `CLUSTER FORGET` a node: it is not in the topology, is down, owns no slots, takes part in no
-/// migration and has no running replica.
+/// Whether the nodes can forget a node once the other repairs have run: it is not in the topology, is down, owns no
+/// slots, and has no replica that must stay with it.
 pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
     let entries = || index.views.iter().filter_map(|(_, view)| view.node(node));
+    let must_stay = |id: &NodeId| {
+        matches!(index.role(id), Some(Role::ReplicaOf(primary)) if primary == node)
+            && !index.topology.shards.iter().any(|shard| can_reattach(index, shard, id))
+    };
     index.shard_of(node).is_none()
         && entries().any(|entry| entry.health >= Health::Failed)
         && entries().all(|entry| entry.health != Health::Good && entry.ranges.is_empty())
-        && !index.views.iter().any(|(_, view)| view.depends_on(node))
+        && !index.views.iter().any(|(id, _)| must_stay(id))
 }
 
 /// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
-/// replica of `shard`, while it is actually a primary without slots or a replica of another primary.
+/// replica of `shard`, while it is actually a primary without slots or a replica of another node.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
     let primary = &shard.primary.id;
-    let is_primary = |id: &NodeId| index.role(id) == Some(&Role::Master);
     let replica_count = |of: &NodeId| {
         index.views.iter().filter(|(id, _)| matches!(index.role(id), Some(Role::ReplicaOf(id)) if id == of)).count()
     };
-    let is_detached = match index.role(node) {
-        Some(Role::Master) => !index.claims.has(node),
+    let is_detached = || match index.role(node) {
+        Some(Role::ReplicaOf(other)) if other == primary => false,
+        Some(Role::ReplicaOf(other)) if index.shard_of(other) == Some(&shard.id) => !index.claims.has(other),
         // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
-        // automatic replica migration.
-        Some(Role::ReplicaOf(other)) => {
-            other != primary && is_primary(other) && (replica_count(primary) == 0 || replica_count(other) > 1)
+        // automatic replica migration. The node cannot take over from its recorded primary either.
+        Some(Role::ReplicaOf(other)) if index.view(other).is_some() => {
+            index.view(primary).is_some()
+                && (!index.claims.has(other) || replica_count(primary) == 0 || replica_count(other) > 1)
         }
-        _ => false,
+        // The node may have the last copy of its keys.
+        Some(Role::ReplicaOf(other)) => {
+            !index.claims.has(other) && index.survey.report(node).is_some_and(|report| report.facts.is_empty())
+        }
+        Some(_) => !index.claims.has(node),
+        None => index.list_isolated().any(|id| id == node),
     };
-    is_detached
-        && shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active)
-        && is_primary(primary)
+    shard.replicas.iter().any(|replica| replica.id == *node && replica.state == NodeState::Active)
+        && is_detached()
+        && index.role(primary).is_none_or(|role| *role == Role::Master)
         && index.failover(shard).is_none()
 }

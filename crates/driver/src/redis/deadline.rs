@@ -14,8 +14,10 @@ use redis::{Arg, Cmd};
 
 use super::conn::connection::Connection;
 use super::conn::error::{ConnectionError, ErrorReply, Reply};
+use super::conn::pool::ConnectionPool;
 use super::conn::reply::command;
-use super::probe::NodeProbe;
+use super::probe::{NodeError, NodeProbe};
+use crate::Job;
 
 /// The maximum delay between sending a command and the server starting it. A failover takes far longer than this.
 const MAX_START_DELAY: Duration = Duration::from_millis(400);
@@ -61,6 +63,25 @@ pub(crate) async fn pipeline_with_deadline(
         return conn.pipeline(commands, conn.timeout()).await;
     }
     pipeline_in_scripts(conn, deadline_ms, commands).await
+}
+
+/// Sends cluster commands with a deadline while the lease is held. An error reply is transient, because the server's
+/// view of the cluster can lag.
+pub(crate) async fn send_all(
+    pool: &ConnectionPool,
+    job: &Job,
+    server: &NodeProbe,
+    commands: Vec<Cmd>,
+) -> Result<(), NodeError> {
+    if commands.is_empty() {
+        return Ok(());
+    }
+    let conn = pool.shared(&job.cluster, &server.node).await?;
+    job.lease.held().await;
+    for reply in pipeline_with_deadline(&conn, server, deadline_ms(server), commands).await? {
+        reply.map_err(|error| NodeError::Transient(conn.reply_error(error).to_string().into()))?;
+    }
+    Ok(())
 }
 
 /// Sends one cluster command with a deadline and fails on an error reply.

@@ -1,22 +1,17 @@
 //! Hints that tell operators how to fix a blocked or failed action. [`add_follow_up`] appends how to continue the
 //! rollout afterwards.
 
-use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{CheckName, Condition, Node, NodeId, Slot, ranges_of};
+use slotkeeper_core::domain::{Ack, CheckName, Condition, Node, NodeId, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
 
 use super::conn::error::{ConnectionError, ErrorReply};
 use super::conn::pool::ConnectionPool;
 use super::protocol::Obstacle;
-use crate::drift::hints::restore_owner_command;
 use crate::{DriverError, Hint, Job, Reason};
 
 /// How long an action may stall before its wait reason is reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
 
-/// The hint that tells the operator to replace the slot table with the servers' current state.
-pub(crate) const REIMPORT: &str =
-    "run `cluster import --replace --seed HOST:PORT` to adopt the cluster's current state";
 pub(crate) const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
 
 pub(crate) const CONTINUES: &str = "; the rollout then continues automatically";
@@ -28,15 +23,15 @@ const ENDS: &str = "; the rollout then ends automatically";
 
 pub(crate) fn unreachable_node() -> Hint {
     Hint::fix("start the node and make it reachable from the controller, or let its replica take over")
-        .or("if it is permanently lost, run `node drain --lost ADDRESS` once `rollout abort` has ended the rollout")
+        .or("if it is permanently lost, run `rollout abort`, then run `slotkeeper check`")
 }
 
 pub(crate) fn full_target() -> Hint {
     Hint::fix("free memory on the target or raise its maxmemory")
 }
 
-pub(crate) fn abort_and_reimport() -> Hint {
-    Hint::alternative(format!("run `rollout abort`, then {REIMPORT}"))
+pub(crate) fn abort_and_check() -> Hint {
+    Hint::alternative("run `rollout abort`, then run `slotkeeper check`")
 }
 
 pub(crate) fn big_key() -> Hint {
@@ -55,7 +50,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
             Hint::fix("change allow_networks in [redis], or the node's address with `node set`")
         }
         ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
-        ConnectionError::OtherNode { .. } => abort_and_reimport(),
+        ConnectionError::OtherNode { .. } => abort_and_check(),
         ConnectionError::SteppedDown | ConnectionError::LaterTerm { .. } | ConnectionError::NotHeld { .. } => {
             Hint::default()
         }
@@ -91,67 +86,43 @@ fn for_condition(condition: Condition) -> Hint {
     condition.hint().map(Hint::fix).unwrap_or_default()
 }
 
-/// Returns the hint for an unexpected slot state. `owner` is the primary that owns `slot` according to the slot table.
-pub(crate) fn for_obstacle(
-    obstacle: &Obstacle<NodeId>,
-    slot: Slot,
-    address: impl Fn(&NodeId) -> String,
-    owner: &Node,
-) -> Hint {
+/// Returns the hint for an unexpected slot state.
+pub(crate) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Hint {
     match obstacle {
-        Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } => {
-            let reassign = restore_owner_command(slot, false, owner, &owner.id);
-            Hint::fix(format!("{reassign}, but only if no keys moved with the slot")).or(ABORT_AND_REPAIR).per_slot()
+        Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } | Obstacle::Unowned { .. } => {
+            Hint::alternative(ABORT_AND_REPAIR)
         }
-        Obstacle::Unowned { .. } => Hint::alternative(ABORT_AND_REPAIR),
-        Obstacle::OpenElsewhere { node, flag: Flag::Migrating(_) } => Hint::fix(format!(
-            "let the tool that is migrating the slot finish; if it has crashed, wait until the rollout has no other \
-             action in flight, then run `redis-cli --cluster fix {}`; do not run that command on servers with several \
-             databases, because it migrates only database 0",
-            address(node)
-        )),
-        Obstacle::OpenElsewhere { node, .. } => Hint::fix(format!(
-            "stop the tool that is migrating the slot; if the node has no keys in the slot in any database, run \
-             `redis-cli {} CLUSTER SETSLOT {slot} STABLE`",
-            cli_address(&address(node))
-        ))
-        .per_slot(),
+        Obstacle::OpenElsewhere { .. } => for_other_tool(),
         Obstacle::Stray { .. } => {
             Hint::alternative("run `rollout abort`, which returns the slot to the node that has those keys")
         }
     }
 }
 
-/// Returns the hint for a key that has different values on the source and the target.
-pub(crate) fn for_conflict(key: &[u8], source: &Node, target: &Node) -> Hint {
-    let is_printable = key.iter().all(|byte| byte.is_ascii_graphic() && !b"'\"\\".contains(byte));
-    let name = if is_printable { String::from_utf8_lossy(key).into_owned() } else { "KEY".to_owned() };
-    let get =
-        |node: &Node| format!("`printf '%s\\n' ASKING 'GET {name}' | redis-cli {}`", cli_address(&node.to_string()));
-    Hint::fix(format!(
-        "compare both values ({} and {}), delete the wrong one in the same way with DEL",
-        get(source),
-        get(target)
+fn for_other_tool() -> Hint {
+    Hint::fix("let the tool that is migrating the slot finish").or(ABORT_AND_REPAIR)
+}
+
+/// Returns the hint for a key that has one value on `owner`, the owner of its slot, and another on `other`.
+pub(crate) fn for_conflict(owner: &Node, other: &Node) -> Hint {
+    Hint::alternative(format!(
+        "clients read the value on {owner}; to keep that one for each such key, run `rollout resume --ack {}`; or, to \
+         keep those on {other}, run `rollout resume --ack {}`",
+        Ack::DiscardValues(other.id.clone()),
+        Ack::DiscardValues(owner.id.clone())
     ))
 }
 
-/// Returns the hint for a `MIGRATING` or `IMPORTING` slot on `node` that blocks `job`. The hint is empty if the slot
+/// Returns the hint for a `MIGRATING` or `IMPORTING` slot that blocks `job`. The hint is empty if the slot
 /// belongs to this job, which clears that state itself.
-pub(crate) fn for_open_slot(job: &Job, node: &Node, slot: Slot) -> Hint {
+pub(crate) fn for_open_slot(job: &Job, slot: Slot) -> Hint {
     if job.action.kind.affects_slot(slot) {
         return Hint::default();
     }
     if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {
         return Hint::alternative(format!("run `rollout show` to see what blocks the action that moves slot {slot}"));
     }
-    // The hint asks for a key count first, because `SETSLOT STABLE` would hide any keys that are on the importing node.
-    Hint::fix(format!(
-        "stop the tool that is migrating slot {slot}; if it has crashed and the importing node has no keys in the \
-         slot in any database (CLUSTER COUNTKEYSINSLOT {slot}), run `redis-cli -h {} -p {} CLUSTER SETSLOT {slot} \
-         STABLE`",
-        node.host.as_str(),
-        node.port
-    ))
+    for_other_tool()
 }
 
 /// Formats slots as `slot 5` or `slots 0-63,70`, truncating long lists.
@@ -165,12 +136,6 @@ pub(crate) fn format_slots(slots: &[Slot]) -> String {
     format!("slot{} {}", if slots.len() == 1 { "" } else { "s" }, text.join(","))
 }
 
-/// Converts `host:port` to the `redis-cli` arguments `-h HOST -p PORT`.
-fn cli_address(address: &str) -> String {
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, "PORT"));
-    format!("-h {} -p {port}", host.trim_matches(['[', ']']))
-}
-
 /// Returns how long `job` may make no progress before its attempt fails. An abort or a rollback does not wait for a
 /// move that is already reported as stalled. The full sync of a replica is progress, however long it takes.
 pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
@@ -180,16 +145,6 @@ pub(crate) fn stall_timeout(pool: &ConnectionPool, job: &Job) -> Duration {
     }
     let awaits_sync = job.progress.last_sync_wait(job.action.id).is_some_and(|at| at.elapsed() < stall);
     if awaits_sync { Duration::MAX } else { stall }
-}
-
-/// Returns the hint for a target that holds keys in `slot` although it neither owns nor imports the slot.
-pub(crate) fn for_stray_keys(slot: Slot, source: &NodeId, target: &Node) -> Hint {
-    Hint::fix(format!(
-        "list them with `redis-cli {}`, using CLUSTER SETSLOT {slot} IMPORTING {source} and CLUSTER GETKEYSINSLOT \
-         {slot} 1000; delete each obsolete key with ASKING and DEL, because the others become visible",
-        cli_address(&target.to_string())
-    ))
-    .per_slot()
 }
 
 /// Reports why the action is waiting, once it has stalled for [`REPORT_AFTER`].

@@ -35,8 +35,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
-    Topology, TopologyShard,
+    ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, Risk, ShardId, Slot, SlotRange,
+    SlotSet, Topology, TopologyShard,
 };
 use tokio::time::Instant;
 use tracing::info;
@@ -47,9 +47,10 @@ use self::actions::atomic::fallback::FailedRoutes;
 use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
 use self::actions::classic::{ClassicMigration, RetryState};
 use self::actions::completion::{Completion, Verdict};
-use self::actions::former_primary::Recovery;
+use self::actions::former_primary::{Recovery, close_on_replica};
 use self::actions::loss_check::LossCheck;
 use self::actions::replica_migration::Suspensions;
+use self::actions::stray_keys::KeyCollection;
 use self::actions::{arrivals, membership, promotion, roles, veto};
 pub use self::config::{
     Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls, Trust,
@@ -65,6 +66,7 @@ pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_pr
 use self::throttle::ByteRateLimiter;
 use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
+use crate::nodes::Depth;
 use crate::{
     Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
 };
@@ -157,6 +159,9 @@ impl Redis {
             ActionKind::Promote { shard: id, from, to } => {
                 let (from, to) = if is_rollback { (to, from) } else { (from, to) };
                 let shard = find_shard(id)?;
+                if !is_rollback && job.accepts(&Risk::DetachedReplica(to.clone())) {
+                    return self.inherit_slots(job, shard, from, to).await;
+                }
                 promotion::promote(&self.pool, job, shard, from, to).await?;
                 self.servers.announce_replicas(&membership::guard(job), &job.topology, shard).await;
                 Ok(())
@@ -174,15 +179,46 @@ impl Redis {
     async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
         let guard = membership::guard(job);
         match repair {
-            NodeRepair::Meet => Ok(self.servers.reconnect(&guard, &job.topology, node).await?),
+            NodeRepair::Meet => membership::meet(&self.servers, job, node).await,
             NodeRepair::Forget => Ok(self.servers.forget_ghost(&guard, &job.topology, node).await?),
+            NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
+                let collection = KeyCollection {
+                    pool: &self.pool,
+                    migrations: &self.migrations,
+                    job,
+                    node: find_member(job, node)?.1,
+                    limiter: &self.limiter(job),
+                    transit: &self.loss_check(job).transit,
+                    sent: AtomicU64::new(0),
+                };
+                collection.run().await
+            }
             NodeRepair::Reattach => {
-                let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(node));
-                let shard =
-                    shard.ok_or_else(|| DriverError::Failed(format!("the cluster has no node {node}").into()))?;
-                roles::set_replica_of(&self.pool, job, node, shard).await
+                let (shard, replica) = find_member(job, node)?;
+                roles::set_replica_of(&self.pool, job, node, shard).await?;
+                self.servers.announce_replicas(&guard, &job.topology, shard).await;
+                Ok(close_on_replica(&self.pool, job, replica, &shard.primary, |_| true).await?)
             }
         }
+    }
+
+    /// Promotes a node that is no replica, and so cannot be elected: it claims the slots of its lost primary.
+    async fn inherit_slots(
+        &self,
+        job: &Job,
+        shard: &TopologyShard,
+        from: &NodeId,
+        to: &NodeId,
+    ) -> Result<(), DriverError> {
+        /// A server takes this many slots within the deadline of one pipeline.
+        const CLAIMS_MAX: usize = 512;
+        let isolate = |node: &Node| TopologyShard { primary: node.clone(), replicas: Vec::new(), ..shard.clone() };
+        let lost = isolate(find_member(job, from)?.1);
+        let heir = isolate(find_member(job, to)?.1);
+        for slots in slots_of(&job.topology.table.ranges_of(&shard.id)).chunks(CLAIMS_MAX) {
+            self.assignment(job, &heir, Some(&lost)).run(AssignmentKind::Assign(slots)).await?;
+        }
+        Ok(())
     }
 
     /// Moves slots between two shards and confirms the move.
@@ -478,11 +514,16 @@ impl Driver for Redis {
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move {
-            verify::verify(&self.pool, topology).await?;
+            verify::verify(topology, &self.servers.survey(topology, Depth::Views).await)?;
             self.suspensions.restore(&self.pool, &topology.cluster_id).await;
             Ok(())
         })
     }
+}
+
+fn find_member<'a>(job: &'a Job, id: &NodeId) -> Result<(&'a TopologyShard, &'a Node), DriverError> {
+    let found = job.topology.shards.iter().find_map(|shard| Some((shard, members(shard).find(|node| node.id == *id)?)));
+    found.ok_or_else(|| DriverError::Failed(format!("the cluster has no node {id}").into()))
 }
 
 fn loss_check_key(job: &Job) -> (ActionId, Vec<SlotRange>) {

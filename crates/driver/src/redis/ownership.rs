@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{Ack, ActionKind, Node, NodeId, NodeState, Slot, Sl
 
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::command;
-use super::deadline::{self, deadline_ms};
+use super::deadline::send_all;
 use super::probe::{NodeError, NodeProbe, members};
 use super::protocol::SlotState;
 use super::setslot::{SetSlot, set_slot};
@@ -112,12 +112,7 @@ pub(crate) async fn withdraw_claim(
             [SetSlot::Node(owner), SetSlot::Stable, SetSlot::Importing(owner)].map(|state| set_slot(slot, state)),
         );
     }
-    let conn = pool.shared(&job.cluster, &loser.node).await?;
-    job.lease.held().await;
-    for reply in deadline::pipeline_with_deadline(&conn, loser, deadline_ms(loser), commands).await? {
-        reply.map_err(|error| NodeError::Transient(conn.reply_error(error).to_string().into()))?;
-    }
-    Ok(())
+    send_all(pool, job, loser, commands).await
 }
 
 /// Probes each node that is reported as an owner of `slots` in `probes` and has not been probed itself. Omits
@@ -170,8 +165,7 @@ fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
 }
 
 pub(crate) fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
-    let ack = Ack::LostNode(node.clone());
-    is_declared_lost(job, node) || job.acks.contains(&ack) || job.progress.has_ack(&ack)
+    is_declared_lost(job, node) || job.has_ack(&Ack::LostNode(node.clone()))
 }
 
 pub(crate) fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {

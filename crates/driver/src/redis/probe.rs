@@ -308,7 +308,7 @@ impl NodeProbe {
     pub(crate) fn separation_error(&self, other: &Self, ending: bool) -> NodeError {
         let reason =
             format!("{} and {} do not know each other: one was removed from the cluster", self.node, other.node);
-        let hint = if ending { Hint::fix(hints::REIMPORT) } else { hints::abort_and_reimport() };
+        let hint = if ending { Hint::default() } else { hints::abort_and_check() };
         NodeError::Permanent(Reason::new(reason, hint))
     }
 

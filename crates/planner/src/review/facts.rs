@@ -1,6 +1,6 @@
 //! The input of the preflight checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{Drift, NodeFacts, NodeId, RouteMethods, Sample, SlotSet};
 
@@ -11,6 +11,8 @@ pub struct Facts {
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The detected differences between the nodes and the recorded topology.
     pub drift: Vec<Drift>,
+    /// The servers that join with their keys, because they were nodes of the cluster under another ID.
+    pub returning: BTreeSet<NodeId>,
     /// Key counts and sampled key sizes.
     pub sample: Sample,
     /// A reviewer must acknowledge a plan that migrates a key larger than this many bytes.

@@ -5,6 +5,7 @@ mod lockout;
 mod migration;
 pub(super) mod preflight;
 mod redundancy;
+mod repairs;
 pub(super) mod standing;
 mod statistics;
 
@@ -76,6 +77,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
         unreached(review),
         redundancy::added_exposure(review, Exposure::NoReplica),
         redundancy::added_exposure(review, Exposure::OneZone),
+        redundancy::added_host_exposure(review),
         open_slots(review),
         repairs(review),
         one_way(review),

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift, DriftKind,
-    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, PlanBody, Risk, ServerVersion, Shard, ShardId, ShardState,
-    Slot, SlotSet, max_safe_key_bytes,
+    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, Operation, PlanBody, PlanEffects, Risk, ServerVersion, Shard,
+    ShardChange, ShardId, ShardState, Slot, max_safe_key_bytes, plural,
 };
 
 use super::facts::Facts;
 use super::format_list;
-use super::{lockout, migration};
+use super::{lockout, migration, repairs};
 
 /// The replication lag above which a warning is raised.
 pub(crate) const LAG_MAX_BYTES: u64 = 16 << 20;
@@ -55,6 +55,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
         vec![reachable(&participants, shards, facts), agreement(body, shards, facts), permissions(&participants)];
     findings.extend(other_migration(facts));
     findings.extend(membership(body, facts));
+    findings.extend(repairs::findings(body, facts));
     findings.extend(writable(&participants, body, facts));
     findings.extend(less_durable(&participants, body, facts));
     findings.extend(server_settings(&participants, body, facts));
@@ -251,8 +252,16 @@ fn joining_nodes(body: &PlanBody) -> BTreeSet<&NodeId> {
 fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let messages = promotions(body).filter_map(|(from, to)| {
         let from = facts.nodes.get(from).filter(|node| node.lost)?;
-        let risk = Risk::StaleReplica(to.clone());
-        let to = facts.nodes.get(to)?;
+        let (id, to) = facts.nodes.get_key_value(to)?;
+        if to.outage().is_none() && to.link_up.is_none() {
+            let keys = plural(to.keys, "key");
+            let text = format!(
+                "{} takes over from {} with {keys} of unknown age, and all other keys of the shard are lost",
+                to.address, from.address
+            );
+            return Some((std::cmp::Reverse(u64::MAX), text, Risk::DetachedReplica(id.clone())));
+        }
+        let risk = Risk::StaleReplica(id.clone());
         let missed_s = to.missed_s?;
         let age = match missed_s {
             u64::MAX if to.is_empty() => "it is empty, so all keys of the shard are lost".to_owned(),
@@ -279,12 +288,23 @@ fn takeovers(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> 
     let total = owners.len();
     let left = shards.iter().filter(|shard| owners.contains(&shard.id) && !is_lost(&shard.primary)).count();
     let successors: Vec<&NodeId> = promotions(body).filter(|(from, _)| is_lost(from)).map(|(_, to)| to).collect();
-    if 2 * left > total || successors.is_empty() {
+    // The primaries do not vote on a node that they have forgotten.
+    let is_forgotten = |change: &ShardChange| {
+        let mut uncovered = facts.drift.iter().filter(|drift| drift.kind == DriftKind::Uncovered);
+        uncovered.any(|drift| drift.shard.as_ref() == Some(&change.id) && drift.slots.len() == change.before as usize)
+    };
+    let cause = if successors.is_empty() {
         return None;
-    }
+    } else if 2 * left <= total {
+        format!("{left} of {total} primaries are left, which is no majority")
+    } else if body.shards.iter().any(is_forgotten) {
+        "the primaries have forgotten a lost node".to_owned()
+    } else {
+        return None;
+    };
     let names = successors.iter().map(|id| facts.nodes.get(*id).map_or(id.as_str(), |node| &node.address));
     let text = format!(
-        "{left} of {total} primaries are left, which is no majority, so the plan promotes {} without an election; if a \
+        "{cause}, so the plan promotes {} without an election; if a \
          lost primary is only cut off, both sides accept writes, and one side's writes are deleted when they reconnect",
         format_list(names)
     );
@@ -319,7 +339,7 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
         let to = facts.nodes.get(to)?;
         let reason = match to.outage() {
             Some(outage) => format!("is unavailable ({outage})"),
-            None if to.link_up.is_none() => "is not a replica".to_owned(),
+            None if to.link_up.is_none() && !from.lost => "is not a replica".to_owned(),
             None if !from.lost && from.outage().is_none() && to.link_up != Some(true) => {
                 "has no replication link".to_owned()
             }
@@ -335,50 +355,11 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     })
 }
 
-/// Returns the primaries that receive slots and the replicas to promote.
-fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId> {
-    let targets: BTreeSet<&ShardId> = body.actions.iter().filter_map(|action| action.kind.target()).collect();
-    let primaries = shards.iter().filter(|shard| targets.contains(&shard.id)).map(|shard| &shard.primary);
-    primaries.chain(promotions(body).map(|(_, to)| to)).collect()
-}
-
 /// Fails if the nodes differ from the recorded topology in a way that affects the plan, unless the plan itself fixes
 /// the difference.
 fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
-    let repaired = body.repaired_slots();
-    let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
-    let assigned: SlotSet = assigned.flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect();
-    let receivers = receivers(body, shards);
-    let is_blocking = |fact: &&Drift| {
-        let is_fixed = match fact.kind {
-            // The cluster is down because slots are unassigned. That is acceptable if the plan repairs slots or assigns
-            // all of the affected ones.
-            DriftKind::ClusterDown => !repaired.is_empty() || fact.slots.is_subset(&assigned),
-            DriftKind::Uncovered | DriftKind::Disagreement => {
-                fact.slots.iter().all(|slot| repaired.contains(slot) || assigned.contains(slot))
-            }
-            DriftKind::OtherNode => false,
-            _ => fact.slots.is_subset(&repaired),
-        };
-        match fact.kind {
-            DriftKind::Unreachable | DriftKind::UnknownNode => false,
-            // A shard whose primary has become a replica cannot receive slots.
-            DriftKind::ReplicaElsewhere => {
-                let is_target = |shard: &&Shard| body.routes().iter().any(|(_, to)| *to == shard.id);
-                shards.iter().filter(|shard| fact.node.as_ref() == Some(&shard.primary)).any(|shard| is_target(&shard))
-            }
-            // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
-            // reconnects all nodes, including those whose address changed after planning.
-            DriftKind::StaleAddress => !body.has_repairs(),
-            // These two kinds block the plan only if the node receives slots or is promoted. Clients would never be
-            // redirected to a missing node, and a replica with an open slot would redirect them in a loop.
-            DriftKind::MissingNode | DriftKind::OpenAtReplica => {
-                fact.node.as_ref().is_some_and(|node| receivers.contains(node))
-            }
-            _ => fact.slots.is_empty() || !is_fixed,
-        }
-    };
-    let findings: Vec<&Drift> = facts.drift.iter().filter(is_blocking).collect();
+    let effects = PlanEffects::of(body, shards);
+    let findings: Vec<&Drift> = facts.drift.iter().filter(|drift| drift.blocks(Operation::Start(&effects))).collect();
     if findings.is_empty() {
         return Check::ok(
             CheckName::NodesAgree,
@@ -689,8 +670,7 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
         let names = format_list(names.iter().map(String::as_str));
         let text = format!(
             "these nodes hold keys in slots that they do not own, and can delete them once they are drained: {names}; \
-             to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create \
-             --repair`"
+             to recover the keys, run `plan create --repair` first"
         );
         let shards = facts.sample.stray_keys.keys().filter(|shard| participants.sources.contains_key(shard));
         Check::ack(CheckName::StrayKeys, text).with_risks(shards.cloned().map(Risk::StrayKeys))

@@ -1,8 +1,10 @@
 //! Finds shards that the plan exposes to a single failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ActionKind, Check, CheckName, Exposure, NodeId, NodeState, Shard, ShardChange, ShardId};
+use slotkeeper_core::domain::{
+    ActionKind, Check, CheckName, Exposure, Node, NodeId, NodeState, Shard, ShardChange, ShardId,
+};
 
 use super::{ReviewInput, format_list};
 
@@ -26,7 +28,41 @@ pub(super) fn added_exposure(review: &ReviewInput<'_>, exposure: Exposure) -> Op
         let is_known = if change.before == 0 { ignores_new } else { was_exposed(shard) };
         change.after > 0 && !is_known && classify(active(review, shard)) == Some(exposure)
     });
-    describe(exposure, &exposed.map(|(_, shard)| shard.id.as_str()).collect::<Vec<_>>())
+    let check = describe(exposure, &exposed.map(|(_, shard)| shard.id.as_str()).collect::<Vec<_>>())?;
+    Some(Check { needs_ack: needs_ack(review), ..check })
+}
+
+/// Like [`added_exposure`], for the shards whose replicas end up on their primary's host.
+pub(super) fn added_host_exposure(review: &ReviewInput<'_>) -> Option<Check> {
+    let facts = review.facts?;
+    let find_node = |id: &NodeId| review.nodes.get(id).copied().filter(|node| node.state != NodeState::Lost);
+    let joins = |id: &NodeId| {
+        let mut kinds = review.body.actions.iter().map(|action| &action.kind);
+        !facts.returning.contains(id) && kinds.any(|kind| matches!(kind, ActionKind::Join { node, .. } if node == id))
+    };
+    let exposed = changes(review).filter(|(change, shard)| {
+        let before = shard.nodes().filter(|id| !joins(id)).filter_map(find_node);
+        let after: Vec<&Node> = active(review, shard).into_iter().filter_map(find_node).collect();
+        change.after > 0 && after.len() > 1 && has_one_host(after) && (change.before == 0 || !has_one_host(before))
+    });
+    let names: Vec<&str> = exposed.map(|(_, shard)| shard.id.as_str()).collect();
+    let check = describe_shared_hosts(review.nodes.keys().copied().filter_map(find_node), &names)?;
+    Some(Check { needs_ack: needs_ack(review), ..check })
+}
+
+/// Returns whether the plan itself takes copies of keys away or creates shards. A repair only restores what was there.
+fn needs_ack(review: &ReviewInput<'_>) -> bool {
+    review.facts.is_some() && !review.body.has_repairs()
+}
+
+pub(super) fn has_one_host<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> bool {
+    nodes.into_iter().map(|node| &node.host).collect::<BTreeSet<_>>().len() <= 1
+}
+
+/// Returns the warning about the shards with these `names`, unless there are none or all `nodes` are on one host.
+pub(super) fn describe_shared_hosts<'a>(nodes: impl IntoIterator<Item = &'a Node>, names: &[&str]) -> Option<Check> {
+    let text = format!("no replica on another host could replace {}", format_list(names.iter().copied()));
+    (!names.is_empty() && !has_one_host(nodes)).then(|| Check::warn(CheckName::HostSingle, text))
 }
 
 /// Returns the warning about the shards with these `names`, unless there are none.

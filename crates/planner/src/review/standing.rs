@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Check, CheckName, Condition, Durability, Exposure, Host, Node, NodeFacts, NodeId, NodeState, Topology,
-    TopologyShard,
+    Check, CheckName, Condition, Durability, Exposure, Node, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
 };
 
 use super::preflight::{LAG_MAX_BYTES, summarize};
@@ -57,13 +56,11 @@ fn exposure_of(shard: &TopologyShard) -> Option<Exposure> {
 
 /// Warns about shards whose replicas are all on their primary's host, unless the entire cluster is on one host.
 fn shared_hosts(shards: &[&TopologyShard]) -> Option<Check> {
-    let hosts: BTreeSet<&Host> = shards.iter().flat_map(|shard| list_copies(shard)).map(|node| &node.host).collect();
-    let has_one_host = |shard: &&&TopologyShard| {
-        list_copies(shard).count() > 1 && list_copies(shard).all(|node| node.host == shard.primary.host)
-    };
-    let names: Vec<String> = shards.iter().filter(has_one_host).map(|shard| shard.primary.to_string()).collect();
-    let text = format!("no replica on another host could replace {}", format_list(names.iter().map(String::as_str)));
-    (hosts.len() > 1 && !names.is_empty()).then(|| Check::warn(CheckName::HostSingle, text))
+    let exposed =
+        shards.iter().filter(|shard| list_copies(shard).count() > 1 && redundancy::has_one_host(list_copies(shard)));
+    let names: Vec<String> = exposed.map(|shard| shard.primary.to_string()).collect();
+    let nodes = shards.iter().flat_map(|shard| list_copies(shard));
+    redundancy::describe_shared_hosts(nodes, &names.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 fn lockouts(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Check> {

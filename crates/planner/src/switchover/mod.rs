@@ -9,8 +9,8 @@ mod tests;
 use std::collections::BTreeSet;
 
 use slotkeeper_core::domain::{
-    ActionKind, Check, CheckName, Condition, Drift, DriftKind, Node, NodeFacts, NodeId, NodeState, ShardId, Topology,
-    TopologyShard,
+    ActionKind, Check, CheckName, Condition, Drift, DriftKind, Node, NodeFacts, NodeId, NodeState, Operation, ShardId,
+    Topology, TopologyShard,
 };
 
 use self::spread::Domain;
@@ -224,16 +224,7 @@ impl<'a> Roles<'a> {
     /// Refuses while the slots may not be where the topology has them.
     fn check_agreement(&self) -> Result<(), Refusal> {
         let Some(facts) = self.facts else { return Ok(()) };
-        let is_primary = |id: &NodeId| self.shards().any(|shard| shard.primary.id == *id);
-        let drift = facts.drift.iter().find(|drift| match drift.kind {
-            DriftKind::ClusterDown
-            | DriftKind::Failover
-            | DriftKind::ForeignClaim
-            | DriftKind::OpenSlot
-            | DriftKind::TwoOwners => true,
-            DriftKind::MarkedFailed => drift.node.as_ref().is_some_and(is_primary),
-            _ => false,
-        });
+        let drift = facts.drift.iter().find(|drift| drift.blocks(Operation::Maintenance(self.topology)));
         let drift = drift.map(|drift| Refusal { shard: drift.shard.clone(), reason: drift.message.clone() });
         let migration = facts.other_migrations.first().map(|reason| Refusal { shard: None, reason: reason.clone() });
         drift.or(migration).map_or(Ok(()), Err)

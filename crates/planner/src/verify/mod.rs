@@ -150,7 +150,9 @@ pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Resu
             }
             ActionKind::RepairNode { node, repair } => {
                 let is_valid = match repair {
-                    NodeRepair::Meet => input.shards.iter().any(|shard| shard.nodes().any(|id| id == node)),
+                    NodeRepair::Meet | NodeRepair::CollectKeys | NodeRepair::DiscardKeys => {
+                        input.shards.iter().any(|shard| shard.nodes().any(|id| id == node))
+                    }
                     NodeRepair::Reattach => input.shards.iter().any(|shard| shard.replicas.contains(node)),
                     NodeRepair::Forget => input.shards.iter().all(|shard| shard.nodes().all(|id| id != node)),
                 };

@@ -174,7 +174,7 @@ impl<'a> Shards<'a> {
                 format!("Make {} a replica of {}", node(id), self.name(shard))
             }
             ActionKindView::RepairNode { node: id, repair } => {
-                format!("{} node {}", repair.as_str(), node(id)).sentence()
+                format!("{} node {}", repair.describe(), node(id)).sentence()
             }
             ActionKindView::RepairSlot { slot, owner } => format!("Repair slot {slot} at {}", self.name(owner)),
         }

@@ -317,7 +317,7 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
             format!("promote {} in place of {}", labels.node(to, max_width), labels.node(from, max_width))
         }
         ActionKindView::RepairNode { node, repair } => {
-            format!("{} node {}", repair.as_str(), labels.node(node, max_width))
+            format!("{} node {}", repair.describe(), labels.node(node, max_width))
         }
         ActionKindView::SetReplicaOf { node, shard } => {
             format!("make {} a replica of {}", labels.node(node, max_width), labels.shard(shard, max_width))

@@ -20,7 +20,7 @@ use super::hold::Lingering;
 use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
 use crate::controller::planning::independent::is_independent;
-use crate::controller::planning::recovery::has_lost_primary;
+use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
 use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::raft::off_thread;
 
@@ -92,12 +92,14 @@ impl Controller {
     pub async fn drift(&self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
         let before = self.cluster(cluster)?;
         let inspector = self.require_inspector(&before)?;
-        let mut survey = inspector.nodes().survey(&before.topology(), Depth::Full).await;
+        // A rollout leaves keys outside their slots for a moment.
+        let depth = if before.active.is_some() { Depth::Full } else { Depth::Keys };
+        let mut survey = inspector.nodes().survey(&before.topology(), depth).await;
         if survey.unreachable().is_empty()
             && survey.nodes.values().any(|node| node.condition() == Condition::ReplicationDown)
         {
             sleep(RECONNECT_DELAY).await;
-            survey = inspector.nodes().survey(&before.topology(), Depth::Full).await;
+            survey = inspector.nodes().survey(&before.topology(), depth).await;
         }
         let after = self.cluster(cluster)?;
         let topology = after.topology();
@@ -157,7 +159,8 @@ impl Controller {
         let hold = self.take_hold(cluster, Some(&record.plan.id)).await;
         let hold = hold.map_err(|holder| refuse(vec![format!("{}: {holder}", CheckName::OtherMigration)]))?;
         let body = &record.plan.body;
-        let mut observations = collect_observations(&inspector, cluster, &body.moved_slots(), false).await;
+        let mut observations = collect_observations(&inspector, cluster, &body.moved_slots(), body.has_repairs()).await;
+        add_returning(cluster, record.plan.list_returning_servers(), &mut observations.facts);
         if record.plan.intent.independent {
             omit_unjoined(cluster, &mut observations);
         }
@@ -215,18 +218,22 @@ impl Controller {
         let mut changes = changes.to_vec();
         changes.extend(draft::implied_changes(before, propose).ok()?);
         let after = before.with_changes(&changes).ok()?;
-        let first = draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, None);
-        let first = first.ok().and_then(|draft| draft.plan);
+        let try_plan = |observations: Option<&Observations>| {
+            draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, observations).ok()?.plan
+        };
+        let first = try_plan(None);
         let moved = first.as_ref().map(|plan| plan.body.moved_slots());
-        let repairs = propose.repair || has_lost_primary(&after);
+        let repairs = propose.repair || propose.repair_options.changes_topology || has_lost_primary(&after);
         let mut observations = collect_observations(&inspector, &after, &moved.unwrap_or_default(), repairs).await;
         if is_independent(&after, propose) {
             omit_unjoined(&after, &mut observations);
         }
-        if let Some(plan) = &first {
+        add_returning(&after, &propose.repair_options.returning, &mut observations.facts);
+        // Only the observations show which repairs the plan has.
+        let trial = if repairs { try_plan(Some(&observations)) } else { first };
+        if let Some(plan) = &trial {
             migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
         }
-        migration::probe_repairs(inspector.nodes(), &after, &observations.repairs, &mut observations.facts).await;
         Some(observations)
     }
 }
@@ -247,7 +254,7 @@ async fn collect_observations(
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Send these queries concurrently, because each may wait for unreachable nodes.
-    let surveyed = survey(inspector, &topology, &expected_changes);
+    let surveyed = survey(inspector, &topology, &expected_changes, if repairs { Depth::Keys } else { Depth::Full });
     let ((survey, drift), sample, other_migrations) =
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
@@ -269,11 +276,25 @@ async fn collect_observations(
         Observations {
             facts,
             repairs: drift::repairs(&topology, &survey, &expected_changes),
-            node_repairs: drift::node_repairs(&topology, &survey),
-            replaced: drift::find_replaced_nodes(&survey),
+            nodes: NodeFindings {
+                repairs: drift::node_repairs(&topology, &survey),
+                unmet: drift::find_unmet(&topology, &survey).into_keys().cloned().collect(),
+                replaced: drift::find_replaced_nodes(&survey),
+            },
         }
     });
     observations.await
+}
+
+/// Records which servers join with their keys. They join without slots, so all keys of a primary are stray keys.
+fn add_returning<'a>(cluster: &Cluster, servers: impl IntoIterator<Item = &'a NodeId>, facts: &mut Facts) {
+    for id in servers.into_iter().filter(|id| cluster.unjoined.contains_key(*id)) {
+        facts.returning.insert(id.clone());
+        if let Some(node) = facts.nodes.get_mut(id).filter(|node| node.link_up.is_none()) {
+            node.stray_keys = node.keys;
+            node.foreign_slots = Slot::all().collect();
+        }
+    }
 }
 
 /// Drops the servers that another plan joins, so that their state cannot hold up a repair or a switchover.
@@ -297,10 +318,11 @@ async fn survey(
     inspector: &NodeInspector,
     topology: &Arc<Topology>,
     expected_changes: &Arc<ExpectedChanges>,
+    depth: Depth,
 ) -> (Survey, Vec<Drift>) {
     let started = time::Instant::now();
     loop {
-        let survey = inspector.nodes().survey(topology, Depth::Full).await;
+        let survey = inspector.nodes().survey(topology, depth).await;
         let topology = Arc::clone(topology);
         let expected_changes = Arc::clone(expected_changes);
         let (survey, drift) = compare_off_thread(move || {
@@ -336,6 +358,7 @@ const fn may_be_gossip_delay(kind: DriftKind) -> bool {
 fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
     ExpectedChanges {
         busy: busy(cluster),
+        stopped: cluster.reserved_nodes().into_iter().filter(|node| cluster.may_be_down(node)).collect(),
         removed: cluster.removed.iter().cloned().collect(),
         roles: in_flight(cluster).flat_map(|action| action.kind.nodes()).cloned().collect(),
         membership: changing_members(cluster).cloned().collect(),

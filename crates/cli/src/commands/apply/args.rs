@@ -2,7 +2,7 @@
 
 use clap::Args;
 use slotkeeper_core::domain::{Ack, Address};
-use slotkeeper_core::wire::{DesiredShard, DesiredState, PlanRequest, ShardRef};
+use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeRef, PlanRequest, ShardRef};
 
 use crate::error::CliError;
 use crate::shared::args::{LimitArgs, ReasonArgs, limits_patch};
@@ -19,7 +19,7 @@ pub struct ApplyArgs {
     add: Vec<String>,
     /// Drain and remove a node; a replica takes over if its shard has one
     #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
-    drain: Vec<Address>,
+    pub drain: Vec<Address>,
     /// Drain and remove a primary and its replicas
     #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
     drain_shard: Vec<Address>,
@@ -32,9 +32,12 @@ pub struct ApplyArgs {
     /// Even out all shards, by slots unless BY is given
     #[arg(long, value_enum, value_name = "BY", num_args = 0..=1, require_equals = true, default_missing_value = "slots")]
     rebalance: Option<Measure>,
-    /// Close open slots, and assign those without an owner
-    #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "rebalance", "file"])]
+    /// Repair slots, keys, replicas and membership; with --add, take back a server that holds keys
+    #[arg(long, conflicts_with_all = ["drain_shard", "rebalance", "file"])]
     pub repair: bool,
+    /// Delete the keys that clients cannot read, instead of moving them to the owners of their slots
+    #[arg(long, requires = "repair")]
+    pub discard_stray_keys: bool,
     /// Spread the primaries evenly over zones and hosts, with the fewest switchovers
     #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "rebalance", "file", "repair"])]
     balance_primaries: bool,
@@ -86,7 +89,14 @@ impl ApplyArgs {
         let (drain, drain_shards) = (self.drain.clone(), self.drain_shard.clone());
         let desired = DesiredState { prune: self.prune, drain, drain_shards, lost: self.lost, ..listed };
         desired.validate().map_err(|error| CliError::invalid(error.reason))?;
+        if self.repair && !self.drain.is_empty() && !self.lost {
+            return Err(CliError::invalid("--repair drains only nodes that are --lost"));
+        }
         Ok(PlanRequest {
+            add: self.add.iter().filter(|_| self.repair).map(|text| parse_spec(text)).collect::<Result<_, _>>()?,
+            drain: self.drain.iter().filter(|_| self.repair).cloned().map(NodeRef::Address).collect(),
+            lost: self.lost && self.repair,
+            discard_stray_keys: self.discard_stray_keys,
             desired: Some(desired).filter(|_| !self.repair && !self.balance_primaries),
             balance_primaries: self.balance_primaries,
             repair: self.repair,

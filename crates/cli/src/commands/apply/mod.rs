@@ -16,13 +16,15 @@ use std::net::ToSocketAddrs as _;
 
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
-use slotkeeper_core::domain::{Address, Goal};
-use slotkeeper_core::wire::{DesiredShard, DesiredState, DriftItem, NodeView, PlanRequest, PlanView, RolloutView};
+use slotkeeper_core::domain::Address;
+use slotkeeper_core::wire::{
+    DesiredShard, DesiredState, DriftItem, NodeSpec, NodeView, PlanRequest, PlanView, RolloutView,
+};
 
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
 use super::check::Health;
-use crate::api::Api;
+use crate::api::{Api, PLANNING};
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::{EndpointSource, Settings};
@@ -67,8 +69,9 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let mut session = Session::open(&args.servers, listed, state, settings, start)?;
-    session.lost =
-        request.desired.iter().filter(|desired| desired.lost).flat_map(|desired| desired.drain.clone()).collect();
+    session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
+    session.named.extend(request.add.iter().map(NodeSpec::address));
+    session.infers_replicas = args.repair;
     session.run(|session| {
         session.require_no_holder()?;
         let interrupts = Interrupts::listen()?;
@@ -176,13 +179,30 @@ impl Apply<'_> {
                 return Err(CliError::conflict("the cluster changed between the plans: run the same command again"));
             }
         }
-        let is_previewed = args.dry_run && no_plan_reason.is_none();
-        // A repair assigns only a limited number of slots. A plan that moves no other slot assigns the rest.
-        if args.repair && !is_previewed && api.call(api.cluster.show())?.unassigned > 0 {
-            let goal = Some(Goal::Budget { max_moves: 0 }.into());
-            no_plan_reason = self.apply(&PlanRequest { repair: false, goal, ..request.clone() })?;
+        if args.repair && !args.dry_run && no_plan_reason.is_none() {
+            self.finish_repair(&request)?;
         }
         self.summarize(&request, before.items(), no_plan_reason.as_deref())
+    }
+
+    /// Repairs what only the first plan has brought to light, such as the stray keys of a promoted replica.
+    fn finish_repair(&self, request: &PlanRequest) -> Result<(), CliError> {
+        const PLANS_MAX: usize = 3;
+        let request = PlanRequest { add: Vec::new(), drain: Vec::new(), lost: false, ..request.clone() };
+        for _ in 1..PLANS_MAX {
+            if let Some(local) = &self.session.local {
+                self.read_cluster_again(&local.seed().address)?;
+            }
+            if Health::read(self.api)?.is_ok() {
+                break;
+            }
+            let preview = self.api.call_while(PLANNING, self.api.cluster.propose(&request, true))?;
+            if preview.document.is_none_or(|plan| plan.has_failures()) {
+                break;
+            }
+            self.apply(&request)?;
+        }
+        Ok(())
     }
 
     fn list_addresses(&self) -> Result<BTreeSet<Address>, CliError> {

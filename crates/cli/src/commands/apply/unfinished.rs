@@ -1,7 +1,7 @@
 //! Deals with the rollout that an earlier run has left, before anything new is planned.
 
 use slotkeeper_client::{PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeState, PlanId, RolloutState};
+use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeState, PlanId, RolloutState, SlotSet};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, SteerRequest};
 
@@ -53,8 +53,13 @@ impl Apply<'_> {
         let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
         let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
-        let changes =
-            if decision == Decision::Continue && !is_ending { self.find_other_changes()? } else { Vec::new() };
+        // The slot of a key with two values stays open until the user has chosen one.
+        let has_chosen = self.args.ack.iter().any(|ack| matches!(ack, Ack::DiscardValues(_)));
+        let changes = if decision == Decision::Continue && !is_ending && !has_chosen {
+            self.find_other_changes(&handle)?
+        } else {
+            Vec::new()
+        };
         if let Some(change) = changes.first() {
             let change = escape(&api.name_servers(settings).describe(&change.message));
             settings.output.note(&format!("The cluster has changed since: {change}."));
@@ -149,16 +154,23 @@ impl Apply<'_> {
 
     /// Returns what keeps the rollout from finishing: changes to the slots that it has not made, and with `--lost`, the
     /// dead nodes that it still counts on.
-    fn find_other_changes(&self) -> Result<Vec<DriftItem>, CliError> {
-        use DriftKind::{ForeignClaim, OpenSlot, TwoOwners, Uncovered, Unreachable};
+    fn find_other_changes(&self, handle: &PlanHandle) -> Result<Vec<DriftItem>, CliError> {
         let mut drift = self.api.call_while("checking the nodes", self.api.cluster.drift())?.drift;
         let nodes = self.api.call(self.api.cluster.nodes())?;
         let is_known_lost = |item: &DriftItem| {
             nodes.iter().any(|node| item.node.as_ref() == Some(&node.id) && node.state == NodeState::Lost)
         };
+        let actions = self.api.call(handle.show())?.actions;
+        let repaired = actions.iter().filter_map(|action| match action.kind {
+            ActionKindView::RepairSlot { slot, .. } => Some(slot),
+            _ => None,
+        });
+        let repaired: SlotSet = repaired.collect();
+        let is_planned = |slot| repaired.contains(slot);
         drift.retain(|item| match item.kind {
-            Unreachable => self.args.lost && !is_known_lost(item),
-            kind => matches!(kind, ForeignClaim | OpenSlot | TwoOwners | Uncovered),
+            DriftKind::Unreachable => self.args.lost && !is_known_lost(item),
+            DriftKind::OtherNode => self.args.repair,
+            kind => kind.affects_ownership() && !item.ranges.iter().flat_map(|range| range.slots()).all(is_planned),
         });
         Ok(drift)
     }
@@ -173,7 +185,7 @@ impl Apply<'_> {
     fn carry_out(&self, decision: Decision, handle: &PlanHandle) -> Result<RolloutView, CliError> {
         let Self { api, args, .. } = *self;
         let rollout = api.call(handle.rollout())?;
-        let declares_loss = args.ack.iter().any(|ack| matches!(ack, Ack::LostNode(_)));
+        let declares_loss = args.ack.iter().any(|ack| ack.node().is_some());
         let commands: &[Steer] = match (decision, rollout.state) {
             (Decision::Continue, RolloutState::Paused | RolloutState::Blocked) => &[Steer::Resume],
             // Only a resume retries failed actions.

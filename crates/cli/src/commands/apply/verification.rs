@@ -89,7 +89,7 @@ impl Apply<'_> {
         before: &[DriftItem],
         after: &[DriftItem],
     ) -> Result<Vec<String>, CliError> {
-        use DriftKind::{ForeignClaim, OpenSlot, OtherNode, ReplicaElsewhere, TwoOwners, Uncovered};
+        use DriftKind::{OtherNode, ReplicaElsewhere};
         if after.is_empty() {
             return Ok(Vec::new());
         }
@@ -107,7 +107,7 @@ impl Apply<'_> {
         };
         let breaks_goal = |item: &&DriftItem| match item.kind {
             ReplicaElsewhere => item.node.as_ref().is_some_and(is_needed),
-            kind => matches!(kind, ForeignClaim | OpenSlot | OtherNode | TwoOwners | Uncovered),
+            kind => kind.affects_ownership() || kind == OtherNode,
         };
         let is_new = |item: &&DriftItem| !before.iter().any(|old| old.kind == item.kind && old.node == item.node);
         Ok(after.iter().filter(is_new).filter(breaks_goal).map(|item| item.message.clone()).collect())

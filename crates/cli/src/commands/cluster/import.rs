@@ -40,6 +40,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     input::ensure_single_stdin("FILE and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
     let zones = args.zones.read()?;
     let body = ImportRequest {
+        infer_replicas: false,
         other_seeds: Vec::new(),
         keep_failed: Vec::new(),
         omit_empty: Vec::new(),

@@ -9,10 +9,8 @@ use crate::shared::zones::ZoneArgs;
 
 /// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert`,
 /// `--repair` or `--balance-primaries`, which determine the plan's actions themselves.
-const GOAL_FLAGS: [&str; 12] = [
+const GOAL_FLAGS: [&str; 10] = [
     "offline",
-    "add",
-    "drain",
     "drain_shard",
     "weight",
     "tolerance",
@@ -120,13 +118,16 @@ pub struct CreateArgs {
     #[arg(long, value_enum)]
     pub driver: Option<Driver>,
     /// Propose a plan that reverts a completed or aborted rollout
-    #[arg(long, value_name = "PLAN", conflicts_with_all = GOAL_FLAGS)]
+    #[arg(long, value_name = "PLAN", conflicts_with_all = GOAL_FLAGS, conflicts_with_all = ["add", "drain"])]
     pub revert: Option<String>,
-    /// Repair open, unowned or doubly owned slots, detached replicas and stale node entries
+    /// Repair slots, keys, replicas and membership; with --add, take back a server that holds keys
     #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with = "revert")]
     pub repair: bool,
+    /// Delete the keys that clients cannot read, instead of moving them to the owners of their slots
+    #[arg(long, requires = "repair")]
+    pub discard_stray_keys: bool,
     /// Spread the primaries evenly over zones and hosts, with the fewest switchovers
-    #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with_all = ["revert", "repair"])]
+    #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with_all = ["add", "drain", "revert", "repair"])]
     pub balance_primaries: bool,
     /// Show the plan without storing it or changing the cluster
     #[arg(long, conflicts_with = "offline")]

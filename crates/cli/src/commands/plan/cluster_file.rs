@@ -60,7 +60,7 @@ impl ClusterFile {
         let default_host = Host::new("localhost")?;
         let imported = cluster_nodes::adopt(text, Some(&default_host)).map_err(|error| match &error {
             ParseError::Malformed { .. } => CliError::invalid(error.to_string()),
-            ParseError::OpenSlot { .. } | ParseError::Ambiguous(_) => CliError::conflict(error.to_string()),
+            ParseError::OpenSlot { .. } => CliError::conflict(error.to_string()),
         })?;
         Ok(Self {
             nodes: imported.nodes,

@@ -61,6 +61,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let mut body = PlanRequest {
         add,
         repair: args.repair,
+        discard_stray_keys: args.discard_stray_keys,
         lost: args.lost,
         keep: args.keep,
         balance_primaries: args.balance_primaries,

@@ -17,6 +17,22 @@ pub struct Address {
     pub port: u16,
 }
 
+impl Address {
+    /// Returns whether this stands for the unknown address of a node. A name under `.invalid` never resolves (RFC 6761).
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        self.host.as_str().rsplit('.').next() == Some("invalid")
+    }
+
+    /// Returns the placeholder for a node that has lost this address to another, unless the name would be too long.
+    #[must_use]
+    pub fn to_former(&self) -> Option<Self> {
+        let labels: Vec<&str> = self.host.as_str().split(':').filter(|label| !label.is_empty()).collect();
+        let host = Host::new(&format!("former.{}.invalid", labels.join("."))).ok()?;
+        Some(Self { host, port: self.port })
+    }
+}
+
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let host = &self.host;

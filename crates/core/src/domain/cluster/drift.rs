@@ -1,10 +1,8 @@
 //! Drift: differences between the data nodes and the recorded topology.
 
-use std::borrow::Cow;
-
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{NodeId, ShardId, SlotSet};
+use crate::domain::{NodeId, Remedy, ShardId, SlotSet};
 
 /// One difference between the nodes and the recorded topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +18,7 @@ pub struct Drift {
     /// A description that names nodes by address.
     pub message: String,
     /// How the operator can resolve the drift.
-    pub hint: Cow<'static, str>,
+    pub remedy: Remedy,
 }
 
 /// The kinds of drift, most urgent first.
@@ -59,11 +57,13 @@ pub enum DriftKind {
     Disagreement,
     /// A replica still marks a slot as migrating or importing, but its primary no longer does.
     OpenAtReplica,
+    /// A primary holds keys that no client is sent to. The leader's polls do not look for them.
+    StrayKeys,
 }
 
 impl DriftKind {
     /// Every kind, most urgent first.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::StaleAddress,
         Self::ClusterDown,
         Self::MarkedFailed,
@@ -80,7 +80,14 @@ impl DriftKind {
         Self::MissingNode,
         Self::Disagreement,
         Self::OpenAtReplica,
+        Self::StrayKeys,
     ];
+
+    /// Returns whether a slot has the wrong owner or is open.
+    #[must_use]
+    pub const fn affects_ownership(self) -> bool {
+        matches!(self, Self::Uncovered | Self::TwoOwners | Self::ForeignClaim | Self::OpenSlot)
+    }
 
     /// Returns the stable name used in the API.
     #[must_use]
@@ -102,6 +109,7 @@ impl DriftKind {
             Self::MissingNode => "missing-node",
             Self::Disagreement => "disagreement",
             Self::OpenAtReplica => "open-at-replica",
+            Self::StrayKeys => "stray-keys",
         }
     }
 }

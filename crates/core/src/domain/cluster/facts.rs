@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Address, Diagnosis, Host, NodeId, ShardId, Slot};
+use crate::domain::{Address, Diagnosis, Host, NodeId, ShardId, Slot, SlotSet};
 
 /// The observed state of one node.
 ///
@@ -48,6 +48,10 @@ pub struct NodeFacts {
     pub loading: bool,
     /// The number of keys in all databases.
     pub keys: u64,
+    /// The slots in which clients would not find keys on this primary. Empty unless stray keys were counted.
+    pub foreign_slots: SlotSet,
+    /// The number of its keys in `foreign_slots`.
+    pub stray_keys: u64,
     /// The commands per second, averaged by the server over about two seconds.
     pub ops_per_second: u64,
     /// Bytes in use.

@@ -1,6 +1,7 @@
 //! Nodes, shards, topologies and the settings of a cluster.
 
 mod address;
+mod blocking;
 mod condition;
 mod drift;
 mod driver_kind;
@@ -11,6 +12,7 @@ mod health;
 mod maintenance;
 mod node;
 mod policy;
+mod remedy;
 mod server_version;
 mod shard;
 mod status;
@@ -19,6 +21,7 @@ mod zone_pattern;
 mod zones;
 
 pub use address::{Address, normalize_address};
+pub use blocking::{Operation, PlanEffects};
 pub use condition::{Condition, Diagnosis};
 pub use drift::{Drift, DriftKind};
 pub use driver_kind::{Capabilities, DriverKind};
@@ -29,6 +32,7 @@ pub use health::{FailoverMode, HealthPolicy, HealthStatus, ProbeKind};
 pub use maintenance::{Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget};
 pub use node::{Host, Node, NodeState};
 pub use policy::Policy;
+pub use remedy::{Chore, Remedy, Until};
 pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use status::{LoadFigures, NodeStatus, ServerFigures};

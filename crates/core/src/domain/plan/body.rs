@@ -105,6 +105,10 @@ pub enum NodeRepair {
     /// Send `CLUSTER MEET` so that the other nodes know this node at its address in the topology. All other repairs
     /// wait for this one.
     Meet,
+    /// Move the node's keys in slots that it does not own to the owners. Needs command version 2.
+    CollectKeys,
+    /// Like `CollectKeys`, but delete the keys in the slots that the reviewers have acknowledged.
+    DiscardKeys,
     /// Make a node that the topology lists as a replica replicate from its shard's primary again.
     Reattach,
     /// Make all nodes forget (`CLUSTER FORGET`) a dead node that is not in the topology.
@@ -112,11 +116,32 @@ pub enum NodeRepair {
 }
 
 impl NodeRepair {
+    /// Every kind.
+    pub const ALL: [Self; 5] = [Self::Meet, Self::CollectKeys, Self::DiscardKeys, Self::Reattach, Self::Forget];
+
+    /// Returns whether the repair takes stray keys off its node.
+    #[must_use]
+    pub const fn clears_keys(self) -> bool {
+        matches!(self, Self::CollectKeys | Self::DiscardKeys)
+    }
+
+    /// Returns the words that precede the node in a sentence.
+    #[must_use]
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::CollectKeys => "collect the stray keys of",
+            Self::DiscardKeys => "delete the stray keys of",
+            other => other.as_str(),
+        }
+    }
+
     /// Returns the stable name used in the API and in the plan digest.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Meet => "meet",
+            Self::CollectKeys => "collect_keys",
+            Self::DiscardKeys => "discard_keys",
             Self::Reattach => "reattach",
             Self::Forget => "forget",
         }
@@ -210,7 +235,7 @@ impl std::fmt::Display for ActionKind {
             Self::Promote { shard, from, to } => write!(f, "promote {to} in place of {from} in {shard}"),
             Self::SetReplicaOf { node, shard } => write!(f, "make {node} a replica of {shard}"),
             Self::RepairSlot { slot, owner } => write!(f, "repair slot {slot} at {owner}"),
-            Self::RepairNode { node, repair } => write!(f, "{} node {node}", repair.as_str()),
+            Self::RepairNode { node, repair } => write!(f, "{} node {node}", repair.describe()),
         }
     }
 }
@@ -448,6 +473,12 @@ impl Plan {
         self.body.removed_nodes().chain(&self.intent.remove)
     }
 
+    /// Returns the servers that join with their keys, because they were nodes of the cluster under another ID.
+    pub fn list_returning_servers(&self) -> impl Iterator<Item = &NodeId> {
+        let risks = self.checks.iter().flat_map(|check| &check.risks);
+        risks.filter_map(|risk| if let super::Risk::NewIdentity(node) = risk { Some(node) } else { None })
+    }
+
     /// Describes each check that has failed, as `NAME: TEXT`.
     #[must_use]
     pub fn list_failures(&self) -> Vec<String> {
@@ -497,6 +528,14 @@ impl PlanBody {
     #[must_use]
     pub fn has_repairs(&self) -> bool {
         self.actions.iter().any(|action| action.kind.is_repair())
+    }
+
+    /// Returns the `RepairNode` actions.
+    pub fn node_repairs(&self) -> impl Iterator<Item = (NodeRepair, &NodeId)> {
+        self.actions.iter().filter_map(|action| match &action.kind {
+            ActionKind::RepairNode { node, repair } => Some((*repair, node)),
+            _ => None,
+        })
     }
 
     /// Returns the slots that are taken from lost shards, each with its new owner.

@@ -46,6 +46,7 @@ check_names! {
     Coverage = "coverage",
     DataFormat = "data-format",
     DataLoss = "data-loss",
+    DiscardKeys = "discard-keys",
     Driver = "driver",
     Durability = "durability",
     Emptied = "emptied",
@@ -57,6 +58,7 @@ check_names! {
     Membership = "membership",
     Memory = "memory",
     MigrationMethod = "migration-method",
+    NewIdentity = "new-identity",
     NoLoad = "no-load",
     NoRollback = "no-rollback",
     NodeTimeout = "node-timeout",
@@ -211,9 +213,24 @@ pub enum Ack {
     /// `lost-node:ID` lets a rollout take slots from that node while it is unreachable, which loses the node's keys in
     /// those slots. In a request, the id may be an unambiguous prefix.
     LostNode(NodeId),
+    /// `discard-values:ID` lets a rollout delete that node's value of each key that has another value on a second node.
+    /// In a request, the id may be an unambiguous prefix. Needs command version 2.
+    DiscardValues(NodeId),
+}
+
+impl Ack {
+    /// Returns the node whose data the acknowledgement gives up.
+    #[must_use]
+    pub const fn node(&self) -> Option<&NodeId> {
+        match self {
+            Self::LostNode(node) | Self::DiscardValues(node) => Some(node),
+            Self::Check(_) | Self::KeysLost(_) => None,
+        }
+    }
 }
 
 const KEYS_LOST_PREFIX: &str = "keys-lost-";
+const DISCARD_VALUES_PREFIX: &str = "discard-values:";
 const LOST_NODE_PREFIX: &str = "lost-node:";
 
 impl fmt::Display for Ack {
@@ -222,6 +239,7 @@ impl fmt::Display for Ack {
             Self::Check(name) => write!(f, "{name}"),
             Self::KeysLost(reports) => write!(f, "{KEYS_LOST_PREFIX}{reports}"),
             Self::LostNode(node) => write!(f, "{LOST_NODE_PREFIX}{node}"),
+            Self::DiscardValues(node) => write!(f, "{DISCARD_VALUES_PREFIX}{node}"),
         }
     }
 }
@@ -232,12 +250,16 @@ impl FromStr for Ack {
         if let Some(node) = text.strip_prefix(LOST_NODE_PREFIX) {
             return node.parse().map(Self::LostNode);
         }
+        if let Some(node) = text.strip_prefix(DISCARD_VALUES_PREFIX) {
+            return node.parse().map(Self::DiscardValues);
+        }
         let known = match text.strip_prefix(KEYS_LOST_PREFIX) {
             Some(reports) => reports.parse().ok().map(Self::KeysLost),
             None => text.parse().ok().map(Self::Check),
         };
         known.ok_or_else(|| {
-            let expected = format!("the name of a check, {KEYS_LOST_PREFIX}N or {LOST_NODE_PREFIX}ID");
+            let expected =
+                format!("the name of a check, {KEYS_LOST_PREFIX}N, {DISCARD_VALUES_PREFIX}ID or {LOST_NODE_PREFIX}ID");
             Invalid::new("acknowledgement", format!("{} is unknown; expected {expected}", quote(text)))
         })
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Ack, Check, CheckName, NodeId, ShardId};
+use crate::domain::{Ack, Check, CheckName, NodeId, ShardId, SlotRange};
 
 /// One reason why a check of the servers needs an acknowledgement. A new variant needs a new command version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,6 +31,14 @@ pub enum Risk {
     Takeover(NodeId),
     /// This replica takes over, and refuses a login that its primary accepts.
     Lockout(NodeId),
+    /// This node is no replica, and takes the slots of its lost primary with whichever keys it has.
+    DetachedReplica(NodeId),
+    /// This server joins with its keys, and gives up the slots that it claims.
+    NewIdentity(NodeId),
+    /// The stray keys of this node become visible, including those that clients have deleted.
+    CollectedKeys(NodeId),
+    /// The keys of this node in these slots are deleted.
+    DiscardedKeys(NodeId, Vec<SlotRange>),
 }
 
 impl Risk {
@@ -42,21 +50,32 @@ impl Risk {
             // A plan of command version 1 lists no risks. A sample can miss big keys, so a reviewer may accept them
             // although the check has passed.
             let covers_all = check.risks.is_empty() && (check.needs_ack || name == CheckName::BigKey);
-            covers_all || check.risks.contains(self)
+            covers_all && !self.selects_steps() || check.risks.contains(self)
         };
         acks.contains(&name.into()) && reviewed.iter().filter(|check| check.name == name).any(covers)
+    }
+
+    /// Returns whether the risk tells the driver what to do, so that a plan cannot run without it.
+    #[must_use]
+    pub const fn selects_steps(&self) -> bool {
+        matches!(
+            self,
+            Self::DetachedReplica(_) | Self::NewIdentity(_) | Self::CollectedKeys(_) | Self::DiscardedKeys(..)
+        )
     }
 
     const fn check_name(&self) -> CheckName {
         match self {
             Self::NoReplica(_) | Self::UnreachableReplica(_) | Self::NoPersistence(_) => CheckName::LessDurable,
-            Self::StaleReplica(_) => CheckName::StaleReplica,
+            Self::StaleReplica(_) | Self::DetachedReplica(_) => CheckName::StaleReplica,
             Self::BigKeys(_) => CheckName::BigKey,
             Self::Eviction(_) => CheckName::Memory,
-            Self::StrayKeys(_) => CheckName::StrayKeys,
+            Self::StrayKeys(_) | Self::CollectedKeys(_) => CheckName::StrayKeys,
             Self::SlotLossBug(_) => CheckName::SlotLossBug,
             Self::Takeover(_) => CheckName::Takeover,
             Self::Lockout(_) => CheckName::Lockout,
+            Self::NewIdentity(_) => CheckName::NewIdentity,
+            Self::DiscardedKeys(..) => CheckName::DiscardKeys,
         }
     }
 }
@@ -75,6 +94,10 @@ impl fmt::Display for Risk {
             Self::SlotLossBug(node) => write!(f, "slot-loss-bug:{node}"),
             Self::Takeover(node) => write!(f, "takeover:{node}"),
             Self::Lockout(node) => write!(f, "lockout:{node}"),
+            Self::DetachedReplica(node) => write!(f, "detached-replica:{node}"),
+            Self::NewIdentity(node) => write!(f, "new-identity:{node}"),
+            Self::CollectedKeys(node) => write!(f, "collected-keys:{node}"),
+            Self::DiscardedKeys(node, _) => write!(f, "discarded-keys:{node}"),
         }
     }
 }

@@ -29,12 +29,16 @@ fn departed_node_without_slots_is_reported_once() {
         *text = text.lines().filter(|line| !line.starts_with(R1)).collect::<Vec<_>>().join("\n");
     }
     let elsewhere = format!("{}{NEW} 127.0.0.1:9@10 master - 0 0 9 connected 0-16383\n", alone(R1, 21010));
-    for texts in [NodeOutputs::of(HEALTHY), forgotten] {
-        for output in [alone(R1, 21010), alone(NEW, 21010), elsewhere.clone()] {
+    for (texts, with_new_id) in [(NodeOutputs::of(HEALTHY), Remedy::Wait(Until::Gossip)), (forgotten, Remedy::Repair)] {
+        for (output, remedy) in [
+            (alone(R1, 21010), Remedy::Repair),
+            (alone(NEW, 21010), with_new_id),
+            (elsewhere.clone(), Remedy::Remove(vec![at(21010)])),
+        ] {
             let (found, repaired) = detect_with_view(&texts, R1, &output);
             assert_eq!(found.len(), 1, "{found:#?}");
             assert_eq!((found[0].kind, &found[0].node, repaired), (DriftKind::MissingNode, &Some(id(R1)), 0));
-            assert!(found[0].hint.starts_with("run `node remove 127.0.0.1:21010`; "), "{}", found[0].hint);
+            assert_eq!(found[0].remedy, remedy);
         }
     }
 }
@@ -49,7 +53,7 @@ fn reset_primary_makes_its_slots_unavailable() {
         "{}",
         found[0].message
     );
-    assert!(found[0].hint.contains("CLUSTER MEET"), "{}", found[0].hint);
+    assert_eq!(found[0].remedy, Remedy::Repair);
 }
 
 /// Two of the three shards failed over without the controller noticing. Only one node still lists the dead primaries.
@@ -107,13 +111,16 @@ fn promoted_replica_remains_a_member_after_its_primary_is_reset() {
     let reset = view(alone(P1, 21000).as_bytes(), None).unwrap();
     survey.nodes.get_mut(&id(P1)).unwrap().report = Ok(NodeReport { view: reset, facts: NodeFacts::default() });
     let found = drift(&topology, &survey, &ExpectedChanges::default());
-    assert!(found.iter().all(|drift| drift.node != Some(id(R1)) || !drift.hint.contains("remove")), "{found:#?}");
+    assert!(
+        found.iter().all(|drift| drift.node != Some(id(R1)) || !matches!(drift.remedy, Remedy::Remove(_))),
+        "{found:#?}"
+    );
     assert_eq!(failovers(&topology, &survey, &ExpectedChanges::default()).len(), 1, "{found:#?}");
 }
 
 /// The replica was offline when the slots were closed. A repair closes slots only on primaries.
 #[test]
-fn stale_open_slot_on_a_replica_is_reported_with_a_hint() {
+fn stale_open_slot_on_a_replica_is_repaired_as_a_node() {
     let (topology, mut texts) = (topology(), NodeOutputs::of(HEALTHY));
     for (node, expected) in [(R1, DriftKind::OpenAtReplica), (P1, DriftKind::OpenSlot)] {
         let text = texts.0.get_mut(node).unwrap();
@@ -127,8 +134,11 @@ fn stale_open_slot_on_a_replica_is_reported_with_a_hint() {
         assert_eq!((found[0].kind, &found[0].node, found[0].slots.len()), (expected, &Some(id(node)), 2));
         let repaired = repairs(&topology, &survey, &ExpectedChanges::default()).len();
         if node == R1 {
-            let close = "CLUSTER SETSLOT 5 STABLE at 127.0.0.1:21000 (repeat for each slot)";
-            assert!(found[0].hint.starts_with(close), "{}", found[0].hint);
+            assert_eq!(found[0].remedy, Remedy::Repair);
+            assert_eq!(
+                node_repairs(&topology, &survey),
+                [(slotkeeper_core::domain::NodeRepair::Reattach, id(R1))].into()
+            );
             assert_eq!(repaired, 0);
         } else {
             // Closing the slots on the primary also closes them on the replica.

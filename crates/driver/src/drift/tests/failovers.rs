@@ -86,15 +86,11 @@ fn shard_that_replicates_the_new_owner_is_not_repaired() {
     let text = text.replace(" 10923-16383", " 0-5460 10923-16383");
     let text = text.replace("21001@31001 master -", &format!("21001@31001 slave {P1}"));
     let texts = NodeOutputs::of(&text.replace(&format!("slave {P2} "), &format!("slave {P1} ")));
-    for (unreachable, replica) in [(vec![], "127.0.0.1:21001"), (vec![P2], "127.0.0.1:21011")] {
+    for unreachable in [vec![], vec![P2]] {
         let survey = texts.survey(&topology, &unreachable);
         let found = drift(&topology, &survey, &ExpectedChanges::default());
         assert_eq!((found[0].kind, found[0].slots.len()), (DriftKind::ForeignClaim, 5462));
-        let expected = format!(
-            "run CLUSTER FAILOVER at {replica}, which replicates the current owner; or run `cluster import \
-             --replace --seed HOST:PORT` to accept the current topology"
-        );
-        assert_eq!(found[0].hint, expected);
+        assert!(matches!(found[0].remedy, Remedy::Import(_)), "{found:?}");
         assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), BTreeMap::new());
     }
 }

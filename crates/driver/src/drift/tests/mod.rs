@@ -15,7 +15,7 @@ use crate::nodes::{NodeReport, NodeSurvey};
 mod addresses;
 mod departed_nodes;
 mod failovers;
-mod hint_commands;
+mod remedies;
 mod unassigned_slots;
 mod outages;
 
@@ -29,6 +29,14 @@ const R1: &str = "58f6a492148a6f0d4cd4f1d33908e7e44750ffd6";
 const R2: &str = "ef0e60029fbfd6d7a27351c62bbed89acad2267e";
 const R3: &str = "80ad6197a3463699a3e5cf35e01b589d759c2136";
 const ALL: [&str; 6] = [P1, P2, P3, R1, R2, R3];
+
+fn at(port: u16) -> Address {
+    format!("127.0.0.1:{port}").parse().unwrap()
+}
+
+fn give_up(port: u16) -> Remedy {
+    Remedy::GiveUp { nodes: vec![at(port)], moved: None }
+}
 
 fn id(text: &str) -> NodeId {
     NodeId::new(text).unwrap()
@@ -173,10 +181,7 @@ fn slot_in_flight_owned_by_a_third_node_is_reported() {
     let message = "2 slots (5459-5460): being migrated, but owned by 127.0.0.1:21002, which is neither source nor \
         target; recorded owner: 127.0.0.1:21000";
     assert_eq!(found[0].message, message);
-    let restore =
-        format!("run `redis-cli --cluster call 127.0.0.1:21000 CLUSTER SETSLOT 5459 NODE {P1} --cluster-only-masters");
-    assert!(found[0].hint.starts_with(&restore), "{}", found[0].hint);
-    assert!(found[0].hint.ends_with("run `rollout abort`, then run `plan create --repair`"), "{}", found[0].hint);
+    assert_eq!(found[0].remedy, Remedy::Repair);
     assert_eq!(repairs(&topology, &survey, &between([P1, P2])).len(), 2);
     // If the move is from P1 to P3, there is no drift: either end of a move may own the slots.
     assert_eq!(drift(&topology, &survey, &between([P1, P3])), []);
@@ -212,10 +217,7 @@ fn uncovered_duplicate_and_foreign_claims_are_distinguished() {
 fn slots_of_an_unknown_node_are_not_repaired() {
     const NEW: &str = "00000000000000000000000000000000000000aa";
     let topology = topology();
-    let down = "--cluster-fix-with-unreachable-masters";
-    for (health, hint) in
-        [("master", "reshard"), ("master,fail", down), ("master,noaddr", down), ("master,fail,noaddr", down)]
-    {
+    for health in ["master", "master,fail", "master,noaddr", "master,fail,noaddr"] {
         let mut texts = NodeOutputs::of(HEALTHY);
         texts.edit(&ALL, " 0-5460", " 1-5460");
         let line = format!("\n{NEW} 127.0.0.1:21099@31099 {health} - 0 0 9 connected 0");
@@ -224,8 +226,8 @@ fn slots_of_an_unknown_node_are_not_repaired() {
         let found = drift(&topology, &survey, &ExpectedChanges::default());
         let kinds: Vec<DriftKind> = found.iter().map(|drift| drift.kind).collect();
         assert_eq!(kinds, [DriftKind::ForeignClaim, DriftKind::UnknownNode], "{health}");
-        assert!(found.iter().all(|drift| drift.hint.contains(hint)), "{health}: {found:?}");
-        assert_eq!(found[1].message.contains("it is down and owns slots"), hint == down, "{found:?}");
+        assert!(found.iter().all(|drift| matches!(drift.remedy, Remedy::Import(_))), "{health}: {found:?}");
+        assert_eq!(found[1].message.contains("it is down and owns slots"), health != "master", "{found:?}");
         assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), BTreeMap::new(), "{health}");
     }
 }
@@ -245,24 +247,19 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
     let unreachable = "127.0.0.1:21000: connection refused";
     assert_eq!(found(&texts, &[P1]), [(DriftKind::Unreachable, 0, unreachable.to_owned())]);
     // The node's peers can reach it although the controller cannot, so the hint must not suggest marking it as lost.
-    let hint = |texts: &NodeOutputs| detect_drift(texts, &[P1])[0].hint.clone().into_owned();
-    let access_hint = hint(&texts);
-    assert!(
-        access_hint.starts_with("the node is still connected to 127.0.0.1:21002, 127.0.0.1:21001"),
-        "{access_hint}"
-    );
+    let remedy = |texts: &NodeOutputs| detect_drift(texts, &[P1]).remove(0).remedy;
+    assert_eq!(remedy(&texts), Remedy::Outside(Chore::ReachNode));
     let mut cut_off = NodeOutputs::of(HEALTHY);
     cut_off.edit(&[P2, P3, R2, R3], "21000@31000 master -", "21000@31000 master,fail -");
-    assert!(hint(&cut_off).starts_with("the node is still connected to"), "its replica reaches it");
+    assert_eq!(remedy(&cut_off), Remedy::Outside(Chore::ReachNode), "its replica reaches it");
     let without_witness = detect_drift(&texts, &ALL);
-    assert_eq!(without_witness.iter().filter(|drift| !drift.hint.contains("--lost")).count(), ALL.len());
+    assert_eq!(
+        without_witness.iter().filter(|drift| matches!(drift.remedy, Remedy::Outside(Chore::ReachCluster(_)))).count(),
+        ALL.len()
+    );
     let mut dead = NodeOutputs::of(HEALTHY);
     dead.edit(&[P2, P3, R1, R2, R3], "21000@31000 master -", "21000@31000 master,fail -");
-    assert!(
-        hint(&dead).starts_with("start the node; if it is permanently lost, run `node drain --lost"),
-        "{}",
-        hint(&dead)
-    );
+    assert_eq!(remedy(&dead), give_up(21000));
     let mut texts = NodeOutputs::of(HEALTHY);
     texts.edit(&[P2, P3], " 0-5460", "");
     let kinds: Vec<_> = found(&texts, &[P1]).into_iter().map(|(kind, slots, _)| (kind, slots)).collect();
@@ -279,7 +276,7 @@ fn nodes_that_deny_access_count_as_running() {
     assert_eq!(found.len(), ALL.len(), "{found:?}");
     for drift in found {
         assert_eq!(drift.kind, DriftKind::Unreachable);
-        assert!(drift.hint.starts_with("check the controller's password"), "{}", drift.hint);
+        assert_eq!(drift.remedy, Remedy::Outside(Chore::Treat(Condition::AuthenticationFailed)));
     }
     assert!(runs(&topology, &survey)(&NodeId::new(P1).unwrap()));
 }
@@ -299,8 +296,8 @@ fn loading_node_counts_as_running() {
     survey.nodes.get_mut(&node).unwrap().report = Err(NodesError::Loading("LOADING".to_owned()));
     assert!(runs(&topology, &survey)(&node));
     let found = drift(&topology, &survey, &ExpectedChanges::default());
-    let hint = found.iter().find(|drift| drift.kind == DriftKind::Unreachable).map(|drift| &*drift.hint);
-    assert_eq!(hint, Some("wait until the node has loaded its data"));
+    let remedy = found.iter().find(|drift| drift.kind == DriftKind::Unreachable).map(|drift| &drift.remedy);
+    assert_eq!(remedy, Some(&Remedy::Outside(Chore::Treat(Condition::Loading))));
 }
 
 #[test]

@@ -35,32 +35,31 @@ fn unavailable_slots_are_reported_first() {
 }
 
 #[test]
-fn hint_for_a_moved_node_has_its_new_address() {
+fn remedy_for_a_moved_node_has_its_new_address() {
     let mut texts = NodeOutputs::of(HEALTHY);
     texts.edit(&[P2, P3], &format!("{P1} 127.0.0.1:21000"), &format!("{P1} 10.0.0.9:21000"));
-    let actual = &detect_drift(&texts, &[P1])[0].hint;
-    let set = "if it moved, run `node set 127.0.0.1:21000 --host 10.0.0.9 --port 21000";
-    assert!(actual.contains(set), "{actual}");
+    let chore = Chore::FollowMove { from: at(21000), to: "10.0.0.9:21000".parse().unwrap() };
+    assert_eq!(detect_drift(&texts, &[P1])[0].remedy, Remedy::Outside(chore));
 }
 
 /// P1 was drained and automatically became a replica of P2.
 #[test]
-fn hint_does_not_suggest_removing_the_last_copy() {
+fn remedy_does_not_suggest_removing_the_last_copy() {
     let mut topology = topology();
     topology.table.assign("0-5460".parse().unwrap(), Some(&ShardId::new(P3).unwrap())).unwrap();
     topology.shards.iter_mut().find(|shard| shard.primary.id == id(P1)).unwrap().replicas.clear();
     let text = HEALTHY.replace("myself,", "").replace(" 0-5460", "").replace(" 10923-16383", " 0-5460 10923-16383");
     let text = text.replace("21000@31000 master -", &format!("21000@31000 slave {P2}"));
     let mut texts = NodeOutputs::of(&text.replace(&format!("slave {P1} "), &format!("slave {P2} ")));
-    let hint = |survey: &Survey| {
+    let remedy = |survey: &Survey| {
         let found = drift(&topology, survey, &ExpectedChanges::default());
-        found.into_iter().find(|drift| drift.node == Some(id(P1))).unwrap().hint
+        found.into_iter().find(|drift| drift.node == Some(id(P1))).unwrap().remedy
     };
-    let actual = hint(&texts.survey(&topology, &[]));
-    assert!(actual.ends_with("`node remove 127.0.0.1:21000`"), "{actual}");
+    let actual = remedy(&texts.survey(&topology, &[]));
+    assert_eq!(actual, Remedy::Remove(vec![at(21000)]));
     texts.edit(&[P1, P3, R1, R2, R3], "21001@31001 master -", "21001@31001 master,fail -");
-    let actual = hint(&texts.survey(&topology, &[P2]));
-    assert!(actual.contains("the last copy") && actual.ends_with("FAILOVER FORCE at 127.0.0.1:21000"), "{actual}");
+    let actual = remedy(&texts.survey(&topology, &[P2]));
+    assert!(matches!(actual, Remedy::Import(_)), "{actual:?}");
 }
 
 #[test]
@@ -76,16 +75,15 @@ fn slots_are_available_after_a_failover() {
 #[test]
 fn hung_node_is_not_reported_as_an_access_problem() {
     let topology = topology();
-    let hint = |texts: &NodeOutputs, error: NodesError| {
+    let remedy = |texts: &NodeOutputs, error: NodesError| {
         let mut survey = texts.survey(&topology, &[P1]);
         survey.nodes.get_mut(&id(P1)).unwrap().report = Err(error);
-        drift(&topology, &survey, &ExpectedChanges::default())[0].hint.clone()
+        drift(&topology, &survey, &ExpectedChanges::default())[0].remedy.clone()
     };
     for texts in [NodeOutputs::of(HEALTHY), dead()] {
-        let actual = hint(&texts, NodesError::Unresponsive("timeout".to_owned()));
-        assert!(actual.contains("does not run commands") && actual.contains("wait"), "{actual}");
-        assert!(!actual.contains("password"), "{actual}");
+        let actual = remedy(&texts, NodesError::Unresponsive("timeout".to_owned()));
+        assert_eq!(actual, Remedy::Outside(Chore::Treat(Condition::Busy)));
     }
-    let refused = hint(&NodeOutputs::of(HEALTHY), NodesError::Unavailable("connection refused".to_owned()));
-    assert!(refused.contains("network access") && !refused.contains("password"), "{refused}");
+    let refused = remedy(&NodeOutputs::of(HEALTHY), NodesError::Unavailable("connection refused".to_owned()));
+    assert_eq!(refused, Remedy::Outside(Chore::ReachNode));
 }

@@ -28,7 +28,7 @@ fn unassigned_slots_stay_with_their_claimant() {
     let (found, repaired) = detect(&topology, &survey);
     assert_eq!(kinds(&found), [DriftKind::ForeignClaim]);
     assert_eq!(found[0].message, "3 slots (0-2): owned by 127.0.0.1:21000; recorded owner: none");
-    assert!(found[0].hint.starts_with("run `plan create --repair`"), "{}", found[0].hint);
+    assert_eq!(found[0].remedy, Remedy::Repair);
     assert_eq!(repaired, (0..3).map(|slot| (Slot::at(slot), shard(P1))).collect());
 }
 
@@ -54,7 +54,7 @@ fn repair_assigns_no_slots_to_an_unreachable_node() {
     let topology = with_unassigned([0, 2]);
     let (found, repaired) = detect(&topology, &NodeOutputs::of(HEALTHY).survey(&topology, &[P1]));
     assert_eq!(kinds(&found), [DriftKind::ForeignClaim, DriftKind::Unreachable]);
-    assert!(found[0].hint.contains("--cluster-fix-with-unreachable-masters"), "{}", found[0].hint);
+    assert!(matches!(found[0].remedy, Remedy::Import(_)), "{found:?}");
     assert_eq!(repaired, BTreeMap::new());
 }
 
@@ -71,8 +71,8 @@ fn repair_assigns_no_slots_to_a_lost_shard() {
     texts.edit(&ALL, "5461-10922", "5000-10922");
     let (found, repaired) = detect(&topology, &texts.survey(&topology, &[P1, R1]));
     assert_eq!(kinds(&found), [DriftKind::Uncovered, DriftKind::ForeignClaim, DriftKind::Unreachable]);
-    assert!(found[0].hint.starts_with("run `plan create`, which assigns the slots"), "{}", found[0].hint);
-    assert_eq!(found[1].hint, found[0].hint);
+    assert_eq!(found[0].remedy, give_up(21000));
+    assert_eq!(found[1].remedy, found[0].remedy);
     let moves = find_lost_moves(&topology, &texts.survey(&topology, &[P1, R1]));
     assert_eq!((moves.leaving.to_string().as_str(), moves.entering.len()), ("5000-5460", 0));
     assert_eq!(repaired, BTreeMap::new());
@@ -91,7 +91,7 @@ fn cluster_down_lists_the_unassigned_slots() {
     let (found, repaired) = detect(&topology, &survey);
     assert_eq!((kinds(&found), found[0].slots.len(), repaired.len()), (vec![DriftKind::ClusterDown], 3, 0));
     assert!(found[0].message.ends_with("3 slots (0-2) are unassigned"), "{}", found[0].message);
-    assert!(found[0].hint.starts_with("run `plan create"), "{}", found[0].hint);
+    assert_eq!(found[0].remedy, Remedy::Cover);
 }
 
 #[test]

@@ -11,18 +11,18 @@ use std::time::Duration;
 use futures::future::join_all;
 use redis::Cmd;
 use slotkeeper_cluster_nodes::{Flag, Health, Role};
-use slotkeeper_core::domain::{Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{Node, NodeId, NodeState, Risk, Slot, SlotSet, TopologyShard};
 use tokio::time::{Instant, timeout};
 
 use super::loss_check::LossCheck;
-use crate::drift::hints::{RESHARD_UNKNOWN_NODE, START_UNKNOWN_NODE};
+use super::stray_keys::{discard, list_discarded_slots};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
-use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::deadline::send_all;
 use crate::redis::hints;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
 use crate::redis::keys::listing::{Listings, key_size_limit};
-use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
+use crate::redis::keys::migrate::KeyMigrator;
 use crate::redis::migration_state::MigrationState;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{
@@ -137,7 +137,7 @@ impl SlotAssignment<'_> {
         let reason =
             format!("{}; {} has claimed {count} of {} slots", error.reason().message, self.to.primary, slots.len());
         Err(match error {
-            DriverError::Pause(_) => DriverError::Pause(Reason::new(reason, hints::abort_and_reimport())),
+            DriverError::Pause(_) => DriverError::Pause(Reason::new(reason, hints::abort_and_check())),
             DriverError::Abort(_) => {
                 DriverError::Incomplete(Reason::new(reason, Hint::fix("stop the node that was declared lost")))
             }
@@ -231,7 +231,11 @@ impl SlotAssignment<'_> {
         self.check_not_partitioned(target)?;
         let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
         if !unassigned.is_empty() {
-            self.check_no_stray_keys(&unassigned, target, &others).await?;
+            // Keys in a slot that the other nodes list for a lost owner were hidden before.
+            let is_ownerless = |slot: &Slot| others.iter().all(|other| other.view.owner(*slot).is_none());
+            let ownerless: Vec<Slot> =
+                unassigned.iter().copied().filter(|slot| self.lost.is_none() || is_ownerless(slot)).collect();
+            self.check_no_stray_keys(&ownerless, target, &others).await?;
             // `ADDSLOTS` reaches the other nodes only with the next ping, whereas the end of an import is broadcast.
             // The last slot is therefore imported. If that fails, it is the only one left, and the next step adds it.
             let source = others.first().filter(|_| unassigned.len() > 1);
@@ -260,6 +264,11 @@ impl SlotAssignment<'_> {
         target: &NodeProbe,
         others: &[NodeProbe],
     ) -> Result<(), NodeError> {
+        let is_cleared_later = |other: &&NodeProbe| {
+            self.job.accepts(&Risk::CollectedKeys(other.id.clone()))
+                || !list_discarded_slots(self.job, &other.id).is_empty()
+        };
+        let others: &[NodeProbe] = &others.iter().filter(|other| !is_cleared_later(other)).cloned().collect::<Vec<_>>();
         let mut found = others.iter().find_map(|other| {
             let slot = slots.iter().find(|slot| other.slot_state(**slot).keys > 0)?;
             Some((other, *slot))
@@ -269,13 +278,7 @@ impl SlotAssignment<'_> {
         }
         let Some((other, slot)) = found else { return Ok(()) };
         let reason = format!("{} has keys in slot {slot}, which is unassigned", other.node);
-        let hint = if self.lost.is_some() {
-            "run `rollout abort`, then run CLUSTER ADDSLOTS on that server, then run `cluster import --replace \
-             --seed HOST:PORT`"
-        } else {
-            "run `rollout abort`, then run CLUSTER ADDSLOTS on that server, then run `plan create --repair`"
-        };
-        Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hint))))
+        Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hints::ABORT_AND_REPAIR))))
     }
 
     /// Checks that the primaries in `others` see `target` as the owner of `slots` and no longer flag them as migrating
@@ -311,12 +314,7 @@ impl SlotAssignment<'_> {
     /// Sends `commands` to `server`, which refuses them if they arrive after a deadline. An error reply is returned as
     /// `NodeError::Transient`.
     async fn execute(&self, server: &NodeProbe, commands: Vec<Cmd>) -> Result<(), NodeError> {
-        self.job.lease.held().await;
-        let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
-        for reply in deadline::pipeline_with_deadline(&conn, server, deadline_ms(server), commands).await? {
-            reply.map_err(|error_reply| NodeError::Transient(conn.reply_error(error_reply).to_string().into()))?;
-        }
-        Ok(())
+        send_all(self.pool, self.job, server, commands).await
     }
 
     /// Notifies a primary of the owner of `slots`.
@@ -588,7 +586,10 @@ impl SlotAssignment<'_> {
     async fn repair_once(&self, slot: Slot) -> Result<(), NodeError> {
         let survey = self.survey_slot(slot).await?;
         self.update_importers(&survey).await?;
-        let is_involved = |probe: &&NodeProbe| probe.id == survey.target.id || probe.slot_state(slot).keys > 0;
+        self.discard_stray_keys(&survey).await?;
+        let is_involved = |probe: &&NodeProbe| {
+            probe.id == survey.target.id || probe.slot_state(slot).keys > 0 && !self.discards(probe, slot)
+        };
         let nodes: Vec<_> = survey.all().filter(is_involved).map(|probe| &probe.node).collect();
         self.loss_check.record(self.pool, self.job, &nodes, &[slot]).await?;
         let target = &survey.target;
@@ -626,6 +627,22 @@ impl SlotAssignment<'_> {
                 self.check_propagated(target, &[slot], self.reachable_primaries(&[slot]).await).await
             }
         }
+    }
+
+    fn discards(&self, holder: &NodeProbe, slot: Slot) -> bool {
+        list_discarded_slots(self.job, &holder.id).contains(slot)
+    }
+
+    /// Deletes a batch of the keys that the reviewers do not want back. Returns a transient error if there was one.
+    async fn discard_stray_keys(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
+        let slot = survey.slot;
+        let mut holders = survey.others.iter().filter(|other| !other.owns(slot) && other.slot_state(slot).keys > 0);
+        let Some(holder) = holders.find(|holder| self.discards(holder, slot)) else { return Ok(()) };
+        let Some(owner) = survey.all().find(|probe| probe.owns(slot)) else { return Ok(()) };
+        self.execute(holder, vec![set_slot(slot, SetSlot::Importing(&owner.id))]).await?;
+        discard(self.pool, self.job, holder, &[slot]).await?;
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        Err(NodeError::Transient(format!("{} has stray keys in slot {slot}", holder.node).into()))
     }
 
     /// Tells each node the new owner of the slots that it imports from a failed primary. It has missed the failover, and
@@ -668,11 +685,8 @@ impl SlotAssignment<'_> {
             probe.check_single_database(&*self.pool.shared(&self.job.cluster, &probe.node).await?).await?;
         }
         if let Some(owner) = self.find_unknown_holder(slot, others, target) {
-            let (down, hint) = if survey.all().any(|probe| probe.sees_as_running(&owner)) {
-                ("", Hint::fix(RESHARD_UNKNOWN_NODE))
-            } else {
-                (" and is down", Hint::alternative(format!("run `rollout abort`, then {START_UNKNOWN_NODE}")))
-            };
+            let down = if survey.all().any(|probe| probe.sees_as_running(&owner)) { "" } else { " and is down" };
+            let hint = hints::abort_and_check();
             let reason = format!(
                 "node {owner} holds all or part of slot {slot} but is not in the topology{down}: its keys \
              would be lost"
@@ -682,7 +696,7 @@ impl SlotAssignment<'_> {
         if let Some(owner) = self.find_unprobed_owner(slot, others, target) {
             let reason =
                 format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
-            return Err(NodeError::Transient(Reason::new(reason, Hint::fix(RESHARD_UNKNOWN_NODE))));
+            return Err(NodeError::Transient(Reason::new(reason, hints::abort_and_check())));
         }
         for server in survey.all() {
             let state = server.slot_state(slot);
@@ -752,7 +766,9 @@ impl SlotAssignment<'_> {
     async fn withdraw(&self, slot: Slot, older: &NodeProbe, newer: &NodeProbe) -> Result<(), NodeError> {
         withdraw_claim(self.pool, self.job, older, newer, &[slot]).await?;
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, newer, older, &[slot]).await?;
-        self.execute(newer, vec![set_slot(slot, SetSlot::Migrating(&older.id))]).await?;
+        if !self.discards(older, slot) {
+            self.execute(newer, vec![set_slot(slot, SetSlot::Migrating(&older.id))]).await?;
+        }
         Err(NodeError::Transient(
             format!("waiting to confirm that {} has released slot {slot} to {}", older.node, newer.node).into(),
         ))
@@ -767,7 +783,7 @@ impl SlotAssignment<'_> {
         let state = target.slot_state(slot);
         let serves = |other: &&NodeProbe| {
             let other_state = other.slot_state(slot);
-            other_state.keys > 0 && matches!(other_state.flag, Some(Flag::Importing(_)))
+            other_state.keys > 0 && matches!(other_state.flag, Some(Flag::Importing(_))) && !self.discards(other, slot)
         };
         if state.owner.as_ref() == Some(&state.me)
             && state.flag.is_none()
@@ -834,17 +850,9 @@ impl SlotAssignment<'_> {
             max_key_bytes: key_size_limit(self.pool, self.job, self.job.ending || returns_keys),
             sent: &self.sent,
         };
-        match migrator
-            .run(&[slot], &mut Listings::new(), &mut BatchSizer::new(self.pool.settings().max_block_time))
-            .await?
-            .remove(&slot)
-        {
-            Some(SlotOutcome::Blocked(reason)) => {
-                Err(NodeError::Permanent(reason.context(format_args!("slot {slot}"))))
-            }
-            Some(SlotOutcome::Retry(reason)) => Err(NodeError::Transient(reason)),
-            Some(SlotOutcome::Emptied) | None => Ok(()),
-        }
+        let mut sizer = BatchSizer::new(self.pool.settings().max_block_time);
+        let outcome = migrator.run(&[slot], &mut Listings::new(), &mut sizer).await?.remove(&slot);
+        outcome.map_or(Ok(()), |outcome| outcome.into_result(slot))
     }
 }
 

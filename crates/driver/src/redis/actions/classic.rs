@@ -350,7 +350,7 @@ impl<'a> ClassicMigration<'a> {
                 }
                 Err(obstacle) => {
                     let since = obstacles.get(slot).map_or_else(Instant::now, |entry| entry.since);
-                    let hint = hints::for_obstacle(&obstacle, *slot, address_of, &self.from.primary);
+                    let hint = hints::for_obstacle(&obstacle);
                     let reason = Reason::new(obstacle.map_nodes(address_of).to_string(), hint);
                     let foreign = matches!(obstacle, Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. });
                     obstacles.insert(*slot, PendingObstacle { since, reason, foreign });
@@ -395,7 +395,7 @@ impl<'a> ClassicMigration<'a> {
         let mut group_hints = Vec::new();
         for (message, (hint, slots)) in groups.into_iter().take(REASONS_MAX) {
             messages.push(format!("{}: {message}", hints::format_slots(&slots)));
-            group_hints.push(hint.for_slot_count(slots.len()));
+            group_hints.push(hint.clone());
         }
         if omitted > 0 {
             messages.push(format!("and {omitted} more reasons"));
@@ -571,20 +571,15 @@ impl<'a> ClassicMigration<'a> {
             return None;
         }
         let is_closed = |slot: &Slot| target.view.flag(*slot).is_none() && !target.owns(*slot);
-        describe_stray_keys(&slots.iter().copied().filter(is_closed).collect::<Vec<_>>(), source, target)
+        describe_stray_keys(&slots.iter().copied().filter(is_closed).collect::<Vec<_>>(), target)
     }
 
     /// Like [`Self::find_stray_keys`], for a target that counts keys only in slots that it imports. `slots` were just
     /// set to `IMPORTING`. If there are keys, closes the slots again and blocks them.
-    async fn reject_hidden_keys(
-        &mut self,
-        slots: &[Slot],
-        source: &NodeProbe,
-        target: &NodeProbe,
-    ) -> Result<bool, NodeError> {
+    async fn reject_hidden_keys(&mut self, slots: &[Slot], target: &NodeProbe) -> Result<bool, NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &target.node).await?;
         let counted = NodeProbe::fetch(&conn, &target.node, slots).await?;
-        let Some(reason) = describe_stray_keys(slots, source, &counted) else { return Ok(false) };
+        let Some(reason) = describe_stray_keys(slots, &counted) else { return Ok(false) };
         for slot in self.set(target, slots.to_vec(), SetSlot::Stable, "close-target").await? {
             self.unclean.remove(&slot);
         }
@@ -630,7 +625,7 @@ impl<'a> ClassicMigration<'a> {
         let may_hide_keys = self.is_first_attempt() && target.hides_unowned_keys() && !new.is_empty();
         self.mark_opened(&slots);
         let mut imported = self.set(target, slots, SetSlot::Importing(&source.id), "import").await?;
-        if may_hide_keys && self.reject_hidden_keys(&new, source, target).await? {
+        if may_hide_keys && self.reject_hidden_keys(&new, target).await? {
             imported.retain(|slot| !new.contains(slot));
         }
         self.loss_check.transit.find_doubtful(self.pool, self.job, &[target, source]).await?;
@@ -925,7 +920,7 @@ impl<'a> ClassicMigration<'a> {
             };
             let slot = probe.view.myself()?.open.iter().find(is_other)?.slot;
             let reason = format!("{} has slot {slot} open in the opposite direction", probe.node);
-            Some(Reason::new(reason, hints::for_open_slot(job, &probe.node, slot)))
+            Some(Reason::new(reason, hints::for_open_slot(job, slot)))
         };
         let Some(reason) = find_opposite(source, true).or_else(|| find_opposite(target, false)) else { return slots };
         self.postpone(&slots, &reason)
@@ -951,7 +946,7 @@ impl<'a> ClassicMigration<'a> {
                 "{} has slot {} open and would become a replica if it lost its last slot",
                 source.node, open.slot
             );
-            self.rejections.insert(last, Reason::new(reason, hints::for_open_slot(self.job, &source.node, open.slot)));
+            self.rejections.insert(last, Reason::new(reason, hints::for_open_slot(self.job, open.slot)));
         }
         slots
     }
@@ -1126,9 +1121,12 @@ fn require_recent(probe: &NodeProbe) -> Result<(), NodeError> {
 }
 
 /// Describes the keys that `target` holds in `slots`, if any.
-fn describe_stray_keys(slots: &[Slot], source: &NodeProbe, target: &NodeProbe) -> Option<Reason> {
+fn describe_stray_keys(slots: &[Slot], target: &NodeProbe) -> Option<Reason> {
     let stray: Vec<Slot> = slots.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
-    let hint = hints::for_stray_keys(*stray.first()?, &source.id, &target.node);
+    if stray.is_empty() {
+        return None;
+    }
+    let hint = Hint::alternative(hints::ABORT_AND_REPAIR);
     let keys: u64 = stray.iter().map(|slot| target.slot_state(*slot).keys).sum();
     let message = format!(
         "{} already holds {} in {} without owning it, and the move could bring back deleted keys",

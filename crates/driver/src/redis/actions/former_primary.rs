@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
-use crate::redis::deadline::{self, deadline_ms};
+use crate::redis::deadline::send_all;
 use crate::redis::hints;
 use crate::redis::ownership::probe_reported_owners;
 use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
@@ -85,8 +85,8 @@ impl Recovery {
 
     /// Corrects the imports that the failover interrupted, on the target and on the former primary.
     pub(crate) async fn prepare(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
-        send(pool, job, &self.target, self.redirect_imports()).await?;
-        send(pool, job, &self.former, self.close_imports()).await
+        send_all(pool, job, &self.target, self.redirect_imports()).await?;
+        send_all(pool, job, &self.former, self.close_imports()).await
     }
 
     /// Returns the commands that tell the target that the former primary owns the slots that an earlier attempt left
@@ -115,32 +115,33 @@ impl Recovery {
         job.lease.held().await;
         conn.call(&command(&["CLUSTER", "REPLICATE", self.successor.as_str()])).await?;
         // Valkey becomes a replica by itself when a node of its own shard takes its last slot, and keeps that slot
-        // `MIGRATING`. A replica accepts `SETSLOT` only through replication, once it is synchronized.
-        let mut timer = PollTimer::start(POLL_INTERVAL);
-        loop {
-            let replica = NodeProbe::fetch(&conn, &self.former.node, &[]).await?;
-            let open = self.slots.iter().filter(|slot| replica.migrates(**slot));
-            let commands: Vec<Cmd> = open.map(|slot| set_slot(*slot, SetSlot::Stable)).collect();
-            if commands.is_empty() {
-                return Ok(());
-            }
-            if timer.has_lasted(hints::stall_timeout(pool, job)) {
-                return Err(NodeError::Transient(format!("{} still has open slots", replica.node).into()));
-            }
-            send(pool, job, &self.target, commands).await?;
-            timer.pause().await;
-        }
+        // `MIGRATING`.
+        close_on_replica(pool, job, &self.former.node, &self.target.node, |slot| self.slots.contains(&slot)).await
     }
 }
 
-async fn send(pool: &ConnectionPool, job: &Job, server: &NodeProbe, commands: Vec<Cmd>) -> Result<(), NodeError> {
-    if commands.is_empty() {
-        return Ok(());
+/// Closes the slots that are open on `replica` but not on `primary`, if they are `selected`. A replica accepts `SETSLOT`
+/// only through replication, once it is synchronized.
+pub(crate) async fn close_on_replica(
+    pool: &ConnectionPool,
+    job: &Job,
+    replica: &Node,
+    primary: &Node,
+    selected: impl Fn(Slot) -> bool,
+) -> Result<(), NodeError> {
+    let mut timer = PollTimer::start(POLL_INTERVAL);
+    loop {
+        let view = NodeProbe::fetch(&*pool.shared(&job.cluster, replica).await?, replica, &[]).await?.view;
+        let upstream = NodeProbe::fetch(&*pool.shared(&job.cluster, primary).await?, primary, &[]).await?;
+        let mut slots: Vec<Slot> = view.myself().into_iter().flat_map(|me| &me.open).map(|open| open.slot).collect();
+        slots.retain(|slot| selected(*slot) && upstream.view.flag(*slot).is_none());
+        if slots.is_empty() {
+            return Ok(());
+        }
+        if timer.has_lasted(hints::stall_timeout(pool, job)) {
+            return Err(NodeError::Transient(format!("{replica} still has open slots").into()));
+        }
+        send_all(pool, job, &upstream, slots.iter().map(|slot| set_slot(*slot, SetSlot::Stable)).collect()).await?;
+        timer.pause().await;
     }
-    let conn = pool.shared(&job.cluster, &server.node).await?;
-    job.lease.held().await;
-    for reply in deadline::pipeline_with_deadline(&conn, server, deadline_ms(server), commands).await? {
-        reply.map_err(|error| conn.reply_error(error))?;
-    }
-    Ok(())
 }

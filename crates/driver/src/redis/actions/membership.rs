@@ -1,8 +1,9 @@
 //! Executes `Join` and `Remove`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, NodeId, NodeState, ShardId, Topology};
+use slotkeeper_core::domain::{Ack, NodeId, NodeState, Risk, ShardId, Topology};
 use tokio::time::Instant;
 
 use super::clients::{self, Clients};
@@ -10,12 +11,19 @@ use super::replica_migration::recall_replicas;
 use super::roles;
 use crate::nodes::{LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::hints;
 use crate::redis::nodes::{Servers, Standing};
 use crate::redis::probe::{probe_primary, shard};
+use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
 
 /// A join that has begun blocks the rollout if it fails, which one late reply must not cause.
 const JOIN_ATTEMPTS_MAX: u32 = 3;
+const MEET_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
+/// `CLUSTER FORGET` bans a node for a minute. Since Redis 7.2, gossip spreads the ban and undoes a meeting.
+const MEET_TIMEOUT: Duration = Duration::from_secs(90);
+/// A meeting that has lasted this long has survived the gossip.
+const MEET_SETTLE_TIME: Duration = Duration::from_secs(4);
 
 /// Joins a new server to the cluster. A replica has joined once it has its primary's data.
 ///
@@ -60,6 +68,11 @@ async fn try_join(
     node: &NodeId,
     replica_of: Option<&ShardId>,
 ) -> Result<(), DriverError> {
+    if job.accepts(&Risk::NewIdentity(node.clone())) {
+        // Later actions decide what becomes of its keys and which role it gets.
+        servers.join_with_keys(&guard(job), &job.topology, &job.planned, node).await?;
+        return Ok(());
+    }
     let Some(shard) = replica_of.map(|id| shard(&job.topology, id)).transpose()? else {
         return Ok(servers.join(&guard(job), &job.topology, &job.planned, node, None).await?);
     };
@@ -72,6 +85,29 @@ async fn try_join(
         servers.copy_deferred_functions(&guard(job), &job.planned, shard).await?;
     }
     Ok(())
+}
+
+/// Makes a recorded node and its peers know each other at their current addresses.
+pub(in crate::redis) async fn meet(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
+    let guard = guard(job);
+    servers.reconnect(&guard, &job.topology, node).await?;
+    let mut timer = PollTimer::start(MEET_INTERVAL);
+    let mut last_attempt = None::<Instant>;
+    loop {
+        if !servers.reintroduce(&guard, &job.topology, node).await? {
+            last_attempt = Some(Instant::now());
+            let reason =
+                Reason::from(format!("not all nodes know node {node}; they ignore a forgotten node for a minute"));
+            if job.is_ending() || timer.has_lasted(MEET_TIMEOUT) {
+                return Err(DriverError::Failed(reason));
+            }
+            job.progress.set_waiting(job.action.id, timer.has_lasted(hints::REPORT_AFTER).then_some(reason));
+        }
+        if last_attempt.is_none_or(|at| at.elapsed() >= MEET_SETTLE_TIME) {
+            return Ok(());
+        }
+        timer.pause().await;
+    }
 }
 
 /// Rolls back a join.

@@ -15,4 +15,5 @@ pub(super) mod promotion;
 pub(super) mod replica_migration;
 pub(super) mod roles;
 mod step_history;
+pub(super) mod stray_keys;
 pub(super) mod veto;

@@ -138,10 +138,17 @@ impl Promotion<'_> {
         if self.is_requested() {
             return Ok(Step::Wait("waiting for CLUSTER FAILOVER to complete".into()));
         }
-        let (obstacle, mode) = match probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await {
+        // A detached replica also calls itself a primary.
+        let is_followed = |node: &&Node| {
+            sees_as_replica_of(&replica, &to.id, &node.id)
+                || replica.view.node(&node.id).is_some_and(|entry| !entry.ranges.is_empty())
+        };
+        let candidates =
+            TopologyShard { replicas: shard.replicas.iter().filter(is_followed).cloned().collect(), ..shard.clone() };
+        let (obstacle, mode) = match probe_primary(pool, job.into(), &candidates, &shard.primary.id, &[]).await {
             Ok(primary) => (self.find_switchover_obstacle(&replica, &primary).await?, Mode::Switchover),
             Err(error) => {
-                let mode = self.choose_failover().await.ok_or(error)?;
+                let mode = self.choose_failover(&replica).await.ok_or(error)?;
                 (self.find_failover_obstacle(&replica).await?.map(Step::Wait), mode)
             }
         };
@@ -168,9 +175,12 @@ impl Promotion<'_> {
     }
 
     /// Returns how to replace a primary that does not reply, or `None` if the other primaries do not allow that yet.
-    async fn choose_failover(&self) -> Option<Mode> {
+    async fn choose_failover(&self, replica: &NodeProbe) -> Option<Mode> {
         let Self { pool, job, shard, to, .. } = *self;
-        if !job.accepts(&Risk::Takeover(to.id.clone())) {
+        // The servers hold no election for a primary without slots, and there is nothing to win.
+        let has_no_slots =
+            shard.primary.state == NodeState::Lost && !replica.view.nodes.iter().any(|node| owns_for(shard, node));
+        if !has_no_slots && !job.accepts(&Risk::Takeover(to.id.clone())) {
             return is_marked_failed(pool, job, shard).await.then_some(Mode::Force);
         }
         let others = other_primaries(pool, job, shard).await;
@@ -224,6 +234,7 @@ impl Promotion<'_> {
         }
         for other in members(shard).filter(|other| other.id != to.id) {
             if let Ok(other_state) = replication(pool, job, other).await
+                && other_state.is_replica
                 && other_state.offset > state.offset
             {
                 return Err(NodeError::Permanent(
@@ -243,7 +254,7 @@ impl Promotion<'_> {
         {
             let reason =
                 format!("{to} is a primary without slots, and {} owns the slots of shard {}", owner.id, shard.id);
-            let hint = Hint::fix(format!("run CLUSTER REPLICATE {} on {to}", owner.id));
+            let hint = hints::abort_and_check();
             return Err(NodeError::Permanent(Reason::new(reason, hint)));
         }
         let knows_new_owner = |other: &&NodeProbe| {
@@ -363,6 +374,7 @@ async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShar
     let probes = other_primaries(pool, job, shard).await;
     let reports_failure = |probe: &NodeProbe| {
         let primaries = probe.view.nodes.iter().filter(|node| ids.contains(&node.id) && node.role == Role::Master);
+        let primaries = primaries.filter(|node| node.id == shard.primary.id || !node.ranges.is_empty());
         primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.health >= Health::Failed))
     };
     !probes.is_empty() && probes.iter().all(|probe| reports_failure(probe) == Some(true))

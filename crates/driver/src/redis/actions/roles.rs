@@ -40,6 +40,7 @@ pub(super) fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
 
 /// A node's replication state from `INFO`.
 pub(super) struct Replication {
+    pub is_replica: bool,
     pub link_up: bool,
     in_progress: bool,
     pub offset: u64,
@@ -55,6 +56,7 @@ pub(super) async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -
     let offset = field(info, "slave_repl_offset").or_else(|| field(info, "master_repl_offset"));
     let ids = ["master_replid", "master_replid2"].into_iter().filter_map(|name| field(info, name));
     Ok(Replication {
+        is_replica: field(info, "master_link_status").is_some(),
         link_up: field(info, "master_link_status") == Some("up"),
         in_progress: field(info, "master_sync_in_progress") == Some("1"),
         offset: offset.and_then(|text| text.parse().ok()).ok_or_else(|| conn.unexpected("replication offset"))?,
@@ -219,8 +221,7 @@ async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
     let conn = pool.shared(&job.cluster, node).await?;
     if has_keys(&conn).await? {
         let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
-        let hint = format!("save the keys that you need from {node}, and replace it with an empty server");
-        return Err(NodeError::Permanent(Reason::new(reason, Hint::fix(hint))));
+        return Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hints::ABORT_AND_REPAIR))));
     }
     for open in server.view.myself().map_or(&[][..], |me| &me.open) {
         job.lease.held().await;

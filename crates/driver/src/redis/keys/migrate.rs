@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use redis::{Cmd, Value};
-use slotkeeper_core::domain::{ActionKind, MIGRATE_BYTES_PER_MS, Slot, SlotSet};
+use slotkeeper_core::domain::{Ack, ActionKind, MIGRATE_BYTES_PER_MS, Node, Slot, SlotSet};
 
 use super::compare::dump_key;
 use super::destination::Destination;
@@ -47,6 +47,16 @@ pub(crate) enum SlotOutcome {
     Retry(Reason),
     /// An operator must intervene.
     Blocked(Reason),
+}
+
+impl SlotOutcome {
+    pub(crate) fn into_result(self, slot: Slot) -> Result<(), NodeError> {
+        match self {
+            Self::Emptied => Ok(()),
+            Self::Retry(reason) => Err(NodeError::Transient(reason)),
+            Self::Blocked(reason) => Err(NodeError::Permanent(reason.context(format_args!("slot {slot}")))),
+        }
+    }
 }
 
 /// Migrates keys from one node to another.
@@ -427,7 +437,7 @@ async fn migrate_stats(conn: &Connection) -> Result<Option<MigrateStats>, NodeEr
 
 impl KeyMigrator<'_> {
     /// Handles a `BUSYKEY` error, which means that a key of `batch` exists on both nodes. Keeps one copy if both are
-    /// equal or the source's is known to be newer, and returns `None`. Otherwise blocks the slot.
+    /// equal, the source's is known to be newer or the operator has chosen, and returns `None`. Otherwise blocks the slot.
     async fn reconcile(
         &self,
         conn: &Connection,
@@ -435,30 +445,34 @@ impl KeyMigrator<'_> {
         batch: &KeyBatch,
         node_timeout_ms: u64,
     ) -> Result<Option<SlotOutcome>, NodeError> {
-        let (equal, conflict) = self.compare(conn, batch).await?;
+        let (mut redundant, conflict) = self.compare(conn, batch).await?;
+        let mut keeps_target = self.returns_keys || self.target_owns(batch.slot);
         if let Some(key) = conflict
             && let Err(reason) = self.source_is_newer(batch.slot).await?
         {
-            let source_node = &self.source.node;
-            let target_node = &self.target.node;
-            let reason = format!(
-                "key {} has different values on {source_node} and {target_node}, and the newer one cannot be \
-             determined: {reason}",
-                format_key(&key)
-            );
-            return Ok(Some(SlotOutcome::Blocked(Reason::new(
-                reason,
-                hints::for_conflict(&key, source_node, target_node),
-            ))));
+            let (source, target) = (&self.source.node, &self.target.node);
+            let (owner, other) = if keeps_target { (target, source) } else { (source, target) };
+            let is_discarded = |node: &&Node| self.job.has_ack(&Ack::DiscardValues(node.id.clone()));
+            let Some(loser) = [other, owner].into_iter().find(is_discarded) else {
+                let reason = format!(
+                    "key {} has different values on {source} and {target}, and the newer one cannot be determined: \
+                     {reason}",
+                    format_key(&key)
+                );
+                return Ok(Some(SlotOutcome::Blocked(Reason::new(reason, hints::for_conflict(owner, other)))));
+            };
+            self.job.warn(&format!("keys had two values, and those on {loser} were deleted as acknowledged"));
+            keeps_target = loser.id == source.id;
+            redundant = self.list_duplicates(batch).await?;
         }
         self.pool.settings().failpoints.reach("after-compare").await;
         self.job.lease.held().await;
-        if self.returns_keys || self.target_owns(batch.slot) {
+        if keeps_target {
             // The target serves this slot, so clients may have written to it since the comparison. Delete the source's
             // copies instead of overwriting the target's. Keys that exist only on the source are listed and moved again
             // later.
-            in_doubt::remove(conn, self.source, &equal).await?;
-            self.sent.fetch_add(u64::from(!equal.is_empty()), Ordering::Relaxed);
+            in_doubt::remove(conn, self.source, &redundant).await?;
+            self.sent.fetch_add(u64::from(!redundant.is_empty()), Ordering::Relaxed);
             return Ok(None);
         }
         let reservation = self.reserve(std::slice::from_ref(batch)).await?;
@@ -498,13 +512,23 @@ impl KeyMigrator<'_> {
             // Read the source first: a key that it no longer has cannot conflict.
             let source_copy = dump_key(conn, key, self.returns_keys).await?;
             let Some(source_copy) = source_copy else { continue };
-            let Some(target_copy) = dump_key(&target_conn, key, !self.returns_keys).await? else { continue };
+            let Some(target_copy) = dump_key(&target_conn, key, true).await? else { continue };
             if source_copy != target_copy {
                 return Ok((equal, Some(key.name.clone())));
             }
             equal.insert(key.name.clone());
         }
         Ok((equal, None))
+    }
+
+    /// Returns the keys of `batch` that the target has too.
+    async fn list_duplicates(&self, batch: &KeyBatch) -> Result<BTreeSet<Vec<u8>>, NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
+        let queries = batch.names().flat_map(|name| [command(&["ASKING"]), command(&["PTTL"]).arg(name).clone()]);
+        let replies = conn.pipeline(queries.collect(), conn.timeout()).await?;
+        let ttls = batch.names().zip(replies.into_iter().skip(1).step_by(2));
+        let present = ttls.filter(|(_, ttl)| matches!(ttl, Ok(Value::Int(ttl)) if *ttl != PTTL_MISSING));
+        Ok(present.map(|(name, _)| name.to_vec()).collect())
     }
 
     fn target_owns(&self, slot: Slot) -> bool {
@@ -522,7 +546,7 @@ impl KeyMigrator<'_> {
     /// calls `flushAppendOnlyFile` before `handleClientsWithPendingWrites`.
     async fn source_is_newer(&self, slot: Slot) -> Result<Result<(), String>, NodeError> {
         if self.returns_keys {
-            return Ok(Err("the slot is being rolled back".to_owned()));
+            return Ok(Err(format!("{} does not own the slot", self.source.node)));
         }
         let conn = self.pool.shared(&self.job.cluster, &self.source.node).await?;
         let current = NodeProbe::fetch(&conn, &self.source.node, &[slot]).await?;

@@ -213,7 +213,7 @@ impl<'a> NodeClient<'a> {
         let (text, mut facts) = match depth {
             Depth::Status => return Ok(NodeReport { view: View::default(), facts: self.read_own_facts().await? }),
             Depth::Views => self.query_status(&["CLUSTER", "NODES"]).await?,
-            Depth::Full => self.status().await?,
+            Depth::Full | Depth::Keys => self.status().await?,
         };
         let view = self.parse_view(&text)?;
         let config = self.pipeline(vec![command(&["CONFIG", "GET", "cluster-*"])]).await?.pop().and_then(Result::ok);

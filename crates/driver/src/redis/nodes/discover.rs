@@ -13,7 +13,7 @@ use tokio::net::lookup_host;
 
 use super::join::check_duplicate;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, other_migrations};
-use crate::drift::owns_slots_alone;
+use crate::drift::{has_no_peers, owns_slots_alone};
 use crate::nodes::{Discovery, NodesError};
 use crate::redis::tasks::list_running_tasks;
 use crate::redis::wait::{Interval, PollTimer};
@@ -22,14 +22,11 @@ const ATTEMPTS_MAX: u32 = 8;
 const RETRY_DELAY: Interval = Interval::Fixed(Duration::from_millis(30));
 
 /// The result of querying every node once.
-enum Reading {
-    Consistent(Discovery),
-    /// The views cannot be merged. `is_complete` says whether every node replied.
-    Ambiguous {
-        reason: String,
-        primaries: Vec<Address>,
-        is_complete: bool,
-    },
+struct Reading {
+    discovery: Result<Discovery, String>,
+    primaries: Vec<Address>,
+    /// Whether every node replied.
+    is_complete: bool,
 }
 
 struct NodeStatus {
@@ -57,43 +54,62 @@ pub(super) async fn discover(
 ) -> Result<Discovery, NodesError> {
     let mut attempts = 1;
     let mut timer = PollTimer::start(RETRY_DELAY);
-    let (reason, primaries) = loop {
-        match read_cluster(servers, seed, other_seeds).await? {
-            Reading::Consistent(discovery) => return Ok(discovery),
+    let reading = loop {
+        let reading = read_cluster(servers, seed, other_seeds).await?;
+        match reading.discovery {
+            Ok(discovery) if !discovery.imported.is_contested => return Ok(discovery),
             // The nodes reply at different times, so a slot that is changing hands can seem to have two owners.
-            Reading::Ambiguous { is_complete: true, .. } if attempts < ATTEMPTS_MAX => attempts += 1,
-            Reading::Ambiguous { reason, primaries, .. } => break (reason, primaries),
+            _ if reading.is_complete && attempts < ATTEMPTS_MAX => attempts += 1,
+            _ => break reading,
         }
         timer.pause().await;
     };
-    let reason = match other_migrations::find(servers, None, &primaries).await.first() {
-        Some(evidence) => format!("{evidence}; wait until that migration ends, or stop it"),
-        None => reason,
+    let discovery = match other_migrations::find(servers, None, &reading.primaries).await.first() {
+        Some(evidence) => Err(format!("{evidence}; wait until that migration ends, or stop it")),
+        None => reading.discovery,
     };
-    Err(NodesError::Refused(format!("cannot import from {seed}: {reason}")))
+    discovery.map_err(|reason| NodesError::Refused(format!("cannot import from {seed}: {reason}")))
+}
+
+/// Queries the nodes in `views` that are not among those `asked`, and adds them to that set.
+async fn query_peers(servers: &Servers, views: &[&View], asked: &mut BTreeSet<NodeId>) -> Vec<NodeStatus> {
+    let mut queries = Vec::new();
+    for node in views.iter().flat_map(|view| &view.nodes).filter(|node| node.role != Role::Handshake && node.port > 0) {
+        if let Some(host) = node.host.as_ref().filter(|_| !asked.contains(&node.id)) {
+            asked.insert(node.id.clone());
+            queries.push(query(servers, &node.id, Address { host: host.clone(), port: node.port }));
+        }
+    }
+    let replies: Vec<Option<NodeStatus>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    replies.into_iter().flatten().collect()
 }
 
 async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]) -> Result<Reading, NodesError> {
     let (text, facts) = servers.client(seed).status().await?;
     let view = parse_own_view(servers, seed, &text, &facts)?;
     let me = view.myself().expect("`parse_own_view` checked the entry");
-    let mut queries = Vec::new();
-    for node in view.nodes.iter().filter(|node| !node.myself && node.role != Role::Handshake && node.port > 0) {
-        queries.extend(node.host.clone().map(|host| query(servers, &node.id, Address { host, port: node.port })));
-    }
-    let replies: Vec<Option<NodeStatus>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
-    let is_complete = replies.iter().all(Option::is_some);
-    // Use a node's `CLUSTER NODES` output only if it lists the seed. A matching node ID does not prove membership,
-    // because a node keeps its ID when it joins another cluster.
+    let mut asked = BTreeSet::from([me.id.clone()]);
+    let mut replies = query_peers(servers, &[&view], &mut asked).await;
+    // A matching node ID does not prove membership, because a node keeps its ID when it joins another cluster. A member
+    // knows the seed, or another node that the seed knows.
+    let is_member =
+        |node: &NodeStatus| node.view.nodes.iter().any(|peer| !peer.myself && view.node(&peer.id).is_some());
+    let witnesses: Vec<&View> =
+        replies.iter().map(|node| &node.view).filter(|view| view.node(&me.id).is_some()).collect();
+    let is_outside = witnesses.is_empty() && me.ranges.is_empty();
+    let forgotten = query_peers(servers, &witnesses, &mut asked).await;
+    replies.extend(forgotten);
+    let is_complete = replies.len() + 1 == asked.len();
     let (mut statuses, separated): (Vec<_>, Vec<_>) =
-        replies.into_iter().flatten().partition(|node| node.view.node(&me.id).is_some());
-    if let Some(NodeStatus { at, .. }) = separated.iter().find(|node| node.owns_slots()) {
+        replies.into_iter().partition(|node| is_member(node) && !is_outside);
+    if let Some(NodeStatus { at, .. }) = separated.iter().find(|node| node.owns_slots() && !has_no_peers(&node.view)) {
         return Err(NodesError::Refused(format!(
             "slot ownership is ambiguous: {at} owns slots but does not know {seed}; if the seed is joining or was \
-             removed, run `cluster import --seed {at}`; if {at} belongs to another cluster, run `CLUSTER FORGET` with \
-             its ID on the nodes of this one"
+             removed, use {at} as the seed; if {at} belongs to another cluster, stop it while this one is repaired"
         )));
     }
+    let isolated = separated.iter().filter(|node| has_no_peers(&node.view));
+    let running = statuses.iter().chain(isolated).filter_map(NodeStatus::id).chain([&me.id]).cloned().collect();
     let mut located = Vec::new();
     for (text, node) in locate(servers, &view, &statuses, other_seeds).await? {
         located.push(Located { address: node.at.clone(), text });
@@ -103,20 +119,16 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
     let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others, &located);
     statuses.insert(0, NodeStatus { at: seed.clone(), view, facts });
     statuses.retain(|node| node.view.myself().is_some_and(|me| me.role == Role::Master));
-    let mut imported = match adopted {
-        Ok(imported) => imported,
-        Err(error) => {
-            let primaries = statuses.into_iter().map(|node| node.at).collect();
-            return Ok(Reading::Ambiguous { reason: error.to_string(), primaries, is_complete });
-        }
-    };
-    imported.notes.extend(operator_notes(&statuses));
-    let keys = statuses.iter().map(|node| node.facts.keys).sum();
-    Ok(Reading::Consistent(Discovery { imported, keys }))
+    let discovery = adopted.map_err(|error| error.to_string()).map(|mut imported| {
+        imported.notes.extend(operator_notes(&statuses));
+        Discovery { imported, keys: statuses.iter().map(|node| node.facts.keys).sum(), running }
+    });
+    Ok(Reading { discovery, primaries: statuses.into_iter().map(|node| node.at).collect(), is_complete })
 }
 
-/// Asks `addresses` for what the seed's `view` has not led to: its nodes that are not among those `reached`, and
-/// servers without peers that own only slots which it lacks. Returns each with its `CLUSTER NODES` output.
+/// Asks `addresses` for what the seed's `view` has not led to: its nodes that are not among those `reached`, slot
+/// owners that it has forgotten, and servers without peers that own only slots which it lacks. Returns each with its
+/// `CLUSTER NODES` output.
 ///
 /// # Errors
 /// Fails if slots are missing, and a server without peers owns a slot that has another owner.
@@ -143,15 +155,22 @@ async fn locate(
     let mut located: Vec<(Vec<u8>, NodeStatus)> = Vec::new();
     for (text, node) in replies.into_iter().flatten() {
         let Some(id) = node.id().filter(|id| located.iter().all(|(_, other)| other.id() != Some(id))) else { continue };
-        if missing.contains(id) && node.view.node(&me.id).is_some() {
+        let is_forgotten = view.node(id).is_none() && !reached.contains(id) && node.owns_slots();
+        if (missing.contains(id) || is_forgotten) && node.view.node(&me.id).is_some() {
             located.push((text, node));
-        } else if !is_covered && view.node(id).is_none() && owns_slots_alone(&node.view) {
+        } else if !is_covered && is_forgotten && owns_slots_alone(&node.view) && !may_have_new_id(view, &node.view) {
             check_disjoint(&node, view)?;
             located.iter().try_for_each(|(_, other)| check_disjoint(&node, &other.view))?;
             located.push((text, node));
         }
     }
     Ok(located)
+}
+
+/// Returns whether a server without peers may be a node that `view` lists without an address. A repair takes it in.
+fn may_have_new_id(view: &View, server: &View) -> bool {
+    view.nodes.iter().any(|node| node.health == Health::Addressless)
+        && list_assigned(server).iter().any(|slot| view.owner(slot).is_some())
 }
 
 /// Fails if `view` has an owner for a slot of the `restored` server. One of the two would delete its keys if they met.

@@ -25,8 +25,9 @@ const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
 /// The hints for a server that is in use, without and with data.
-const RESET: &str = "run CLUSTER RESET HARD on it first";
-const CHECK_ADDRESS: &str = "only an empty, unused server can join, so check the address";
+const RESET: &str = "restart it with an empty directory first";
+const CHECK_ADDRESS: &str = "only an empty, unused server can join, so check the address; \
+    if it was a node of this cluster, run `plan create --repair --add HOST:PORT`";
 
 /// Checks that a server can join. `together` lists the servers that join in the same request.
 pub(super) async fn inspect(
@@ -108,13 +109,7 @@ fn check_candidate(
     if let Some(unknown) = unknown_nodes.first()
         && others.iter().any(|node| members.contains(*node))
     {
-        let Address { host, port } = address;
-        let forget: Vec<String> =
-            unknown_nodes.iter().map(|id| format!("`redis-cli -h {host} -p {port} CLUSTER FORGET {id}`")).collect();
-        return refuse(format!(
-            "it knows this cluster and also node {unknown}, which is not a member; run {}, then retry",
-            forget.join(" and ")
-        ));
+        return refuse(format!("it knows this cluster and also node {unknown}, which is not a member; {RESET}"));
     }
     let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
     let is_empty = facts.is_empty();
@@ -185,10 +180,8 @@ pub(super) async fn check(
     }
     let shard = planned.shards.iter().find(|shard| shard.replicas.iter().any(|replica| replica.id == *id));
     if let (None, Some(Role::ReplicaOf(primary))) = (shard, view.myself().map(|me| &me.role)) {
-        let Address { host, port } = &address;
         return Err(NodesError::Refused(format!(
-            "{address} cannot join as a primary: it replicates node {primary}; add it with --replica-of, or run \
-             `redis-cli -h {host} -p {port} CLUSTER RESET HARD` first"
+            "{address} cannot join as a primary: it replicates node {primary}; add it with --replica-of, or {RESET}"
         )));
     }
     check_primaries(topology, survey)?;
@@ -567,9 +560,9 @@ mod tests {
             (&alone, NodeFacts { version: "3.2.12".to_owned(), ..facts() }, vec![], "3.2.12"),
             (&alone, NodeFacts { version: String::new(), ..facts() }, vec![], "version \"\""),
             (&alone, facts(), vec![ME], "already in the cluster"),
-            (&other, facts(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
-            (&removed, facts(), vec![OTHER], "is not a member; run `redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
-            (&owns, facts(), vec![], "it has 10 slots; run CLUSTER RESET HARD"),
+            (&other, facts(), vec![], "of another cluster; restart it with an empty directory"),
+            (&removed, facts(), vec![OTHER], "is not a member; restart it"),
+            (&owns, facts(), vec![], "it has 10 slots; restart it"),
             (&owns, NodeFacts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys; only an empty, unused server"),
             (&alone, NodeFacts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),
             (&other, NodeFacts { keys: 3, ..facts() }, vec![], "of another cluster; only an empty, unused server"),
@@ -599,7 +592,7 @@ mod tests {
         for (text, newcomers, expected) in [
             (joined.clone(), vec![], "also node bbbb"),
             (joined + &line(&third), vec![second.as_str()], "also node cccc"),
-            (first.clone(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
+            (first.clone(), vec![], "of another cluster; restart it with an empty directory"),
             (first + &line(&third), vec![second.as_str()], "knows node cccc"),
         ] {
             let reason = check(&text, &newcomers).unwrap_err();

@@ -9,7 +9,6 @@ use slotkeeper_core::domain::{Address, Node, NodeId, NodeRepair, NodeState, Topo
 
 use super::members::{address_of, check_last_copy, has_expected_id, is_member, members};
 use super::{CONCURRENCY, Servers, nodes_of};
-use crate::drift::hints::give_up_together;
 use crate::drift::node_repairs;
 use crate::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Survey};
 use crate::redis::wait::{Interval, PollTimer};
@@ -63,8 +62,8 @@ async fn forget(
                  empty directory if you use it again"
             ),
             None if survey.report(id).is_some_and(|report| report.facts.is_empty()) => format!(
-                "{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET HARD on it \
-                 before adding it again"
+                "{address} was left unchanged because it no longer knows this cluster; start it with an empty \
+                 directory if you use it again"
             ),
             None => format!("{address} was left unchanged because it no longer knows this cluster"),
         });
@@ -152,7 +151,8 @@ impl Servers {
         let survey = self.survey_cluster(topology, Depth::Views).await;
         let is_known =
             survey.reports().any(|(node, report)| has_expected_id(node, report) && report.view.node(id).is_some());
-        if is_known && !node_repairs(topology, &survey).contains(&(NodeRepair::Forget, id.clone())) {
+        let is_in_use = survey.reports().any(|(_, report)| report.view.depends_on(id));
+        if is_in_use || is_known && !node_repairs(topology, &survey).contains(&(NodeRepair::Forget, id.clone())) {
             return Err(NodesError::Refused(format!("cannot forget node {id}: it is running again or still in use")));
         }
         forget_everywhere(self, guard, topology, &survey, id).await
@@ -218,8 +218,9 @@ pub(super) fn check_others(
             _ => continue,
         };
         let at = Address::from(node);
-        let lost: Vec<&Node> = topology.nodes().filter(|other| other.state == NodeState::Lost).chain([node]).collect();
-        let command = give_up_together(&lost).unwrap_or_else(|| format!("`node drain --lost {at}`"));
+        let lost = topology.nodes().filter(|other| other.state == NodeState::Lost).chain([node]);
+        let lost: Vec<String> = lost.map(ToString::to_string).collect();
+        let command = format!("`plan create --repair --lost --drain {}`", lost.join(" --drain "));
         return Err(NodesError::Unavailable(format!(
             "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run {command}"
         )));

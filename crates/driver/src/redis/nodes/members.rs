@@ -29,7 +29,7 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -
     }
     Err(NodesError::Refused(format!(
         "{address} may have the last copy of {} because its primary {primary} is unreachable; start the \
-         primary or run CLUSTER FAILOVER FORCE at {address}, then retry",
+         primary, or run `slotkeeper check`",
         plural(slots, "slot")
     )))
 }

@@ -11,8 +11,10 @@ mod leave;
 mod marks;
 mod members;
 mod other_migrations;
+mod rejoin;
 mod sample;
 mod slot_stats;
+mod stray_keys;
 mod vitals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join};
 use futures::stream;
+use slotkeeper_cluster_nodes::View;
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
 };
@@ -95,7 +98,7 @@ impl Servers {
         let connects = match depth {
             Depth::Status => false,
             Depth::Views => previous.connected_at.is_some_and(|at| at.elapsed() >= CONNECT_INTERVAL),
-            Depth::Full => true,
+            Depth::Full | Depth::Keys => true,
         };
         let started = Instant::now();
         let unreachable_since = |id: &NodeId| previous.unreachable.get(id).copied().unwrap_or(started);
@@ -209,6 +212,10 @@ impl NodeAdmin for Servers {
         Box::pin(discover::identify(self, topology, address))
     }
 
+    fn read_view<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<View, NodesError>> {
+        Box::pin(Self::read_view(self, address))
+    }
+
     fn check_unused<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<(), NodesError>> {
         Box::pin(discover::check_unused(self, address))
     }
@@ -239,7 +246,11 @@ impl NodeAdmin for Servers {
     }
 
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
-        Box::pin(self.survey_cluster(topology, depth))
+        if depth == Depth::Keys {
+            Box::pin(self.survey_keys(topology))
+        } else {
+            Box::pin(self.survey_cluster(topology, depth))
+        }
     }
 
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {

@@ -77,6 +77,6 @@ async fn rollback_waits_while_target_imports_other_slots() {
     let (from, to) = (cluster.shard(2), cluster.shard(1));
     let moving = vec![Moving { range: SlotRange::single(other), from, to, serving: Serving::From }];
     let job = Job { topology: Arc::new(Topology { moving, ..(*topology).clone() }), ..job };
-    let hint = for_open_slot(&job, &topology.shards[0].primary, other).to_string();
+    let hint = for_open_slot(&job, other).to_string();
     assert!(hint.contains("rollout show") && !hint.contains("STABLE"), "{hint}");
 }

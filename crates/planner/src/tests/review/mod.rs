@@ -75,7 +75,14 @@ fn set_target_memory(facts: &mut Facts, max_bytes: u64, host_bytes: u64, evicts:
 
 fn drift_in(kind: DriftKind, message: &str, slots: impl IntoIterator<Item = usize>) -> Drift {
     let slots = slots.into_iter().map(Slot::at).collect();
-    Drift { kind, node: None, shard: None, slots, message: message.to_owned(), hint: "".into() }
+    Drift {
+        kind,
+        node: None,
+        shard: None,
+        slots,
+        message: message.to_owned(),
+        remedy: slotkeeper_core::domain::Remedy::Repair,
+    }
 }
 
 fn node(facts: &mut Facts, shard: usize) -> &mut NodeFacts {

@@ -1,0 +1,69 @@
+//! Chooses the remedies that depend on more than one finding.
+
+use slotkeeper_core::domain::{Address, Chore, Condition, Drift, DriftKind, NodeId, Remedy, SlotSet, Until};
+
+use super::ExpectedChanges;
+use super::index::SurveyIndex;
+
+/// Returns the remedy for a kind of drift if nothing else is known.
+pub(super) const fn choose_default(kind: DriftKind) -> Remedy {
+    match kind {
+        DriftKind::ClusterDown | DriftKind::MarkedFailed | DriftKind::UnknownNode => Remedy::Wait(Until::Gossip),
+        DriftKind::Failover => Remedy::Wait(Until::Recorded),
+        DriftKind::StrayKeys => Remedy::CollectKeys,
+        DriftKind::Unreachable | DriftKind::UnhealthyNode => Remedy::Outside(Chore::Treat(Condition::Unknown)),
+        DriftKind::StaleAddress
+        | DriftKind::Uncovered
+        | DriftKind::TwoOwners
+        | DriftKind::ForeignClaim
+        | DriftKind::OpenSlot
+        | DriftKind::OtherNode
+        | DriftKind::ReplicaElsewhere
+        | DriftKind::MissingNode
+        | DriftKind::Disagreement
+        | DriftKind::OpenAtReplica => Remedy::Repair,
+    }
+}
+
+/// Returns an import from the primary that knows the most nodes.
+pub(super) fn import(index: &SurveyIndex<'_>) -> Remedy {
+    let seed = index.views.iter().max_by_key(|(id, view)| (index.claims.has(id), view.nodes.len()));
+    seed.map_or(Remedy::Wait(Until::Gossip), |(id, _)| Remedy::Import(index.members[id].1.clone()))
+}
+
+/// Returns a repair, unless it could not read the keys of one of `slots`.
+pub(super) fn choose_for_slots(index: &SurveyIndex<'_>, unrepairable: &SlotSet, slots: &SlotSet) -> Remedy {
+    if slots.iter().any(|slot| unrepairable.contains(slot)) { import(index) } else { Remedy::Repair }
+}
+
+/// Returns the remedy for a node that is down. [`order`] adds the other such nodes.
+pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
+    Remedy::GiveUp { nodes: vec![address.clone()], moved: may_have_moved.then(|| address.clone()) }
+}
+
+/// Replaces each remedy that cannot succeed yet with the one that must come first. The topology must show where the
+/// data is before a node is given up, and no repair runs while a primary is down.
+pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges, found: &mut [Drift]) {
+    let is_down = |drift: &&Drift| matches!(drift.remedy, Remedy::GiveUp { .. });
+    let down = found.iter().filter(is_down).filter_map(|drift| drift.node.as_ref());
+    let down: Vec<&NodeId> = down.filter(|node| !expected_changes.stopped.contains(node)).collect();
+    let lacks_primary = index.topology.shards.iter().any(|shard| down.contains(&&shard.primary.id));
+    let mut addresses: Vec<Address> = down.iter().map(|node| index.survey.nodes[*node].address.clone()).collect();
+    addresses.sort();
+    let misplaces_data =
+        |drift: &&Drift| drift.kind.affects_ownership() || drift.kind == DriftKind::ReplicaElsewhere && lacks_primary;
+    let import = found.iter().filter(misplaces_data).find(|drift| matches!(drift.remedy, Remedy::Import(_)));
+    let import = import.map(|drift| drift.remedy.clone());
+    for Drift { remedy, .. } in found {
+        if remedy.is_repair() && lacks_primary {
+            *remedy = Remedy::GiveUp { nodes: Vec::new(), moved: None };
+        }
+        if let Remedy::GiveUp { nodes, .. } = remedy {
+            nodes.clone_from(&addresses);
+        }
+        if let Some(import) = import.as_ref().filter(|_| remedy.is_repair() || matches!(remedy, Remedy::GiveUp { .. }))
+        {
+            remedy.clone_from(import);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Finds stray keys: keys on a primary to which no client is sent for them.
+//!
+//! Clients may have deleted or changed such a key at its owner, so only an operator can decide whether it is wanted.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_core::domain::{Drift, DriftKind, NodeId, Slot, SlotSet, Topology, plural};
+
+use super::index::SurveyIndex;
+use super::new_drift;
+use crate::nodes::Survey;
+
+/// A repair covers at most this many unassigned slots one by one, with their keys. It assigns more as whole ranges.
+pub const COVERED_MAX: usize = 1_024;
+
+/// Returns the slots in which a key would be a stray key, for each running primary of the cluster.
+pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
+    let index = SurveyIndex::new(topology, survey);
+    let lost = topology.shards.iter().filter(|shard| index.is_lost(&shard.primary.id));
+    let lost: Vec<_> = lost.map(|shard| &shard.id).collect();
+    // Unlike the repair of a slot, an assignment leaves the keys where they are.
+    let assigns_ranges = topology.table.unassigned_count() > COVERED_MAX || !lost.is_empty();
+    let read_epoch = |node: &NodeId| Some(index.view(node)?.myself()?.config_epoch);
+    let is_foreign = |node: &NodeId, leads: bool, slot: Slot| {
+        let recorded = topology.table.owner(slot);
+        if leads && recorded == index.shard_of(node) {
+            return false;
+        }
+        let claimants = index.claims.of(slot);
+        if claimants.contains(&node) {
+            return claimants.iter().any(|other| read_epoch(other) > read_epoch(node));
+        }
+        if claimants.is_empty() {
+            return !leads || recorded.map_or(assigns_ranges, |shard| lost.contains(&shard));
+        }
+        // An owner that is down has not deleted any key since it last redirected clients.
+        let redirects = |owner: &&NodeId| {
+            index.view(owner).is_none_or(|view| matches!(view.flag(slot), Some(Flag::Migrating(to)) if to == node))
+        };
+        !(leads && claimants.iter().all(redirects) && index.view(node).is_some_and(|view| view.flag(slot).is_some()))
+    };
+    let primaries = index.primaries().map(|(node, _)| node).chain(index.list_isolated());
+    let holders = primaries.filter(|node| survey.report(node).is_some_and(|report| report.facts.keys > 0));
+    let select = |node: &NodeId| {
+        let leads = topology.shards.iter().any(|shard| shard.primary.id == *node);
+        (node.clone(), Slot::all().filter(|slot| is_foreign(node, leads, *slot)).collect())
+    };
+    holders.map(select).collect()
+}
+
+pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
+    let holders = index.survey.reports().filter(|(_, report)| report.facts.stray_keys > 0);
+    let found = holders.map(|(node, report)| {
+        let keys = plural(report.facts.stray_keys, "key");
+        let message =
+            format!("{} holds {keys} that clients cannot read, in slots that it does not own", index.name(node));
+        let shard = index.shard_of(node).cloned();
+        Drift { node: Some(node.clone()), shard, ..new_drift(DriftKind::StrayKeys, message) }
+    });
+    found.collect()
+}

@@ -1,0 +1,186 @@
+//! Executes the repairs `CollectKeys` and `DiscardKeys`, after every slot has been closed.
+//!
+//! The node imports a few slots at a time, which lets it list and migrate their keys. Their owner redirects no client
+//! to it, so clients see a key only once it has arrived.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{Node, NodeId, Risk, Slot, SlotSet, TopologyShard};
+
+use crate::redis::confirm::Replicas;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::deadline::send_all;
+use crate::redis::hints;
+use crate::redis::keys::in_doubt;
+use crate::redis::keys::listing::{Listings, list_keys};
+use crate::redis::keys::migrate::KeyMigrator;
+use crate::redis::keys::transit::Transit;
+use crate::redis::migration_state::MigrationState;
+use crate::redis::probe::{NodeError, NodeProbe, has_keys, probe_primary};
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::throttle::{BatchSizer, ByteRateLimiter};
+use crate::redis::wait::{Interval, PollTimer};
+use crate::{DriverError, Job};
+
+const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(100));
+/// How many slots the node imports at a time.
+const OPEN_SLOTS_MAX: usize = 128;
+
+/// Returns the slots in which the reviewers have agreed to delete the keys of `node`.
+pub(super) fn list_discarded_slots(job: &Job, node: &NodeId) -> SlotSet {
+    let risks = job.checks.iter().flat_map(|check| &check.risks);
+    let ranges = risks.filter_map(|risk| match risk {
+        Risk::DiscardedKeys(holder, ranges) if holder == node && job.accepts(risk) => Some(ranges),
+        _ => None,
+    });
+    ranges.flatten().flat_map(|range| range.slots()).collect()
+}
+
+/// Deletes a batch of keys in `slots`, which `holder` imports.
+pub(super) async fn discard(
+    pool: &ConnectionPool,
+    job: &Job,
+    holder: &NodeProbe,
+    slots: &[Slot],
+) -> Result<(), NodeError> {
+    let conn = pool.shared(&job.cluster, &holder.node).await?;
+    let listings = list_keys(&conn, slots, pool.settings().max_block_time, true).await?;
+    let names: BTreeSet<_> = listings.into_values().flat_map(|listing| listing.keys).map(|key| key.name).collect();
+    job.lease.held().await;
+    Ok(in_doubt::remove(&conn, holder, &names).await?)
+}
+
+/// One attempt to take the stray keys off a node.
+pub(crate) struct KeyCollection<'a> {
+    pub(crate) pool: &'a Arc<ConnectionPool>,
+    pub(crate) migrations: &'a MigrationState,
+    pub(crate) job: &'a Job,
+    pub(crate) node: &'a Node,
+    pub(crate) limiter: &'a ByteRateLimiter,
+    pub(crate) transit: &'a Transit,
+    /// The number of batches migrated or deleted so far.
+    pub(crate) sent: AtomicU64,
+}
+
+impl KeyCollection<'_> {
+    pub(crate) async fn run(&self) -> Result<(), DriverError> {
+        let result = self.clear_all().await;
+        let closed = async { self.close(&self.probe(&[]).await?).await }.await;
+        result.and(closed.map_err(Into::into))
+    }
+
+    async fn clear_all(&self) -> Result<(), DriverError> {
+        let topology = &self.job.topology;
+        for shard in topology.shards.iter().filter(|shard| shard.primary.id != self.node.id) {
+            let slots: Vec<Slot> = topology.table.ranges_of(&shard.id).iter().flat_map(|range| range.slots()).collect();
+            for chunk in slots.chunks(OPEN_SLOTS_MAX) {
+                self.clear(shard, chunk).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn clear(&self, shard: &TopologyShard, slots: &[Slot]) -> Result<(), DriverError> {
+        let mut timer = PollTimer::start(POLL_INTERVAL);
+        while !self.job.is_ending() {
+            let sent = self.sent.load(Ordering::Relaxed);
+            match self.advance(shard, slots).await {
+                Ok(()) => return Ok(()),
+                Err(NodeError::Permanent(reason)) => return Err(DriverError::Pause(reason)),
+                Err(_) if self.sent.load(Ordering::Relaxed) > sent => timer.reset_elapsed(),
+                Err(NodeError::Transient(reason)) if timer.has_lasted(hints::stall_timeout(self.pool, self.job)) => {
+                    return Err(DriverError::Incomplete(reason));
+                }
+                Err(NodeError::Transient(reason)) => {
+                    hints::report_wait(self.job, timer.started_at(), || reason);
+                    timer.pause().await;
+                }
+            }
+        }
+        Err(DriverError::Failed(format!("{} keeps the rest of its stray keys", self.node).into()))
+    }
+
+    /// Returns a transient error unless the node had no stray keys in `slots`, which belong to `shard`.
+    async fn advance(&self, shard: &TopologyShard, slots: &[Slot]) -> Result<(), NodeError> {
+        let Self { pool, job, node, .. } = *self;
+        let holder = self.probe(slots).await?;
+        // An importing node ignores gossip, so it may have missed a failover of the owner.
+        self.close(&holder).await?;
+        let conn = pool.shared(&job.cluster, node).await?;
+        let may_have_keys = |slot: &Slot| holder.hides_unowned_keys() || holder.key_count(*slot) > Some(0);
+        let slots: Vec<Slot> = slots.iter().copied().filter(|slot| !holder.owns(*slot)).filter(may_have_keys).collect();
+        if slots.is_empty() || !holder.is_primary || !has_keys(&conn).await? {
+            return Ok(());
+        }
+        holder.check_single_database(&conn).await?;
+        let owner = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await?;
+        let is_settled = |slot: Slot| {
+            owner.owns(slot) && !owner.migrates(slot) && holder.view.owner(slot).is_some_and(|seen| seen.id == owner.id)
+        };
+        if let Some(slot) = slots.iter().find(|slot| !is_settled(**slot)) {
+            let reason = format!("{node} does not see slot {slot} closed on its owner {}", owner.node);
+            return Err(NodeError::Transient(reason.into()));
+        }
+        let imports = slots.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&owner.id))).collect();
+        send_all(pool, job, &holder, imports).await?;
+        let holder = self.probe(&slots).await?;
+        let occupied: Vec<Slot> = slots.into_iter().filter(|slot| holder.key_count(*slot) > Some(0)).collect();
+        if occupied.is_empty() {
+            return Ok(());
+        }
+        let discarded = list_discarded_slots(job, &node.id);
+        let (unwanted, wanted): (Vec<Slot>, Vec<Slot>) = occupied.iter().partition(|slot| discarded.contains(**slot));
+        if unwanted.is_empty() {
+            self.migrate(&holder, &owner, &wanted).await?;
+        } else {
+            discard(pool, job, &holder, &unwanted).await?;
+            self.sent.fetch_add(1, Ordering::Relaxed);
+        }
+        Err(NodeError::Transient(format!("{node} has keys in {}", hints::format_slots(&occupied)).into()))
+    }
+
+    async fn migrate(&self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<(), NodeError> {
+        let Self { pool, job, transit, limiter, .. } = *self;
+        transit.follow(job, target, []);
+        let migrator = KeyMigrator {
+            pool,
+            in_doubt: &self.migrations.in_doubt,
+            window: &self.migrations.window(&target.id),
+            transit,
+            job,
+            source,
+            target,
+            limiter,
+            trusted: &BTreeMap::new(),
+            returns_keys: true,
+            max_key_bytes: None,
+            sent: &self.sent,
+        };
+        let mut sizer = BatchSizer::new(pool.settings().max_block_time);
+        let outcomes = migrator.run(slots, &mut Listings::new(), &mut sizer).await?;
+        let replicas = Replicas::of(pool, job, target);
+        if !replicas.is_empty() {
+            transit.confirm(job, target, &replicas.confirm_writes().await?);
+        }
+        outcomes.into_iter().try_for_each(|(slot, outcome)| outcome.into_result(slot))
+    }
+
+    async fn probe(&self, slots: &[Slot]) -> Result<NodeProbe, NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, self.node).await?;
+        let probe = NodeProbe::fetch(&conn, self.node, slots).await?;
+        if probe.id != self.node.id {
+            return Err(NodeError::Permanent(format!("{} has a new node ID", self.node).into()));
+        }
+        Ok(probe)
+    }
+
+    async fn close(&self, holder: &NodeProbe) -> Result<(), NodeError> {
+        let open = holder.view.myself().filter(|_| holder.is_primary).into_iter().flat_map(|me| &me.open);
+        let imported = open.filter(|open| !holder.owns(open.slot));
+        let commands = imported.map(|open| set_slot(open.slot, SetSlot::Stable)).collect();
+        send_all(self.pool, self.job, holder, commands).await
+    }
+}

@@ -1,0 +1,79 @@
+//! Brings servers back into the cluster that they or their peers have forgotten. They keep their keys.
+
+use slotkeeper_core::domain::{Address, NodeId, Slot, Topology};
+
+use super::Servers;
+use super::members::{address_of, members};
+use crate::drift::{can_return, find_unmet, has_no_peers};
+use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError};
+
+impl Servers {
+    /// Joins a server that was a node under another ID, as a primary without slots. Idempotent.
+    pub(in crate::redis) async fn join_with_keys(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        planned: &Topology,
+        node: &NodeId,
+    ) -> Result<(), NodesError> {
+        let address = address_of(planned, node)?;
+        let view = self.client(&address).view().await?;
+        let has_begun = topology.nodes().any(|member| view.node(&member.id).is_some());
+        let me = view.myself().filter(|me| me.id == *node);
+        let me = me.filter(|me| has_begun && me.ranges.is_empty() || can_return(topology, &view));
+        let me =
+            me.ok_or_else(|| NodesError::Refused(format!("{address} cannot join: it has changed since the plan")))?;
+        // A server deletes the keys of each slot that it claims and then loses to a peer.
+        let claimed = me.ranges.iter().flat_map(|range| range.slots()).collect();
+        self.change_slots(guard, &address, "DELSLOTS", claimed).await?;
+        self.admit(guard, topology, planned, &Candidate { id: node.clone(), address, notes: Vec::new() }, None).await
+    }
+
+    /// Sends `CLUSTER MEET` once to each peer that has forgotten `node` or that `node` has forgotten. Returns whether
+    /// there was none.
+    pub(in crate::redis) async fn reintroduce(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        node: &NodeId,
+    ) -> Result<bool, NodesError> {
+        let survey = self.survey_cluster(topology, Depth::Views).await;
+        let Some(report) = survey.report(node) else { return Ok(false) };
+        let members = members(topology, &survey);
+        let mut peers = find_unmet(topology, &survey).remove(node).unwrap_or_default();
+        if !peers.is_empty()
+            && has_no_peers(&report.view)
+            && report.view.myself().is_some_and(|me| me.ranges.is_empty())
+        {
+            // A reset has dropped the claims that the peers still list.
+            let shard = topology.shards.iter().find(|shard| shard.primary.id == *node);
+            let ranges = shard.map(|shard| topology.table.ranges_of(&shard.id)).unwrap_or_default();
+            let is_listed = |slot: &Slot| {
+                members.iter().all(|(_, peer)| peer.view.owner(*slot).is_none_or(|owner| owner.id == *node))
+            };
+            let slots = ranges.iter().flat_map(|range| range.slots()).filter(is_listed).collect();
+            self.change_slots(guard, &survey.nodes[node].address, "ADDSLOTS", slots).await?;
+        }
+        if peers.is_empty() && members.iter().any(|(id, _)| *id == node) {
+            peers.extend(members.iter().map(|(id, _)| *id).filter(|id| report.view.node(id).is_none()));
+        }
+        self.send_meet(guard, &survey, node, &peers).await?;
+        Ok(peers.is_empty())
+    }
+
+    async fn change_slots(
+        &self,
+        guard: &LeaseGuard,
+        address: &Address,
+        verb: &str,
+        slots: Vec<Slot>,
+    ) -> Result<(), NodesError> {
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let numbers: Vec<String> = slots.iter().map(ToString::to_string).collect();
+        let mut args = vec!["CLUSTER", verb];
+        args.extend(numbers.iter().map(String::as_str));
+        self.client(address).execute(guard, &args, "before-meet").await.map(drop)
+    }
+}

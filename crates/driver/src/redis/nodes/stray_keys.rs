@@ -1,0 +1,81 @@
+//! Counts the stray keys of each primary. Changes nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{Address, NodeId, Slot, SlotSet, Topology, ranges_of};
+
+use super::slot_stats::slot_stats;
+use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
+use crate::drift::list_foreign_slots;
+use crate::nodes::{Depth, Survey};
+use crate::redis::conn::reply::{command, field, number, text};
+use crate::redis::tasks::list_running_tasks;
+use crate::redis::wait::delay;
+
+/// Counts the keys outside the inclusive slot ranges in `ARGV`. Redis 8.4 and later report no keys for a slot that they
+/// do not own, and only a script makes the difference exact while clients write.
+const SCRIPT: &str = "\
+local keys = redis.call('DBSIZE')
+for at = 1, #ARGV, 2 do
+  for slot = tonumber(ARGV[at]), tonumber(ARGV[at + 1]) do keys = keys - redis.call('CLUSTER', 'COUNTKEYSINSLOT', slot) end
+end
+return keys";
+/// The time between two counts. Keys in a slot that another tool is migrating appear in at most one of them.
+const RECOUNT_DELAY: Duration = Duration::from_millis(300);
+
+impl Servers {
+    /// Returns a full survey with the stray keys of each primary.
+    pub(super) async fn survey_keys(&self, topology: &Topology) -> Survey {
+        let mut survey = self.survey_cluster(topology, Depth::Full).await;
+        let mut slots = list_foreign_slots(topology, &survey);
+        let mut counts = self.count_all(&survey, &slots).await;
+        if counts.values().flatten().any(|keys| *keys > 0) {
+            delay(RECOUNT_DELAY).await;
+            let later = list_foreign_slots(topology, &self.survey_cluster(topology, Depth::Views).await);
+            slots.retain(|node, foreign| later.get(node) == Some(foreign));
+            counts = self.count_all(&survey, &slots).await;
+        }
+        for (node, foreign_slots) in slots {
+            let Some(Ok(report)) = survey.nodes.get_mut(&node).map(|node| &mut node.report) else { continue };
+            report.facts.foreign_slots = foreign_slots;
+            match counts[&node] {
+                Some(keys) => report.facts.stray_keys = keys,
+                None => report.facts.unknown.push("stray keys"),
+            }
+        }
+        survey
+    }
+
+    async fn count_all(&self, survey: &Survey, slots: &BTreeMap<NodeId, SlotSet>) -> BTreeMap<NodeId, Option<u64>> {
+        let mut queries = Vec::new();
+        for (node, foreign) in slots {
+            queries.push(async move { (node.clone(), self.count_keys(&survey.nodes[node].address, foreign).await) });
+        }
+        stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await
+    }
+
+    /// Returns the number of keys in the `foreign` slots, or `None` if the server does not tell.
+    async fn count_keys(&self, address: &Address, foreign: &SlotSet) -> Option<u64> {
+        let server = self.client(address);
+        let mut script = command(&["EVAL", SCRIPT, "0"]);
+        for range in ranges_of(Slot::all().filter(|slot| !foreign.contains(*slot))) {
+            script.arg(range.first().get()).arg(range.last().get());
+        }
+        // A server that has paused writes holds a script back, which must not stall the shared connection.
+        let link = self.links.dial_unfenced(&address.host, address.port).await.ok()?;
+        let replies = server.pipeline_on(&link, vec![command(&["CLUSTER", "INFO"]), script]).await.ok()?;
+        let keys = if let Ok(keys) = &replies[1] {
+            number(keys)?
+        } else {
+            let stats = slot_stats(&server, &foreign.iter().collect::<Vec<_>>()).await.ok()?;
+            (stats.len() == foreign.len()).then(|| stats.values().map(|slot| slot.keys).sum())?
+        };
+        // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source after.
+        let info = replies[0].as_ref().ok().and_then(text).unwrap_or_default();
+        let is_trimming = field(info, "cluster_slot_migration_active_trim_running").is_some_and(|count| count != "0");
+        let is_migrating = keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.is_empty());
+        Some(if is_migrating { 0 } else { keys })
+    }
+}

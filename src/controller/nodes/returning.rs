@@ -1,0 +1,142 @@
+//! Finds the changes to the topology that a repair needs: servers that return with a new ID, and nodes to give up.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_cluster_nodes::{Role, View};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Rejection, Shard, ShardId};
+use slotkeeper_driver::drift::{self, COVERED_MAX, ExpectedChanges};
+use slotkeeper_driver::nodes::Depth;
+
+use super::address::authorize_connection;
+use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Place, Propose, Request, Target};
+
+impl Controller {
+    /// Restates a repair as a change of the topology, or returns `None` if it needs none. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if a server that the request names is unreachable or belongs to another cluster.
+    pub(in crate::controller) async fn expand_repair(
+        &self,
+        caller: &Caller,
+        cluster: &Cluster,
+        request: &Request,
+    ) -> Result<Option<Request>, ControlError> {
+        let Some(propose) = request.propose.as_ref().filter(|propose| propose.repair && !propose.clean_up) else {
+            return Ok(None);
+        };
+        let (Some(inspector), Target::Edits { changes: drains, done }) =
+            (self.inspector(cluster.driver), &request.target)
+        else {
+            return Ok(None);
+        };
+        let topology = cluster.topology();
+        let survey = inspector.nodes().survey(&topology, Depth::Views).await;
+        let mut options = propose.repair_options.clone();
+        let mut changes = Vec::new();
+        let mut lost: Vec<NodeId> = Vec::new();
+        for (old, new) in drift::find_new_identities(&topology, &survey) {
+            if !drains.contains(&give_up(&old)) {
+                changes.extend(replace(cluster, &old, new.clone())?);
+                options.returning.insert(new);
+                lost.push(old);
+            }
+        }
+        for (address, shard) in &propose.repair_options.servers {
+            authorize_connection(self, caller, inspector.nodes(), &cluster.name, address).await?;
+            let id = inspector.nodes().identify(&topology, address).await?;
+            if cluster.nodes.contains_key(&id) || !options.returning.insert(id.clone()) {
+                continue;
+            }
+            let view = inspector.nodes().read_view(address).await?;
+            if !drift::can_return(&topology, &view) {
+                return Err(
+                    Rejection::conflict(format!("{address} cannot join: it serves or knows another cluster")).into()
+                );
+            }
+            let shard = choose_shard(cluster, shard.as_ref(), &view)?;
+            if let Some(old) = cluster.nodes.at(&address.host, address.port) {
+                changes.extend(replace(cluster, old, id)?);
+                lost.push(old.clone());
+                continue;
+            }
+            let Address { host, port } = address.clone();
+            changes.extend(add(
+                cluster,
+                shard,
+                Node { id, host, port, zone: None, state: NodeState::Active, announced: None },
+            ));
+            lost.extend(shard.nodes().filter(|id| Address::from(&cluster.nodes[*id].value).is_placeholder()).cloned());
+        }
+        // An earlier repair has added these, and has not run.
+        let waiting = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
+        for node in waiting.filter(|node| cluster.unjoined.contains_key(*node)) {
+            changes.push(Change::UndrainNode { node: node.clone() });
+            options.returning.insert(node.clone());
+        }
+        // Slots that a node has, and the table does not, must be recorded before the others are assigned.
+        let assigns_ranges = cluster.table.unassigned_count() > COVERED_MAX
+            && drift::repairs(&topology, &survey, &ExpectedChanges::default())
+                .keys()
+                .all(|slot| cluster.table.owner(*slot).is_some());
+        let mut serving = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
+        if changes.is_empty()
+            && drains.is_empty()
+            && !assigns_ranges
+            && serving.all(|shard| shard.primary.state != NodeState::Lost)
+        {
+            return Ok(None);
+        }
+        lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
+        changes.extend(lost.iter().map(give_up).filter(|change| !drains.contains(change)));
+        changes.extend_from_slice(drains);
+        options.changes_topology = true;
+        let propose = Some(Propose { repair: false, repair_options: options, ..propose.clone() });
+        Ok(Some(Request { target: Target::Edits { changes, done: done.clone() }, propose, ..request.clone() }))
+    }
+}
+
+fn give_up(node: &NodeId) -> Change {
+    Change::DrainNode { node: node.clone(), lost: true }
+}
+
+/// Returns the changes that give the address and the shard of `old` to `new`.
+fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, Rejection> {
+    let node = &cluster.nodes[old].value;
+    let too_long = || Rejection::conflict(format!("cannot replace {node}: its host name is too long"));
+    let host = Some(Address::from(node).to_former().ok_or_else(too_long)?.host);
+    // No client can be sent to a placeholder, so an operator may set it.
+    let mut changes =
+        vec![Change::SetNode { node: old.clone(), if_match: None, host, port: None, zone: None, verified: true }];
+    let shard = &cluster.shard_of(old).expect("every node is in a shard").value;
+    changes.extend(add(cluster, shard, Node { id: new, state: NodeState::Active, ..node.clone() }));
+    Ok(changes)
+}
+
+/// Returns the changes that add `node` to a shard. A lost shard accepts no node, so the caller gives it up afterwards.
+fn add(cluster: &Cluster, shard: &Shard, node: Node) -> impl Iterator<Item = Change> {
+    let is_lost = cluster.nodes[&shard.primary].value.state == NodeState::Lost;
+    let undrain = is_lost.then(|| Change::UndrainNode { node: shard.primary.clone() });
+    undrain.into_iter().chain([Change::AddNode { node, place: Place::ReplicaOf { shard: shard.id.clone() } }])
+}
+
+/// Returns the shard of a returning server: the one that it replicates or whose keys it has. An empty server goes to a
+/// shard whose primary has no address, or else to the one with the fewest replicas.
+fn choose_shard<'a>(cluster: &'a Cluster, named: Option<&ShardId>, view: &View) -> Result<&'a Shard, Rejection> {
+    let mut claimed = BTreeMap::<&ShardId, usize>::new();
+    let slots = view.myself().into_iter().flat_map(|me| &me.ranges).flat_map(|range| range.slots());
+    for owner in slots.filter_map(|slot| cluster.table.owner(slot)) {
+        *claimed.entry(owner).or_default() += 1;
+    }
+    let followed = match view.myself().map(|me| &me.role) {
+        Some(Role::ReplicaOf(primary)) => cluster.shards.containing(primary),
+        _ => None,
+    };
+    let rank = |shard: &&Shard| {
+        let has_no_address = Address::from(&cluster.nodes[&shard.primary].value).is_placeholder();
+        let need = (has_no_address, cluster.table.count_of(&shard.id) > 0, std::cmp::Reverse(shard.replicas.len()));
+        (followed == Some(&shard.id), claimed.get(&shard.id), need)
+    };
+    let shards =
+        cluster.shards.values().map(|shard| &shard.value).filter(|shard| named.is_none_or(|id| *id == shard.id));
+    shards.max_by_key(rank).ok_or_else(|| Rejection::conflict("the cluster has no such shard for the server"))
+}
