@@ -71,16 +71,24 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
-.PHONY: test-field
-test-field: SEEDS ?= 20
-test-field: FIRST ?= 1
-test-field: JOBS ?= 5
-test-field: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
+.PHONY: test-field test-repair
+test-field test-repair: SEEDS ?= 20
+test-field test-repair: FIRST ?= 1
+test-field test-repair: JOBS ?= 5
+test-field test-repair: ONLY ?= $$(seq $(FIRST) $$(($(FIRST) + $(SEEDS) - 1)))
 test-field: servers $(if $(BINARY),,build) ## Random changes on stock servers (SEEDS=N, FIRST=N, JOBS=N, ONLY='3 7')
 	@scripts/install-deps field
 	@scripts/install-tools $(TOOLS) redis6 field
 	cargo test $(CARGO_FLAGS) -p slotkeeper-field-test
 	cargo run $(CARGO_FLAGS) -p slotkeeper-field-test -- --tools $(TOOLS) --jobs $(JOBS) \
+	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/debug/slotkeeper)" $(ONLY)
+
+test-repair: TOOL ?= slotkeeper
+test-repair: servers $(if $(BINARY),,build) ## Break and repair clusters (as test-field, and FAULTS=A,B, TOOL=redis-cli)
+	@scripts/install-deps field
+	@scripts/install-tools $(TOOLS) redis6
+	cargo run $(CARGO_FLAGS) -p slotkeeper-field-test -- --tools $(TOOLS) --jobs $(JOBS) \
+	  --repair $(TOOL) --logs target/repair/$(TOOL) $(if $(FAULTS),--faults $(FAULTS)) \
 	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/debug/slotkeeper)" $(ONLY)
 
 # .ci/run runs the same targets, except for test-matrix, and only a few seeds of test-field.

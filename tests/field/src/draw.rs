@@ -225,7 +225,7 @@ impl Scenario {
 }
 
 impl Site {
-    fn draw(random: &mut Random) -> Self {
+    pub fn draw(random: &mut Random) -> Self {
         use Addressing::{AnnouncedPorts, HostNames, IpAddresses, LoopbackPorts};
 
         let shards = pick(random, &[3, 3, 4, 4, 4, 5, 6]);

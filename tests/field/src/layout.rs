@@ -53,7 +53,7 @@ impl Layout {
     pub fn observe(deployment: &Deployment, hosts: &[Host]) -> Result<Self> {
         let members = hosts.iter().map(|&host| Ok((deployment.read_node_id(host)?, host))).collect::<Result<_>>()?;
         let read = |host| read_view(deployment, host, &members).with_context(|| format!("in the view of {host}"));
-        let shards = read(Host::ENTRY)?;
+        let shards = read(hosts[0])?;
         let mut run_ids = BTreeMap::new();
         for shard in &shards {
             for &host in &shard.hosts {
@@ -67,7 +67,7 @@ impl Layout {
         }
         for &host in hosts {
             let view = read(host)?;
-            ensure!(view == shards, "{host} sees {view:?}, but {} sees {shards:?}", Host::ENTRY);
+            ensure!(view == shards, "{host} sees {view:?}, but {} sees {shards:?}", hosts[0]);
             let info = deployment.call(host, "CLUSTER INFO")?.text();
             ensure!(find_field(&info, "cluster_state")? == "ok", "{host} reports that the cluster is down");
         }

@@ -2,7 +2,7 @@
 //!
 //! [`runner`] starts one process per seed, in its own namespaces. There, [`seed`] builds what [`draw`] has chosen, has
 //! the [`operator`] make each [`request`] under its [`faults`], and asks the [`judge`]. See
-//! `docs/decisions/0053-field-test.md`.
+//! `docs/decisions/0053-field-test.md`. In the [`repair`] mode, a seed breaks its cluster instead.
 
 mod applications;
 mod data;
@@ -15,6 +15,7 @@ mod losses;
 mod network;
 mod operator;
 mod process;
+mod repair;
 mod request;
 mod runner;
 mod scope;
@@ -25,7 +26,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Parser;
 
 /// Runs random routine changes on stock servers.
@@ -46,6 +47,12 @@ struct Args {
     /// How many seeds run at once.
     #[arg(long, default_value = "5")]
     jobs: NonZeroUsize,
+    /// Break each cluster, and repair it with this tool.
+    #[arg(long, value_name = "TOOL")]
+    repair: Option<repair::Tool>,
+    /// Break the clusters with these faults instead of the drawn ones.
+    #[arg(long, requires = "repair", value_delimiter = ',')]
+    faults: Vec<repair::draw::Fault>,
     /// Only print what the seeds draw.
     #[arg(long)]
     list: bool,
@@ -65,11 +72,20 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<()> {
     if args.list {
         for &seed in &args.seeds {
-            println!("{}", draw::Scenario::draw(seed));
+            match args.repair {
+                Some(_) => println!("seed {seed}: {}", repair::draw::Scenario::draw(seed, &args.faults)),
+                None => println!("{}", draw::Scenario::draw(seed)),
+            }
         }
         Ok(())
     } else if args.isolated {
-        seed::run(args.seeds[0], &args.binary, &args.tools)
+        ensure!(std::process::id() == 1, "a seed changes the network and the mounts, so it needs its own namespaces");
+        match args.repair {
+            Some(tool) => repair::run(args, tool),
+            None => seed::run(args.seeds[0], &args.binary, &args.tools),
+        }
+    } else if let Some(tool) = args.repair {
+        repair::report::run_all(args, tool)
     } else {
         runner::run(args)
     }

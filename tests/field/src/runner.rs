@@ -1,37 +1,31 @@
 //! Runs seeds side by side and reports their results.
 
 use std::fs::{self, File};
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum as _;
 
 use crate::Args;
 use crate::draw::Scenario;
+use crate::repair::draw::join_names;
 use crate::seed::SUMMARY_FILE;
 
+pub const TRANSCRIPT_FILE: &str = "transcript.log";
 /// The start of a seed takes a few seconds of CPU time.
 const START_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Runs all seeds, and fails if one of them does.
 pub fn run(args: &Args) -> Result<()> {
-    let queue = Mutex::new(args.seeds.iter().copied());
-    let take_seed = || queue.lock().unwrap().next();
     let failures = Mutex::new(Vec::new());
-    thread::scope(|scope| {
-        for _ in 0..args.jobs.get().min(args.seeds.len()) {
-            scope.spawn(|| {
-                while let Some(seed) = take_seed() {
-                    if let Err(error) = run_seed(args, seed) {
-                        println!("FAILED seed {seed}: {error:#}\n");
-                        failures.lock().unwrap().push(seed);
-                    }
-                }
-            });
-            thread::sleep(START_INTERVAL);
+    for_each_seed(args, |seed| {
+        if let Err(error) = run_seed(args, seed) {
+            println!("FAILED seed {seed}: {error:#}\n");
+            failures.lock().unwrap().push(seed);
         }
     });
     let mut failures = failures.into_inner()?;
@@ -41,23 +35,44 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn run_seed(args: &Args, seed: u64) -> Result<()> {
-    println!("started {}", Scenario::draw(seed));
+/// Calls `work` for each seed, on as many threads as there are jobs.
+pub fn for_each_seed(args: &Args, work: impl Fn(u64) + Sync) {
+    let queue = Mutex::new(args.seeds.iter().copied());
+    let take_seed = || queue.lock().unwrap().next();
+    thread::scope(|scope| {
+        for _ in 0..args.jobs.get().min(args.seeds.len()) {
+            scope.spawn(|| {
+                while let Some(seed) = take_seed() {
+                    work(seed);
+                }
+            });
+            thread::sleep(START_INTERVAL);
+        }
+    });
+}
+
+/// Runs the process of a seed, and returns its directory and its status.
+pub fn run_isolated(args: &Args, seed: u64) -> Result<(PathBuf, ExitStatus)> {
     let dir = args.logs.join(format!("seed-{seed}"));
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }
     fs::create_dir_all(&dir)?;
-    let transcript_path = dir.join("transcript.log");
-    let transcript = File::create(&transcript_path)?;
+    let transcript = File::create(dir.join(TRANSCRIPT_FILE))?;
     let mut command = isolate(args, seed)?;
     command.current_dir(&dir).stdin(Stdio::null()).stdout(transcript.try_clone()?).stderr(transcript);
     let status = command.status().context("cannot run setpriv")?;
+    Ok((dir, status))
+}
+
+fn run_seed(args: &Args, seed: u64) -> Result<()> {
+    println!("started {}", Scenario::draw(seed));
+    let (dir, status) = run_isolated(args, seed)?;
     let summary = fs::read_to_string(dir.join(SUMMARY_FILE)).unwrap_or_else(|_| status.to_string());
     ensure!(
         status.success(),
         "{summary}\n{}\nLogs: {}\nRepeat: make test-field ONLY={seed} BINARY={}",
-        String::from_utf8_lossy(&fs::read(transcript_path)?),
+        String::from_utf8_lossy(&fs::read(dir.join(TRANSCRIPT_FILE))?),
         dir.display(),
         args.binary.display(),
     );
@@ -78,6 +93,12 @@ fn isolate(args: &Args, seed: u64) -> Result<Command> {
     command.arg(env::current_exe()?).arg("--isolated").arg(seed.to_string());
     command.arg("--binary").arg(find(&args.binary)?);
     command.arg("--tools").arg(find(&args.tools)?);
+    if let Some(tool) = args.repair.and_then(|tool| tool.to_possible_value()) {
+        command.args(["--repair", tool.get_name()]);
+    }
+    if !args.faults.is_empty() {
+        command.args(["--faults", &join_names(&args.faults)]);
+    }
     // The user's endpoint, credentials and proxies must not reach the seed.
     command.env_clear().env("PATH", format!("{}:/usr/sbin:/sbin", env::var("PATH")?));
     command.envs(env::var_os("SLOTKEEPER_LOG").map(|filter| ("SLOTKEEPER_LOG", filter)));

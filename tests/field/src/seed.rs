@@ -26,7 +26,6 @@ pub const SUMMARY_FILE: &str = "summary.txt";
 
 /// Runs a seed until its first failure.
 pub fn run(seed: u64, binary: &Path, tools: &Path) -> Result<()> {
-    ensure!(std::process::id() == 1, "a seed changes the network and the mounts, so it needs its own namespaces");
     let started = Instant::now();
     let scenario = Scenario::draw(seed);
     log(&scenario);

@@ -2,7 +2,7 @@
 
 pub mod draw;
 mod outage;
-mod watch;
+pub mod watch;
 
 use std::thread;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! Makes requests as the guides describe them. The operator retries only after a fault, and never sends a change to a
 //! server.
 
-mod apply;
-mod rest;
+pub mod advice;
+pub mod apply;
+pub mod rest;
 mod run;
 mod submission;
 
@@ -14,11 +15,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 
 use self::rest::Group;
-pub use self::run::{EXIT_REFUSED, EXIT_UNREACHABLE, Run};
-use self::run::{EXIT_STOPPED, EXIT_UNCONFIRMED};
+use self::run::EXIT_STOPPED;
+pub use self::run::{EXIT_REFUSED, EXIT_UNCONFIRMED, EXIT_UNREACHABLE, Run};
 pub use self::submission::Submission;
 use crate::deployment::{Deployment, RESTART_COMMAND};
 use crate::draw::{Step, Surface};
@@ -28,7 +29,7 @@ use crate::request::Request;
 use crate::security::{CA_FILE, CERT_FILE, KEY_FILE, SLOTKEEPER_USER};
 
 /// A command or a rollout that takes longer than this hangs.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const BINARY_LINK: &str = "./slotkeeper";
 const ROLL: [&str; 5] = ["maintenance", "roll", "--yes", "--exec", RESTART_COMMAND];
 
@@ -47,15 +48,8 @@ impl Operator {
     /// Prepares the commands. With `has_group`, also starts a controller and adopts the cluster.
     pub fn start(binary: &Path, deployment: &Deployment, has_group: bool) -> Result<Self> {
         symlink(binary, BINARY_LINK)?;
-        let access = deployment.site.protection.access(SLOTKEEPER_USER);
-        let seed = deployment.address(Host::ENTRY);
-        let mut options = vec!["--seed", &seed];
-        options.extend(access.user.iter().flat_map(|user| ["--user", user]));
-        options.extend(access.password.iter().flat_map(|password| ["-a", password]));
-        if access.tls {
-            options.extend(["--tls", "--cacert", CA_FILE, "--cert", CERT_FILE, "--key", KEY_FILE]);
-        }
-        let direct_connection: Vec<_> = options.into_iter().map(str::to_owned).collect();
+        let mut direct_connection = vec!["--seed".to_owned(), deployment.address(Host::ENTRY)];
+        direct_connection.extend(list_credentials(deployment, SLOTKEEPER_USER).concat());
         Ok(Self {
             group: has_group.then(|| Group::start(deployment)).transpose()?,
             connection: if has_group { rest::list_cli_options(rest::ADMIN) } else { direct_connection.clone() },
@@ -63,6 +57,11 @@ impl Operator {
             kill_count: AtomicUsize::new(0),
             rival_count: AtomicUsize::new(0),
         })
+    }
+
+    /// Returns the process group of the controller.
+    pub fn controller(&self) -> Option<Pid> {
+        self.group.as_ref().map(|group| group.controller)
     }
 
     /// Makes a request and waits until slotkeeper reports its success.
@@ -101,23 +100,24 @@ impl Operator {
         submission: &Submission,
     ) -> Result<()> {
         let rate = submission.slots_per_second.map(|rate| rate.to_string());
-        let mut loss_ack: Option<String> = None;
+        let mut loss_acks: Vec<String> = Vec::new();
         let mut retries = 0;
         loop {
             let mut arguments = vec!["apply", "--yes"];
             arguments.extend(goal.iter().map(String::as_str));
-            arguments.extend(request.acks.iter().copied().chain(loss_ack.as_deref()).flat_map(|ack| ["--ack", ack]));
+            let acks = request.acks.iter().copied().chain(loss_acks.iter().map(String::as_str));
+            arguments.extend(acks.flat_map(|ack| ["--ack", ack]));
             arguments.extend(rate.iter().flat_map(|rate| ["--slots-per-second", rate]));
             let run = Run::execute(&self.user(), &arguments, &self.connection, &submission.process_group)?;
             submission.reports.lock().unwrap().extend(run.list_reports()?);
             submission.rollouts.lock().unwrap().extend_from_slice(&run.rollouts);
-            loss_ack = run.find_loss_ack();
+            loss_acks = run.find_loss_ack().into_iter().chain(advice::find_discard_ack(&run.text)).collect();
             let failure = format!("`slotkeeper apply` ended with {}", run.status);
             match run.status.code() {
                 Some(0) => return Ok(()),
                 Some(EXIT_REFUSED) => apply::follow_refusal(deployment, request, &run, &mut goal),
                 Some(EXIT_STOPPED) => {}
-                Some(EXIT_UNCONFIRMED) if loss_ack.is_some() => {}
+                Some(EXIT_UNCONFIRMED) if !loss_acks.is_empty() => {}
                 None if run.status.signal() == Some(Signal::KILL.as_raw()) => {
                     self.kill_count.fetch_add(1, Ordering::Relaxed);
                 }
@@ -146,6 +146,18 @@ impl Operator {
     fn user(&self) -> String {
         format!("operator-{}", self.kill_count.load(Ordering::Relaxed))
     }
+}
+
+/// Returns the options with which slotkeeper or redis-cli logs in as `user`, each with its value if it has one.
+pub fn list_credentials(deployment: &Deployment, user: &str) -> Vec<Vec<String>> {
+    let access = deployment.site.protection.access(user);
+    let mut options = Vec::new();
+    options.extend(access.user.iter().map(|user| vec!["--user", user]));
+    options.extend(access.password.iter().map(|password| vec!["-a", password]));
+    if access.tls {
+        options.extend([vec!["--tls"], vec!["--cacert", CA_FILE], vec!["--cert", CERT_FILE], vec!["--key", KEY_FILE]]);
+    }
+    options.into_iter().map(|option| option.into_iter().map(str::to_owned).collect()).collect()
 }
 
 /// Runs slotkeeper. Fails unless it exits with 0.

@@ -2,15 +2,18 @@
 
 use std::fmt;
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use rustix::process::Pid;
 use serde_json::{Value, json};
 use slotkeeper_test_support::TIMEOUT;
 
+use super::advice::find_discard_ack;
 use super::{BINARY_LINK, EXIT_REFUSED, REQUEST_TIMEOUT, ROLL, Run, Submission, run_once};
 use crate::deployment::Deployment;
 use crate::draw::RestStyle;
@@ -24,6 +27,8 @@ const ENDPOINT: &str = "http://127.0.0.1:7373";
 const CLUSTER_NAME: &str = "field";
 const CLUSTER: &str = "/v1/clusters/field";
 pub const ADMIN: &str = "admin";
+pub const OPERATOR: &str = "alice";
+pub const APPROVER: &str = "carol";
 const ADMIN_TOKEN: &str = "sk_first_0123456789abcdefghijklmnopqrstuvwxyz";
 const ADMIN_TOKEN_FILE: &str = "admin.token";
 const CONFIG_FILE: &str = "controller.toml";
@@ -39,6 +44,8 @@ pub fn list_cli_options(user: &str) -> Vec<String> {
 }
 
 pub struct Group {
+    /// The process group of the controller.
+    pub controller: Pid,
     operators: [Caller; 2],
     approver: Caller,
 }
@@ -49,13 +56,14 @@ impl Group {
         write_config(deployment)?;
         let output = File::create("controller.log")?;
         let mut serve = Command::new(BINARY_LINK);
-        serve.args(["serve", "--config", CONFIG_FILE]).stdout(output.try_clone()?).stderr(output).spawn()?;
+        serve.args(["serve", "--config", CONFIG_FILE]).stdout(output.try_clone()?).stderr(output);
+        let controller = Pid::from_child(&serve.process_group(0).spawn()?);
         let admin = Caller { name: ADMIN, token: ADMIN_TOKEN.to_owned() };
         retry(TIMEOUT, || admin.get("/v1/clusters"))?;
         admin.post("/v1/clusters", &json!({"name": CLUSTER_NAME, "driver": "redis"}))?;
         admin.post(&format!("{CLUSTER}/import"), &json!({"seed": deployment.address(Host::ENTRY)}))?;
-        let operators = [admin.create_caller("alice", "operator")?, admin.create_caller("bob", "operator")?];
-        Ok(Self { operators, approver: admin.create_caller("carol", "approver")? })
+        let operators = [admin.create_caller(OPERATOR, "operator")?, admin.create_caller("bob", "operator")?];
+        Ok(Self { controller, operators, approver: admin.create_caller(APPROVER, "approver")? })
     }
 
     /// Proposes, approves and follows the plan of a request. The other operator interferes while the plan waits.
@@ -266,8 +274,11 @@ impl Caller {
                 Some("running") if started.elapsed() < REQUEST_TIMEOUT => {}
                 Some("blocked") => {
                     submission.wait_to_retry(&mut retries).context(status)?;
-                    if let Some(ack) = self.get(path)?["required_ack"].as_str() {
-                        self.post(&format!("{path}/resume"), &json!({"acks": [ack]}))?;
+                    let blocked = self.get(path)?;
+                    let mut acks = Vec::from_iter(find_discard_ack(&blocked.to_string()));
+                    acks.extend(blocked["required_ack"].as_str().map(str::to_owned));
+                    if !acks.is_empty() {
+                        self.post(&format!("{path}/resume"), &json!({"acks": acks}))?;
                     }
                 }
                 _ => bail!("{status}: {rollout}"),

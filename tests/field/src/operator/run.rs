@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitStatus};
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use rustix::process::Pid;
@@ -19,12 +19,16 @@ pub const EXIT_REFUSED: i32 = 3;
 pub const EXIT_UNREACHABLE: i32 = 6;
 pub const EXIT_STOPPED: i32 = 7;
 pub const EXIT_UNCONFIRMED: i32 = 8;
+/// The exit code of timeout(1).
+const EXIT_TIMED_OUT: i32 = 124;
 
 /// A command that has ended.
 pub struct Run {
     pub status: ExitStatus,
     /// When each of its successful rollouts ran.
     pub rollouts: Vec<Range<Instant>>,
+    /// Both output streams, as printed.
+    pub text: String,
     /// Both output streams, with wrapped lines joined.
     output: String,
 }
@@ -33,17 +37,29 @@ impl Run {
     /// Runs slotkeeper in the account `user`, which has its own state directory and marks its lines in the transcript.
     /// `group` holds the process group meanwhile.
     pub fn execute(user: &str, arguments: &[&str], connection: &[String], group: &Mutex<Option<Pid>>) -> Result<Self> {
+        Self::execute_within(REQUEST_TIMEOUT, user, arguments, connection, group)
+    }
+
+    /// Like [`Self::execute`], but ends the command after `timeout`.
+    pub fn execute_within(
+        timeout: Duration,
+        user: &str,
+        arguments: &[&str],
+        connection: &[String],
+        group: &Mutex<Option<Pid>>,
+    ) -> Result<Self> {
         let home = std::env::current_dir()?.join(user);
         std::fs::create_dir_all(&home)?;
         let (reader, writer) = io::pipe()?;
         let mut command = Command::new("timeout");
-        command.args(["-vk10", &REQUEST_TIMEOUT.as_secs().to_string(), BINARY_LINK]).args(arguments).args(connection);
+        command.args(["-vk10", &timeout.as_secs().to_string(), BINARY_LINK]).args(arguments).args(connection);
         command.env("HOME", home).stdout(writer.try_clone()?).stderr(writer).process_group(0);
         log(format_args!("{user}$ {}", quote(&command)));
         let mut child = command.spawn()?;
         // The command would keep the pipe open.
         drop(command);
         *group.lock().unwrap() = Some(Pid::from_child(&child));
+        let mut text = String::new();
         let mut output = String::new();
         let mut rollouts = Vec::new();
         let mut running_since = None;
@@ -55,12 +71,17 @@ impl Run {
             } else if line.starts_with("succeeded, ") {
                 rollouts.extend(running_since.take().map(|since| since..Instant::now()));
             }
+            text.extend([&line, "\n"]);
             output.extend([if line.starts_with(' ') { " " } else { "\n" }, line.trim()]);
         }
         *group.lock().unwrap() = None;
         let status = child.wait()?;
         log(format_args!("{user}| {status}"));
-        Ok(Self { status, rollouts, output })
+        Ok(Self { status, rollouts, text, output })
+    }
+
+    pub fn has_timed_out(&self) -> bool {
+        self.status.code() == Some(EXIT_TIMED_OUT) || self.text.contains("timeout: sending signal")
     }
 
     pub fn names_holder(&self) -> bool {
