@@ -10,14 +10,21 @@ pub fn list_advice(output: &str) -> Vec<Vec<Sequence>> {
     list_messages(output).iter().map(|message| list_alternatives(message)).collect()
 }
 
-/// Returns the hints and errors, with the wrapped lines of each joined.
+/// Returns the hints and errors, with the wrapped lines of each joined. Leaves out the hints of progress lines, which
+/// are out of date when the command has ended.
 fn list_messages(output: &str) -> Vec<String> {
     let mut messages: Vec<String> = Vec::new();
     let mut open_indent = None;
+    let mut is_progress = false;
     for line in output.lines() {
         let text = line.trim_start();
         let indent = line.len() - text.len();
-        if text.starts_with("hint:") || text.starts_with("error") {
+        if indent == 0 {
+            is_progress = text.starts_with("running, ") || text.starts_with("aborting, ");
+        }
+        if is_progress {
+            open_indent = None;
+        } else if text.starts_with("hint:") || text.starts_with("error") {
             messages.push(text.to_owned());
             open_indent = Some(indent);
         } else if let Some(last) = messages.last_mut()
@@ -96,7 +103,7 @@ mod tests {
 
     #[test]
     fn hints_have_sequences_and_alternatives() {
-        let output = "  hint: wait\nnot `slotkeeper x`\n  \
+        let output = "running, 1/2\n  hint: `slotkeeper old`\nFAIL\n  hint: wait\nnot `slotkeeper x`\n  \
             hint: run `slotkeeper a`, then `slotkeeper b`; if it is gone, then `slotkeeper c`; or `redis-cli d`\n";
         assert_eq!(format!("{:?}", list_advice(output)), r#"[[], [[["a"], ["b"]], [["c"]]]]"#);
     }

@@ -1,13 +1,16 @@
 //! Turns a seed into a cluster and the faults that break it. This module is pure.
 
 use std::fmt;
+use std::time::Duration;
 
 use clap::ValueEnum;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::draw::{Change, Random, Site, pick};
+use crate::draw::{Change, Protection, Random, Site, pick};
 
 const MAX_SHARDS: usize = 4;
+/// `redis-cli --cluster fix` needs a round trip for each slot and primary.
+const ROUND_TRIP: Duration = Duration::from_micros(200);
 
 /// Faults happen in this order, so that those which write keys find a cluster that is still up.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -91,7 +94,8 @@ impl Scenario {
     /// Draws a scenario. Any `forced` faults replace the drawn ones.
     pub fn draw(seed: u64, forced: &[Fault]) -> Self {
         let mut random = Random::seed_from_u64(seed);
-        let mut site = Site { has_slow_sync: false, min_replicas_to_write: 0, ..Site::draw(&mut random) };
+        let mut site =
+            Site { round_trip: ROUND_TRIP, has_slow_sync: false, min_replicas_to_write: 0, ..Site::draw(&mut random) };
         site.shares.truncate(MAX_SHARDS);
         let has_rollout = random.random_ratio(1, 3);
         let mut faults = draw_faults(&mut random, has_rollout);
@@ -100,13 +104,17 @@ impl Scenario {
         }
         faults.sort_unstable();
         site.replicas = faults.iter().map(|fault| fault.min_replicas()).fold(site.replicas, usize::max);
+        if site.replicas > 1 && site.protection == Protection::Tls {
+            // The handshakes between so many servers would starve the other seeds.
+            site.protection = Protection::Password;
+        }
         let change = if random.random_ratio(2, 3) && site.shares.len() == MAX_SHARDS {
             Change::DrainShard { shard: random.random_range(1..MAX_SHARDS) }
         } else {
             Change::AddShard { replicas: site.replicas }
         };
         let rollout = (has_rollout || faults.iter().any(|fault| fault.needs_rollout())).then_some(change);
-        let moved_slots = random.random_range(1..1000);
+        let moved_slots = random.random_range(1..600);
         let is_prompt = random.random_ratio(1, 3);
         Self { site, has_group: seed % 2 == 1, faults, rollout, moved_slots, is_prompt, random }
     }

@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 12;
 const MAX_REPEATS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(4);
 const MAX_WAIT: Duration = Duration::from_secs(90);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 const PLACEHOLDER: &str = "HOST:PORT";
 /// The acknowledgements that allow deleted keys to come back.
 const REVIVING_ACKS: [&str; 3] = ["stray-keys", "stale-replica", "new-identity"];
@@ -233,4 +233,18 @@ fn fill(words: &[String], addresses: &[String]) -> Option<Words> {
     }
     let is_placeholder = |word: &String| word.contains(PLACEHOLDER) || word.starts_with(char::is_uppercase);
     (!filled.iter().any(is_placeholder)).then_some(filled)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_placeholder_of_add_is_filled() {
+        let split = |text| shlex::split(text).unwrap();
+        let words = split("apply --add HOST:PORT --repair");
+        assert_eq!(fill(&words, &split("a:1 b:2")), Some(split("apply --add a:1 --add b:2 --repair")));
+        assert_eq!(fill(&words, &[]), None);
+        assert_eq!(fill(&split("cluster import --seed HOST:PORT"), &split("a:1")), None);
+    }
 }

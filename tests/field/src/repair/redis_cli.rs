@@ -1,5 +1,6 @@
 //! The comparison: `redis-cli --cluster fix` on the same broken cluster.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -17,7 +18,7 @@ const MAX_ATTEMPTS: usize = 3;
 /// `fix` covers the slots of a dead shard one by one, and asks every primary about each.
 const TIMEOUT_SECONDS: u32 = 600;
 
-/// Runs `fix` until the cluster is healthy. Returns the last verdict and the number of attempts.
+/// Runs `fix` until the cluster is healthy or it finds nothing to do. Returns the last verdict and the number of attempts.
 pub fn fix(servers: &Servers, keys: &Keys, tools: &Path) -> Result<(Verdict, usize)> {
     let deployment = &servers.deployment;
     let is_valkey = deployment.site.server == Server::Valkey;
@@ -38,10 +39,13 @@ pub fn fix(servers: &Servers, keys: &Keys, tools: &Path) -> Result<(Verdict, usi
         command.arg("--cluster-search-multiple-owners");
         command.args(servers.has_dead_nodes.then_some("--cluster-fix-with-unreachable-masters"));
         log(format_args!("$ {}", quote(&command)));
-        log(command.status()?);
+        let status = command.status()?;
+        log(status);
+        let output = fs::read_to_string(format!("fix-{attempts}.log"))?;
+        let is_satisfied = status.success() && !output.contains("[WARNING]") && !output.contains("[ERR]");
         // The options are as much of a consent to old keys as this tool can be given.
         let verdict = judge(servers, keys, true)?;
-        if verdict.problems.is_empty() || attempts == MAX_ATTEMPTS {
+        if verdict.problems.is_empty() || is_satisfied || attempts == MAX_ATTEMPTS {
             return Ok((verdict, attempts));
         }
     }

@@ -21,6 +21,8 @@ use crate::process::{log, retry};
 use crate::request::Request;
 
 const SLOTS_PER_SECOND: usize = 200;
+/// Beyond this, the rollout could end before the test has caught a transfer.
+const MAX_MOVED_SLOTS: usize = 1200;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the operator watches the rollout after the break, before pressing Ctrl-C.
@@ -61,16 +63,20 @@ impl Rollout {
         let background = shell.clone();
         let commands = thread::spawn(move || submit(&background, words));
         let started = Instant::now();
-        let route = loop {
+        let (route, moment) = loop {
             ensure!(!commands.is_finished() && started.elapsed() < START_TIMEOUT, "the rollout has no running move");
             thread::sleep(POLL_INTERVAL);
             watch.refresh();
-            if let Some(route) = watch.list_routes().next().filter(|_| watch.count_moved_slots() >= moved_slots) {
-                break route;
+            let moved = watch.count_moved_slots();
+            let Some(route) = watch.list_routes().next().filter(|_| moved >= moved_slots) else { continue };
+            if watch.wait_for_transfer(route.source) {
+                break (route, "in");
+            }
+            if moved >= MAX_MOVED_SLOTS {
+                break (route, "after");
             }
         };
         let executor = controller.or(*shell.process_group.lock().unwrap()).context("`apply` has ended")?;
-        let moment = if watch.wait_for_transfer(route.source) { "in" } else { "after" };
         kill_process_group(executor, Signal::STOP)?;
         log(format_args!("slotkeeper is suspended {moment} a move from {} to {}", route.source, route.target));
         Ok(Self { route, executor, commands })
