@@ -1,11 +1,11 @@
-//! Finds the changes to the topology that a repair needs: servers that return with a new ID, and nodes to give up.
+//! Finds the changes to the topology that a repair needs: servers that return with a new ID or address, and lost nodes.
 
 use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::{Role, View};
-use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Rejection, Shard, ShardId};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Rejection, Shard, ShardId, Topology};
 use slotkeeper_driver::drift::{self, COVERED_MAX, ExpectedChanges};
-use slotkeeper_driver::nodes::Depth;
+use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
 
 use super::address::authorize_connection;
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Place, Propose, Request, Target};
@@ -44,6 +44,11 @@ impl Controller {
         for (address, shard) in &propose.repair_options.servers {
             authorize_connection(self, caller, inspector.nodes(), &cluster.name, address).await?;
             let id = inspector.nodes().identify(&topology, address).await?;
+            let is_silent =
+                |node: &NodeSurvey| !node.report.as_ref().is_ok_and(|report| report.facts.id.as_ref() == Some(&id));
+            if survey.nodes.get(&id).is_some_and(is_silent) {
+                changes.push(set_address(&id, address.clone(), false));
+            }
             if cluster.nodes.contains_key(&id) || !options.returning.insert(id.clone()) {
                 continue;
             }
@@ -73,17 +78,7 @@ impl Controller {
             changes.push(Change::UndrainNode { node: node.clone() });
             options.returning.insert(node.clone());
         }
-        // Slots that a node has, and the table does not, must be recorded before the others are assigned.
-        let assigns_ranges = cluster.table.unassigned_count() > COVERED_MAX
-            && drift::repairs(&topology, &survey, &ExpectedChanges::default())
-                .keys()
-                .all(|slot| cluster.table.owner(*slot).is_some());
-        let mut serving = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
-        if changes.is_empty()
-            && drains.is_empty()
-            && !assigns_ranges
-            && serving.all(|shard| shard.primary.state != NodeState::Lost)
-        {
+        if changes.is_empty() && drains.is_empty() && !needs_new_owners(&topology, &survey) {
             return Ok(None);
         }
         lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
@@ -95,6 +90,21 @@ impl Controller {
     }
 }
 
+/// Returns whether a primary with slots is lost, or too many slots are unassigned to repair them one by one.
+fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
+    let table = &topology.table;
+    // Slots that a node has, and the table does not, must be recorded before the others are assigned.
+    let is_recorded = || {
+        drift::repairs(topology, survey, &ExpectedChanges::default()).keys().all(|slot| table.owner(*slot).is_some())
+    };
+    topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0)
+        || table.unassigned_count() > COVERED_MAX && is_recorded()
+}
+
+fn set_address(node: &NodeId, Address { host, port }: Address, verified: bool) -> Change {
+    Change::SetNode { node: node.clone(), if_match: None, host: Some(host), port: Some(port), zone: None, verified }
+}
+
 fn give_up(node: &NodeId) -> Change {
     Change::DrainNode { node: node.clone(), lost: true }
 }
@@ -103,10 +113,8 @@ fn give_up(node: &NodeId) -> Change {
 fn replace(cluster: &Cluster, old: &NodeId, new: NodeId) -> Result<Vec<Change>, Rejection> {
     let node = &cluster.nodes[old].value;
     let too_long = || Rejection::conflict(format!("cannot replace {node}: its host name is too long"));
-    let host = Some(Address::from(node).to_former().ok_or_else(too_long)?.host);
     // No client can be sent to a placeholder, so an operator may set it.
-    let mut changes =
-        vec![Change::SetNode { node: old.clone(), if_match: None, host, port: None, zone: None, verified: true }];
+    let mut changes = vec![set_address(old, Address::from(node).to_former().ok_or_else(too_long)?, true)];
     let shard = &cluster.shard_of(old).expect("every node is in a shard").value;
     changes.extend(add(cluster, shard, Node { id: new, state: NodeState::Active, ..node.clone() }));
     Ok(changes)

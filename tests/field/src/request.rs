@@ -104,6 +104,9 @@ impl Request {
             // Slots can move from a shard with a replica to one without.
             request.acks.push("less-durable");
         }
+        if after.iter().any(is_alone) && !shards.iter().all(is_alone) {
+            request.acks.push("single-node-shard");
+        }
         request
     }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     ActionId, ActionKind, Check, CheckName, DriftKind, DriverKind, Exposure, Goal, Limits, Node, NodeId, PlacedShard,
-    PlanBody, Shard, ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
+    PlanBody, Shard, ShardChange, ShardId, ShardState, Slot, SlotSet, inflect, plural,
 };
 
 use self::facts::Facts;
@@ -64,6 +64,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
         unobserved_sync(review),
         Some(driver_support(review)),
         data_loss(review),
+        unknown_owner(review),
         emptied(review),
         not_emptied(review),
         statistics::missing_load(review),
@@ -207,6 +208,25 @@ fn data_loss(review: &ReviewInput<'_>) -> Option<Check> {
     });
     let parts: Vec<String> = reassigned.into_iter().chain(returned).collect();
     (!parts.is_empty()).then(|| Check::ack(CheckName::DataLoss, parts.join("; ")))
+}
+
+/// Requires an acknowledgement to assign slots that no known node has in a cluster that is in use. A forgotten primary
+/// deletes its keys when it hears of the new owner.
+fn unknown_owner(review: &ReviewInput<'_>) -> Option<Check> {
+    let facts = review.facts.filter(|facts| facts.nodes.values().any(|node| node.keys > 0))?;
+    let is_unknown = |slot: &Slot| {
+        review.input.table.owner(*slot).is_none()
+            && !facts.drift.iter().any(|drift| drift.kind.affects_ownership() && drift.slots.contains(*slot))
+    };
+    let slots: SlotSet =
+        review.body.moved_slots().iter().chain(review.body.repaired_slots().iter()).filter(is_unknown).collect();
+    let text = format!(
+        "no known node owns {} ({}); if the cluster has forgotten a server that does, its keys there are lost, unless a \
+         repair takes it back with --add",
+        plural(slots.len(), "slot"),
+        ranges(&slots)
+    );
+    (!slots.is_empty()).then(|| Check::ack(CheckName::UnknownOwner, text))
 }
 
 /// Reports shards that a revert empties but does not remove.

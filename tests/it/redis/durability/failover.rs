@@ -157,26 +157,24 @@ impl Scenario {
         }
     }
 
-    /// Waits until there is no drift, following the controller's hint for an old primary that is no longer a replica.
+    /// Runs repair plans until there is no drift.
     ///
-    /// With `cluster-allow-replica-migration no`, a primary that lost slots to several nodes while it was down can
-    /// return as an empty primary. The server refuses `CLUSTER REPLICATE` on a primary that has slots or keys.
-    async fn reattach_old_primaries(&self) {
+    /// A primary that lost slots while it was down can return as a primary without slots. A source's replica keeps keys
+    /// if it is promoted before it has received their deletion. The key check must pass without such keys.
+    async fn repair(&self) {
         eventually("no drift remains", || async {
             let drift = self.fixture.drift().await;
-            for entry in drift.iter().filter(|entry| entry["kind"] == "replica-elsewhere") {
-                let cluster = &self.fixture.cluster;
-                let detached = cluster.index_of(entry["node"].as_str().unwrap());
-                let pair = self.shards.values().find(|pair| pair.contains(&detached)).unwrap();
-                let primary = cluster.servers[if pair[0] == detached { pair[1] } else { pair[0] }].id();
-                let id = cluster.servers[detached].id();
-                if cluster.view(detached).iter().any(|node| node.id == id && node.slots.is_empty()) {
-                    // Discard leftovers of an interrupted import. The key check must pass without them.
-                    let _ = cluster.servers[detached].call(&["FLUSHALL"]);
+            if drift.iter().any(|entry| entry["kind"] == "replica-elsewhere" || entry["kind"] == "stray-keys") {
+                let request = json!({"repair": true, "discard_stray_keys": true});
+                let response = self.fixture.member.post(&format!("{CLUSTER}/plans"), request).await;
+                self.log(&format!("repairing {drift:?}"));
+                // A failover that is still under way can refuse the plan, or make it unnecessary.
+                let path =
+                    Some(response).filter(|response| response.status == 201)?.expect(201)["plan"]["href"].clone();
+                let plan = self.fixture.member.get(path.as_str()?).await.expect(200);
+                if plan["checks"].as_array()?.iter().all(|check| check["level"] != "fail") {
+                    self.fixture.execute(&plan).await;
                 }
-                let reply = cluster.servers[detached].call(&["CLUSTER", "REPLICATE", &primary]);
-                self.log(&format!("CLUSTER REPLICATE on {}: {reply:?}", cluster.servers[detached].address()));
-                sleep(Duration::from_millis(500)).await;
             }
             drift.is_empty().then_some(())
         })
@@ -284,45 +282,19 @@ impl Scenario {
         promoted_in_rollout
     }
 
-    /// Follows the hint for stray keys on the targets of failed actions. A source's replica keeps such keys if it is
-    /// promoted before it has received their deletion.
-    fn delete_stray_keys(&self, actions: &Value) {
-        for action in actions.as_array().unwrap().iter().filter(|action| action["state"] == "failed") {
-            let primary = |end: &str| &self.fixture.cluster.servers[self.roles(action[end].as_str().unwrap()).0];
-            let source = primary("from").id();
-            let mut target = primary("to").connect().unwrap();
-            let ranges = action["ranges"].as_array().unwrap().iter();
-            for slot in ranges.flat_map(|range| range[0].as_u64().unwrap()..=range[1].as_u64().unwrap()) {
-                let slot = slot.to_string();
-                target.call(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source]).unwrap();
-                for key in target.call(&["CLUSTER", "GETKEYSINSLOT", &slot, "1000"]).unwrap().array() {
-                    target.call(&["ASKING"]).unwrap();
-                    assert_eq!(target.call(&["DEL", &key.text()]).unwrap().number(), 1);
-                }
-            }
-        }
-    }
-
-    /// Makes the decisions about data: acknowledges data loss reports and deletes stray keys.
+    /// Makes the decisions about data: acknowledges data loss reports.
     ///
     /// Returns the rollout, without its actions, once it stops or times out.
     async fn finish_rollout(&self, path: &str) -> Value {
         let deadline = Instant::now() + ROLLOUT_TIMEOUT;
         loop {
             let mut rollout = self.fixture.member.get(path).await.expect(200);
-            let actions = rollout.as_object_mut().unwrap().remove("actions").unwrap();
-            let cause = rollout["cause"]["message"].as_str().unwrap_or_default();
-            let has_failed_action = actions.as_array().unwrap().iter().any(|action| action["state"] == "failed");
+            rollout.as_object_mut().unwrap().remove("actions");
             match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
                 Some("blocked") if rollout["required_ack"].is_string() => {
                     let body = json!({"acks": [rollout["required_ack"]]});
                     let response = self.fixture.member.post(&format!("{path}/resume"), body).await;
                     self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
-                }
-                Some("blocked") if has_failed_action && cause.contains("could bring back deleted keys") => {
-                    self.log(&format!("blocked: {cause}"));
-                    self.delete_stray_keys(&actions);
-                    self.fixture.member.post(&format!("{path}/resume"), json!({})).await.expect(200);
                 }
                 Some("running" | "blocked") => sleep(Duration::from_millis(200)).await,
                 _ => {
@@ -414,7 +386,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
         let writes_before = writes.load(Ordering::Relaxed);
         failovers += u32::from(scenario.inject(&path, fault).await);
         let rollout = scenario.finish_rollout(&path).await;
-        scenario.reattach_old_primaries().await;
+        scenario.repair().await;
         scenario.assert_bounded_loss(flavor, fault, &rollout);
         assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
         scenario.wait_for_replicas();

@@ -7,7 +7,7 @@ use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Digest, PlanId, PlanState, Slot};
 use slotkeeper_core::wire::plan::{GoalView, PlanView};
 use slotkeeper_core::wire::{
-    ApprovalRequest, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
+    ApprovalRequest, NodeRef, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
 };
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::screen::fit;
@@ -82,13 +82,22 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
             // Keep an ID that the controller cannot resolve, because it may name a shard that this plan adds.
             ShardRef::Id(shard) => api.shard(shard.as_str()).unwrap_or_else(|_| shard.clone()),
             ShardRef::Address(address) if added.contains(&(address.host.clone(), address.port)) => continue,
-            ShardRef::Address(address) => api.shard(&address.to_string()).map_err(|error| error.context("--add"))?,
+            ShardRef::Address(address) => match api.shard(&address.to_string()) {
+                Ok(shard) => shard,
+                Err(_) => continue,
+            },
         };
         *primary = ShardRef::Id(shard);
     }
-    body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
-    body.drain_shards =
-        args.drain_shard.iter().map(|text| api.shard(text).map(Into::into)).collect::<Result<_, _>>()?;
+    // The controller also resolves host names and published ports.
+    for text in &args.drain {
+        body.drain
+            .push(api.node(text).map(Into::into).or_else(|error| text.parse().map(NodeRef::Address).or(Err(error)))?);
+    }
+    for text in &args.drain_shard {
+        let shard = api.shard(text).map(Into::into);
+        body.drain_shards.push(shard.or_else(|error| text.parse().map(ShardRef::Address).or(Err(error)))?);
+    }
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
     propose(&api, &body, args, settings)

@@ -94,6 +94,7 @@ check_names! {
     Unassigned = "unassigned",
     UnenforcedLimit = "unenforced-limit",
     UnknownFacts = "unknown-facts",
+    UnknownOwner = "unknown-owner",
     UnobservedSync = "unobserved-sync",
     Unsampled = "unsampled",
     Versions = "versions",

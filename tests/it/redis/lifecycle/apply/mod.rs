@@ -7,6 +7,7 @@ mod interruptions;
 mod maintenance;
 mod recovery;
 mod refusals;
+mod repairs;
 mod replace;
 mod requests;
 mod rivals;

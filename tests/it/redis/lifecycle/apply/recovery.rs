@@ -6,19 +6,19 @@ use std::net::Ipv4Addr;
 use super::*;
 use crate::redis::resp::Reply;
 
-fn quick_failures(flavor: Flavor) -> Options {
+pub(super) fn quick_failures(flavor: Flavor) -> Options {
     Options { node_timeout_ms: 3000, ..options(flavor) }
 }
 
 impl User {
     /// Returns the keys on the running primaries, including those that clients cannot reach.
-    fn list_stored_keys(&self) -> BTreeSet<String> {
+    pub(super) fn list_stored_keys(&self) -> BTreeSet<String> {
         let replies = self.primaries().into_iter().map(|index| self.cluster.servers[index].query(&["KEYS", "*"]));
         replies.flat_map(Reply::array).map(Reply::text).collect()
     }
 
     /// Asserts that the cluster is healthy, and that it serves exactly `keys`.
-    fn assert_serves(&self, keys: &BTreeSet<String>) {
+    pub(super) fn assert_serves(&self, keys: &BTreeSet<String>) {
         self.cluster.assert_clean();
         let mut client = self.client();
         for key in keys {
@@ -28,7 +28,7 @@ impl User {
     }
 
     /// Migrates `count` keys between two servers, and leaves their slots open.
-    fn begin_moves(&self, from: usize, to: usize, count: usize) {
+    pub(super) fn begin_moves(&self, from: usize, to: usize, count: usize) {
         let (source, target) = (&self.cluster.servers[from], &self.cluster.servers[to]);
         let (source_id, target_id) = (source.id(), target.id());
         for key in source.query(&["KEYS", "*"]).array().into_iter().take(count).map(Reply::text) {
@@ -161,7 +161,9 @@ fn repair_warns_of_the_copies_that_an_interrupted_migrate_may_have_left() {
     let slot = view.split_once('[').unwrap().1.split_once('-').unwrap().0;
     // This is how the source marks a slot after a `MIGRATE` with an unknown outcome.
     user.cluster.servers[0].query(&["CLUSTER", "SETSLOT", slot, "MIGRATING", &user.cluster.servers[2].id()]);
-    let output = user.run(&format!("apply --seed {} --repair --yes", user.address(0)), 0);
+    let repair = format!("apply --seed {} --repair --yes", user.address(0));
+    user.run(&repair, 8);
+    let output = user.run(&format!("{repair} --ack stray-keys"), 0);
     assert_contains(&output, &format!("slots {slot}: a MIGRATE to {} was interrupted", user.address(1)));
     user.assert_intact();
 }
@@ -171,7 +173,7 @@ fn check_fails_for_a_dead_replica_until_it_is_given_up() {
     let mut user = User::with_cluster(3, 1, &quick_failures(Flavor::Redis7));
     user.kill_and_wait_for_failure(5);
     let check = format!("check --seed {}", user.address(0));
-    let give_up = format!("apply --seed {} --lost --drain {}", user.address(0), user.address(5));
+    let give_up = format!("apply --seed {} --repair --lost --drain {}", user.address(0), user.address(5));
     assert_contains(&user.run(&check, 3), &give_up);
     user.run(&format!("{give_up} --yes"), 0);
     user.run(&check, 0);
@@ -214,7 +216,8 @@ fn check_warns_of_a_shard_on_one_of_several_hosts() {
     apart.restart();
     let [first, second, near, far] = [0, 1, 2, 3].map(|index| user.address(index));
     let add = format!("{second} {near},replica-of={first} {far},replica-of={second}");
-    user.run(&format!("apply --seed {first} --add {add} --yes"), 0);
+    user.run(&format!("apply --seed {first} --add {add} --yes"), 8);
+    user.run(&format!("apply --seed {first} --add {add} --yes --ack host-single"), 0);
     let output = user.run(&format!("check --seed {first}"), 0);
     assert!(output.contains(&format!("host-single: no replica on another host could replace {first}\n")), "{output}");
 }

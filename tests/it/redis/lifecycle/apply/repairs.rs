@@ -1,0 +1,156 @@
+//! Repairs that decide about keys: stray keys, keys with two values, and servers that have dropped out with their data.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::recovery::quick_failures;
+use super::*;
+use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
+use crate::redis::resp::Reply;
+
+impl User {
+    #[track_caller]
+    fn repair(&self, flags: &str, code: i32) -> String {
+        self.run(&format!("apply --seed {} --repair --yes {flags}", self.address(0)), code)
+    }
+
+    #[track_caller]
+    fn check_seed(&self, code: i32) -> String {
+        self.run(&format!("check --seed {}", self.address(0)), code)
+    }
+
+    fn list_keys_of(&self, index: usize) -> BTreeSet<String> {
+        self.cluster.servers[index].query(&["KEYS", "*"]).array().into_iter().map(Reply::text).collect()
+    }
+
+    /// Moves `count` keys from the first server to the second, closes their slots on `closed`, and returns the keys.
+    fn strand_keys(&self, count: usize, closed: &[usize]) -> BTreeSet<String> {
+        let before = self.list_keys_of(0);
+        self.begin_moves(0, 1, count);
+        let moved = &before - &self.list_keys_of(0);
+        for (key, server) in moved.iter().flat_map(|key| closed.iter().map(move |at| (key, &self.cluster.servers[*at])))
+        {
+            let slot = server.query(&["CLUSTER", "KEYSLOT", key]).number().to_string();
+            server.query(&["CLUSTER", "SETSLOT", &slot, "STABLE"]);
+        }
+        moved
+    }
+
+    /// Restarts a server with its keys and without its `nodes.conf`, and waits until its peers have noticed.
+    fn lose_configuration(&mut self, index: usize) {
+        let server = &mut self.cluster.servers[index];
+        server.query(&["SAVE"]);
+        server.kill_9();
+        std::fs::remove_file(server.dir.join("nodes.conf")).unwrap();
+        server.restart();
+        let has_noticed = |other| self.cluster.view(other).iter().any(|line| line.flags.contains(&"noaddr".to_owned()));
+        until("the peers notice the new ID", || (0..index).all(has_noticed).then_some(()));
+    }
+}
+
+async fn stray_keys_return_or_are_deleted_only_on_request(flavor: Flavor) {
+    let user = User::with_cluster(3, 0, &options(flavor));
+    user.strand_keys(20, &[0, 1]);
+    assert_contains(&user.check_seed(3), &format!("stray-keys: {} holds 20 keys", user.address(1)));
+    user.repair("", 8);
+    user.repair("--ack stray-keys", 0);
+    user.assert_intact();
+
+    let all = user.list_stored_keys();
+    let unwanted = &user.strand_keys(5, &[0, 1]) | &user.strand_keys(5, &[0]);
+    // Clients are redirected to these keys, so they are no stray keys.
+    user.begin_moves(2, 1, 5);
+    user.repair("--discard-stray-keys --ack stray-keys", 8);
+    user.repair("--discard-stray-keys --ack discard-keys", 0);
+    user.assert_serves(&(&all - &unwanted));
+    user.check_seed(0);
+}
+test_on!(stray_keys_return_or_are_deleted_only_on_request: redis7, redis8, valkey);
+
+#[test]
+fn user_chooses_between_two_values() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let servers = &user.cluster.servers;
+    for (closed, loser) in [(&[0, 1][..], 0), (&[0], 0), (&[0], 1)] {
+        let key = user.strand_keys(1, closed).pop_first().unwrap();
+        servers[0].query(&["SET", &key, "rewritten"]);
+        let ack = format!("--ack discard-values:{}", servers[loser].id());
+        assert_contains(&user.repair("--ack stray-keys", 7), &ack);
+        assert_eq!(servers[0].query(&["GET", &key]).text(), "rewritten");
+        user.run(&format!("apply --seed {} --yes {ack}", user.address(0)), 0);
+        let expected = if loser == 0 { key.strip_prefix("key:").unwrap() } else { "rewritten" };
+        assert_eq!(servers[0].query(&["GET", &key]).text(), expected);
+        user.check_seed(0);
+    }
+}
+
+async fn primary_without_its_configuration_takes_its_slots_back(flavor: Flavor) {
+    let mut user = User::with_cluster(3, 0, &quick_failures(flavor));
+    let before = user.layout(0);
+    user.lose_configuration(2);
+    assert_contains(&user.check_seed(3), "--repair --add HOST:PORT");
+    user.repair(&format!("--add {} --ack new-identity --ack stale-replica", user.address(2)), 0);
+    user.assert_intact();
+    assert_eq!(user.layout(0), before);
+}
+test_on!(primary_without_its_configuration_takes_its_slots_back: redis7, redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_finds_a_replica_without_its_configuration() {
+    let mut user = User::with_cluster(3, 1, &quick_failures(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+    user.cluster.wait_for_replication(2);
+    user.lose_configuration(5);
+    let fixture = Fixture { member, cluster: user.cluster };
+    let before = fixture.topology().await;
+    let plan = fixture.propose(json!({"repair": true})).await;
+    fixture.member.cli_ok(&["plan", "withdraw", plan["id"].as_str().unwrap(), "--yes"]);
+    assert_eq!(fixture.topology().await["shards"], before["shards"]);
+
+    let plan = fixture.propose(json!({"repair": true})).await;
+    let path = format!("{CLUSTER}/plans/{}/refresh", plan["id"].as_str().unwrap());
+    let refreshed = fixture.member.post(&path, json!({})).await.expect(201);
+    let refreshed = fixture.member.get(refreshed["plan"]["href"].as_str().unwrap()).await.expect(200);
+    assert_eq!(refreshed["actions"], plan["actions"]);
+    fixture.execute(&refreshed).await;
+    fixture.wait_for_drift(&[]).await;
+    let user = User { cluster: fixture.cluster, home: user.home };
+    user.assert_intact();
+    until("every primary has a replica", || user.layout(0).iter().all(|shard| shard.1 == 1).then_some(()));
+}
+
+#[test]
+fn replica_that_was_reset_is_reported_and_attached() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let before = user.layout(0);
+    user.cluster.servers[4].query(&["CLUSTER", "RESET", "SOFT"]);
+    until("the seed sees an empty primary", || (user.layout(0).len() == 4).then_some(()));
+    user.check_seed(3);
+    user.repair("", 0);
+    until("the seed sees the replica", || (user.layout(0) == before).then_some(()));
+    user.assert_intact();
+}
+
+#[test]
+fn forgotten_primary_keeps_its_slots() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let forgotten = user.cluster.servers[2].id();
+    for server in &user.cluster.servers[..2] {
+        server.query(&["CLUSTER", "FORGET", &forgotten]);
+    }
+    assert_contains(&user.repair("", 8), "--ack unknown-owner");
+    user.repair(&format!("--add {}", user.address(2)), 0);
+    user.assert_intact();
+}
+
+#[test]
+fn repair_does_not_take_in_another_cluster() {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let other = user.add_server();
+    user.cluster.servers[3].query(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    assert_contains(&user.repair(&format!("--add {other}"), 3), "serves or knows another cluster");
+    assert_eq!(user.layout(3), [(16384, 0)]);
+    user.cluster.servers[3].kill_9();
+}
