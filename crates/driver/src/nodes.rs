@@ -234,6 +234,8 @@ pub struct Discovery {
     pub keys: u64,
     /// The nodes that have replied and belong to no other cluster.
     pub running: BTreeSet<NodeId>,
+    /// Those of them that show an earlier role: they have lost their peers, or hold keys without any slot.
+    pub displaced: BTreeSet<NodeId>,
 }
 
 /// The results of querying every node of a cluster.

@@ -118,13 +118,14 @@ impl Controller {
         for address in options.other_seeds.iter().filter(|other| *other != seed).chain([seed]) {
             super::address::authorize_connection(self, caller, inspector.nodes(), cluster, address).await?;
         }
-        let Discovery { mut imported, keys, running } = inspector.nodes().discover(seed, &options.other_seeds).await?;
+        let mut discovery = inspector.nodes().discover(seed, &options.other_seeds).await?;
+        attach_empty_primaries(&mut discovery, &before, options);
+        let Discovery { mut imported, keys, .. } = discovery;
         if imported.table.range_count() == 0 && before.table.range_count() > 0 {
             let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
             return Err(Rejection::conflict(reason).into());
         }
         keep_failed(inspector.nodes(), &mut imported, &options.keep_failed).await;
-        attach_empty_primaries(&mut imported, &running, &before, options);
         imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
         let mut caller = caller.clone();
         if before.driver != DriverKind::Redis {
@@ -140,34 +141,25 @@ impl Controller {
 }
 
 /// Records running primaries without slots as replicas, where the earlier topology or the other shards suggest that.
-fn attach_empty_primaries(
-    imported: &mut ImportedCluster,
-    running: &BTreeSet<NodeId>,
-    before: &Cluster,
-    options: &ImportOptions,
-) {
-    let ImportedCluster { shards, table, .. } = imported;
-    for id in running {
+fn attach_empty_primaries(discovery: &mut Discovery, before: &Cluster, options: &ImportOptions) {
+    let ImportedCluster { shards, table, .. } = &mut discovery.imported;
+    for id in &discovery.running {
         let is_empty = |shard: &Shard| shard.replicas.is_empty() && table.count_of(&shard.id) == 0;
         let Some(index) = shards.iter().position(|shard| shard.primary == *id && is_empty(shard)) else { continue };
         let old = before.shard_of(id).map(|old| &old.value).filter(|old| options.has_history && old.primary != *id);
         let recorded =
             old.and_then(|old| shards.iter().position(|shard| shard.nodes().any(|node| *node == old.primary)));
-        if let Some(home) = recorded.or_else(|| find_short_shard(shards, table).filter(|_| options.infer_replicas)) {
+        let owners = shards.iter().enumerate().filter(|(_, shard)| table.count_of(&shard.id) > 0);
+        let most = owners.clone().map(|(_, shard)| shard.replicas.len()).max();
+        let neediest = owners.min_by_key(|(_, shard)| shard.replicas.len()).filter(|_| options.infer_replicas);
+        // Beside shards with equal numbers of replicas, an unused server is a spare.
+        let inferred =
+            neediest.filter(|(_, shard)| Some(shard.replicas.len()) < most || discovery.displaced.contains(id));
+        if let Some(home) = recorded.or_else(|| Some(inferred?.0)) {
             shards[home].replicas.push(id.clone());
             table.remove_shard(&shards.remove(index).id).expect("the shard has no slots");
         }
     }
-}
-
-/// Returns the index of a shard with slots that has fewer replicas than half of the others, or none while another has.
-fn find_short_shard(shards: &[Shard], table: &SlotTable) -> Option<usize> {
-    let owners = shards.iter().enumerate().filter(|(_, shard)| table.count_of(&shard.id) > 0);
-    let mut counts: Vec<(usize, usize)> = owners.map(|(index, shard)| (shard.replicas.len(), index)).collect();
-    counts.sort_unstable();
-    let (fewest, index) = *counts.first()?;
-    let usual = if fewest == 0 { counts.last()?.0 } else { counts[counts.len() / 2].0 };
-    (fewest < usual).then_some(index)
 }
 
 /// Records each skipped primary at one of `addresses` as a shard that can get no slots.

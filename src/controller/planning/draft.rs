@@ -18,8 +18,6 @@ use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, Plan
 use crate::raft::run_blocking;
 use crate::state::PendingChange;
 
-/// The warnings about drains, which are no part of an independent plan.
-const DRAIN_CHECKS: [CheckName; 3] = [CheckName::NotEmptied, CheckName::SingleNodeShard, CheckName::ZoneSingle];
 /// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
 const PLAN_BASE_BYTES: usize = 512 * 1024;
 /// Extra plan size allowed per node. It fits the address, one shard's slot counts and several actions, with ids of
@@ -109,7 +107,7 @@ pub fn draft(
         returning: &cluster.returning_nodes(),
         facts,
     });
-    checks.retain(|check| !(is_independent(cluster, propose) && DRAIN_CHECKS.contains(&check.name)));
+    checks.retain(|check| is_relevant(cluster, propose, check.name));
     let auto_approved = cluster.policy.is_small(&body, cluster.driver) && !checks.iter().any(|check| check.needs_ack);
     let plan = Plan {
         id: new_plan_id(cluster, changes, random),
@@ -134,6 +132,17 @@ pub fn draft(
     };
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
+}
+
+/// Returns whether a check is about something that the request can change.
+fn is_relevant(cluster: &Cluster, propose: &Propose, check: CheckName) -> bool {
+    match check {
+        CheckName::NotEmptied | CheckName::SingleNodeShard | CheckName::ZoneSingle | CheckName::HostSingle => {
+            !is_independent(cluster, propose)
+        }
+        CheckName::OffBalance => !propose.repair_options.changes_topology,
+        _ => true,
+    }
 }
 
 fn describe_no_plan(cluster: &Cluster, body: PlanBody, keeps_slots: bool, facts: Option<&Facts>) -> String {
@@ -716,7 +725,9 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
         scope,
         // Do not list an empty shard as added if a revert or an undrain is only refilling it.
         add: shards()
-            .filter(|shard| propose.reverts.is_none() && empty(shard) && !existed(shard))
+            .filter(|shard| {
+                propose.reverts.is_none() && !propose.repair_options.changes_topology && empty(shard) && !existed(shard)
+            })
             .map(|shard| (shard.id.clone(), shard.weight))
             .collect(),
         drain: shards().filter(leaving).map(|shard| shard.id.clone()).collect(),

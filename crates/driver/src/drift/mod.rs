@@ -47,6 +47,8 @@ pub struct ExpectedChanges {
     pub roles: BTreeSet<NodeId>,
     /// Nodes that a rollout action is joining or removing.
     pub membership: BTreeSet<NodeId>,
+    /// Nodes that import slots while a repair takes their stray keys.
+    pub collected: BTreeSet<NodeId>,
     /// Nodes that may be down for maintenance.
     pub stopped: BTreeSet<NodeId>,
 }

@@ -11,7 +11,7 @@ use super::{ExpectedChanges, format_slots, new_drift, remedies};
 /// Finds unexpected migrating and importing flags on primaries.
 pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found: BTreeMap<(&NodeId, &Flag), SlotSet> = BTreeMap::new();
-    for (node, view) in index.primaries() {
+    for (node, view) in index.primaries().filter(|(node, _)| !expected_changes.collected.contains(node)) {
         let flags = view.myself().into_iter().flat_map(|me| &me.open);
         for open in flags.filter(|open| !expected_changes.busy.contains_key(&open.slot)) {
             found.entry((node, &open.flag)).or_default().insert(open.slot);

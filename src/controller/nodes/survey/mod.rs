@@ -356,7 +356,12 @@ const fn may_be_gossip_delay(kind: DriftKind) -> bool {
 /// Returns what drift detection should tolerate: the slots and node roles that running actions are changing, and the
 /// nodes that were removed.
 fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
+    let collected = in_flight(cluster).filter_map(|action| match &action.kind {
+        ActionKind::RepairNode { node, repair } if repair.clears_keys() => Some(node.clone()),
+        _ => None,
+    });
     ExpectedChanges {
+        collected: collected.collect(),
         busy: busy(cluster),
         stopped: cluster.reserved_nodes().into_iter().filter(|node| cluster.may_be_down(node)).collect(),
         removed: cluster.removed.iter().cloned().collect(),

@@ -53,16 +53,15 @@ impl Apply<'_> {
         let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
         let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
-        // The slot of a key with two values stays open until the user has chosen one.
+        // The user has answered what has blocked the rollout.
         let has_chosen = self.args.ack.iter().any(|ack| matches!(ack, Ack::DiscardValues(_)));
-        let changes = if decision == Decision::Continue && !is_ending && !has_chosen {
-            self.find_other_changes(&handle)?
-        } else {
-            Vec::new()
-        };
+        let may_replace = decision == Decision::Continue && !is_ending && !has_chosen;
+        let changes = if may_replace { self.find_other_changes(&handle)? } else { Vec::new() };
         if let Some(change) = changes.first() {
             let change = escape(&api.name_servers(settings).describe(&change.message));
             settings.output.note(&format!("The cluster has changed since: {change}."));
+        }
+        if !changes.is_empty() || may_replace && self.args.repair && before.state == RolloutState::Blocked {
             settings.output.note("A new plan replaces the rest of this rollout.");
             let rollout = self.carry_out(Decision::Abort, &handle)?;
             if rollout.state != RolloutState::Aborted {

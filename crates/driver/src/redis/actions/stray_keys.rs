@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{Node, NodeId, Risk, Slot, SlotSet, TopologyShard};
+use tokio::time::Instant;
 
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
@@ -27,7 +28,7 @@ use crate::{DriverError, Job};
 
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(100));
 /// How many slots the node imports at a time.
-const OPEN_SLOTS_MAX: usize = 128;
+const OPEN_SLOTS_MAX: usize = 256;
 
 /// Returns the slots in which the reviewers have agreed to delete the keys of `node`.
 pub(super) fn list_discarded_slots(job: &Job, node: &NodeId) -> SlotSet {
@@ -74,10 +75,20 @@ impl KeyCollection<'_> {
 
     async fn clear_all(&self) -> Result<(), DriverError> {
         let topology = &self.job.topology;
-        for shard in topology.shards.iter().filter(|shard| shard.primary.id != self.node.id) {
+        let shards: Vec<_> = topology.shards.iter().filter(|shard| shard.primary.id != self.node.id).collect();
+        let total: u32 = shards.iter().map(|shard| topology.table.count_of(&shard.id)).sum();
+        let mut done = 0;
+        let mut reported_at = Instant::now();
+        for shard in shards {
             let slots: Vec<Slot> = topology.table.ranges_of(&shard.id).iter().flat_map(|range| range.slots()).collect();
             for chunk in slots.chunks(OPEN_SLOTS_MAX) {
                 self.clear(shard, chunk).await?;
+                done += chunk.len();
+                if reported_at.elapsed() >= hints::REPORT_AFTER {
+                    reported_at = Instant::now();
+                    let message = format!("{} has no stray keys left in {done} of {total} slots", self.node);
+                    self.job.progress.set_waiting(self.job.action.id, Some(message.into()));
+                }
             }
         }
         Ok(())

@@ -56,6 +56,8 @@ const PREFIX_ARGS: usize = 8;
 /// How many times to search the target's `CLIENT LIST` for `MIGRATE` connections. A new connection is recognizable only
 /// after the server has read from it, which has happened by the second scan.
 const CLIENT_SCANS: usize = 2;
+/// The maximum number of keys that one pipeline deletes.
+const DELETES_MAX: usize = 200;
 
 /// What the guard script, the Lua wrapper around `MIGRATE`, did when the command failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -449,8 +451,11 @@ pub(crate) async fn remove(
         unlink.arg(key.as_slice());
         unlink
     };
-    for reply in pipeline_asking(conn, deadline_ms(node), keys.iter().map(unlink).collect()).await? {
-        reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+    // Each pipeline has its own deadline, and blocks the server only briefly.
+    for chunk in keys.iter().map(unlink).collect::<Vec<_>>().chunks(DELETES_MAX) {
+        for reply in pipeline_asking(conn, deadline_ms(node), chunk.to_vec()).await? {
+            reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+        }
     }
     Ok(())
 }

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use redis::{Cmd, Value};
 use slotkeeper_core::domain::{Ack, ActionKind, MIGRATE_BYTES_PER_MS, Node, Slot, SlotSet};
 
-use super::compare::dump_key;
+use super::compare::{Duplicates, find_duplicates};
 use super::destination::Destination;
 use super::in_doubt::{self, GuardOutcome, MigrateGuard};
-use super::listing::{BYTES_MAX, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
+use super::listing::{BYTES_MAX, Key, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
 use super::transit::Transit;
 use crate::redis::confirm::{Replicas, Reservation, WINDOW_KEYS, Window, window_share};
 use crate::redis::conn::connection::Connection;
@@ -126,6 +126,9 @@ impl KeyMigrator<'_> {
                 self.job.lease.held().await;
                 listings
                     .extend(list_keys(conn, &unlisted, self.pool.settings().max_block_time, self.returns_keys).await?);
+            }
+            if matches!(self.job.action.kind, ActionKind::RepairNode { .. }) {
+                self.drop_redundant(conn, listings).await?;
             }
             let mut batches = VecDeque::new();
             for slot in slots.iter().filter(is_pending).copied().collect::<Vec<_>>() {
@@ -445,9 +448,9 @@ impl KeyMigrator<'_> {
         batch: &KeyBatch,
         node_timeout_ms: u64,
     ) -> Result<Option<SlotOutcome>, NodeError> {
-        let (mut redundant, conflict) = self.compare(conn, batch).await?;
+        let Duplicates { equal: mut redundant, different } = self.compare(conn, &batch.keys).await?;
         let mut keeps_target = self.returns_keys || self.target_owns(batch.slot);
-        if let Some(key) = conflict
+        if let Some(key) = different.first()
             && let Err(reason) = self.source_is_newer(batch.slot).await?
         {
             let (source, target) = (&self.source.node, &self.target.node);
@@ -457,13 +460,13 @@ impl KeyMigrator<'_> {
                 let reason = format!(
                     "key {} has different values on {source} and {target}, and the newer one cannot be determined: \
                      {reason}",
-                    format_key(&key)
+                    format_key(key)
                 );
                 return Ok(Some(SlotOutcome::Blocked(Reason::new(reason, hints::for_conflict(owner, other)))));
             };
             self.job.warn(&format!("keys had two values, and those on {loser} were deleted as acknowledged"));
             keeps_target = loser.id == source.id;
-            redundant = self.list_duplicates(batch).await?;
+            redundant.extend(different);
         }
         self.pool.settings().failpoints.reach("after-compare").await;
         self.job.lease.held().await;
@@ -496,39 +499,26 @@ impl KeyMigrator<'_> {
         })
     }
 
-    /// Compares each key of `batch` on the source and the target, stopping at the first that differs or is too large to
-    /// compare. Returns the keys found to be equal, and the key at which it stopped.
-    async fn compare(
-        &self,
-        conn: &Connection,
-        batch: &KeyBatch,
-    ) -> Result<(BTreeSet<Vec<u8>>, Option<Vec<u8>>), NodeError> {
-        let target_conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
-        let mut equal = BTreeSet::new();
-        for key in &batch.keys {
-            if key.bytes > self.pool.settings().big_key_bytes {
-                return Ok((equal, Some(key.name.clone())));
-            }
-            // Read the source first: a key that it no longer has cannot conflict.
-            let source_copy = dump_key(conn, key, self.returns_keys).await?;
-            let Some(source_copy) = source_copy else { continue };
-            let Some(target_copy) = dump_key(&target_conn, key, true).await? else { continue };
-            if source_copy != target_copy {
-                return Ok((equal, Some(key.name.clone())));
-            }
-            equal.insert(key.name.clone());
-        }
-        Ok((equal, None))
+    async fn compare(&self, conn: &Connection, keys: &[Key]) -> Result<Duplicates, NodeError> {
+        let target = self.pool.shared(&self.job.cluster, &self.target.node).await?;
+        find_duplicates(conn, &target, keys, self.pool.settings().big_key_bytes).await
     }
 
-    /// Returns the keys of `batch` that the target has too.
-    async fn list_duplicates(&self, batch: &KeyBatch) -> Result<BTreeSet<Vec<u8>>, NodeError> {
-        let conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
-        let queries = batch.names().flat_map(|name| [command(&["ASKING"]), command(&["PTTL"]).arg(name).clone()]);
-        let replies = conn.pipeline(queries.collect(), conn.timeout()).await?;
-        let ttls = batch.names().zip(replies.into_iter().skip(1).step_by(2));
-        let present = ttls.filter(|(_, ttl)| matches!(ttl, Ok(Value::Int(ttl)) if *ttl != PTTL_MISSING));
-        Ok(present.map(|(name, _)| name.to_vec()).collect())
+    /// Deletes the listed keys that their owner already has with the same value, and takes them out of `listings`. A
+    /// former replica has mostly such keys, and `MIGRATE` would take several round trips per slot to find that out.
+    async fn drop_redundant(&self, conn: &Connection, listings: &mut Listings) -> Result<(), NodeError> {
+        let keys: Vec<Key> = listings.values().flat_map(|listing| &listing.keys).cloned().collect();
+        let equal = self.compare(conn, &keys).await?.equal;
+        if equal.is_empty() {
+            return Ok(());
+        }
+        self.job.lease.held().await;
+        in_doubt::remove(conn, self.source, &equal).await?;
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        for listing in listings.values_mut() {
+            listing.keys.retain(|key| !equal.contains(&key.name));
+        }
+        Ok(())
     }
 
     fn target_owns(&self, slot: Slot) -> bool {

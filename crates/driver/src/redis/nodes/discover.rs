@@ -109,7 +109,7 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
         )));
     }
     let isolated = separated.iter().filter(|node| has_no_peers(&node.view));
-    let running = statuses.iter().chain(isolated).filter_map(NodeStatus::id).chain([&me.id]).cloned().collect();
+    let mut displaced: BTreeSet<NodeId> = isolated.filter_map(NodeStatus::id).cloned().collect();
     let mut located = Vec::new();
     for (text, node) in locate(servers, &view, &statuses, other_seeds).await? {
         located.push(Located { address: node.at.clone(), text });
@@ -118,10 +118,16 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
     let others: Vec<&View> = statuses.iter().map(|node| &node.view).collect();
     let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others, &located);
     statuses.insert(0, NodeStatus { at: seed.clone(), view, facts });
+    let running = statuses.iter().filter_map(NodeStatus::id).chain(&displaced).cloned().collect();
+    let has_no_slots =
+        |node: &&NodeStatus| node.view.myself().is_some_and(|me| me.ranges.is_empty() && me.open.is_empty());
+    displaced.extend(
+        statuses.iter().filter(|node| node.facts.keys > 0).filter(has_no_slots).filter_map(NodeStatus::id).cloned(),
+    );
     statuses.retain(|node| node.view.myself().is_some_and(|me| me.role == Role::Master));
     let discovery = adopted.map_err(|error| error.to_string()).map(|mut imported| {
         imported.notes.extend(operator_notes(&statuses));
-        Discovery { imported, keys: statuses.iter().map(|node| node.facts.keys).sum(), running }
+        Discovery { imported, keys: statuses.iter().map(|node| node.facts.keys).sum(), running, displaced }
     });
     Ok(Reading { discovery, primaries: statuses.into_iter().map(|node| node.at).collect(), is_complete })
 }
@@ -156,7 +162,8 @@ async fn locate(
     for (text, node) in replies.into_iter().flatten() {
         let Some(id) = node.id().filter(|id| located.iter().all(|(_, other)| other.id() != Some(id))) else { continue };
         let is_forgotten = view.node(id).is_none() && !reached.contains(id) && node.owns_slots();
-        if (missing.contains(id) || is_forgotten) && node.view.node(&me.id).is_some() {
+        let was_reset = has_no_peers(&node.view) && !node.owns_slots();
+        if (missing.contains(id) || is_forgotten) && (was_reset || node.view.node(&me.id).is_some()) {
             located.push((text, node));
         } else if !is_covered && is_forgotten && owns_slots_alone(&node.view) && !may_have_new_id(view, &node.view) {
             check_disjoint(&node, view)?;

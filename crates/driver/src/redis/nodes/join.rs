@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
-use slotkeeper_cluster_nodes::{Role, View};
+use slotkeeper_cluster_nodes::{Health, Role, View};
 use slotkeeper_core::domain::{Address, NodeFacts, NodeId, Topology, TopologyShard, plural};
 use tokio::time::Instant;
 
@@ -422,7 +422,14 @@ async fn pending_join(
         view.node(node).is_some_and(|entry| matches!(entry.role, Role::Master | Role::ReplicaOf(_)))
     };
     let is_unmet = |(id, report): &(&NodeId, &NodeReport)| {
-        !is_member(&report.view, &candidate.id) || !is_member(&candidate_view, id)
+        // Gossip omits a primary without an address, so the candidate never learns whom its replicas follow.
+        let followed = match report.view.myself().map(|me| &me.role) {
+            Some(Role::ReplicaOf(primary)) => report.view.node(primary),
+            _ => None,
+        };
+        let is_orphan =
+            followed.is_some_and(|primary| primary.health != Health::Good) && candidate_view.node(id).is_some();
+        !(is_member(&report.view, &candidate.id) && (is_orphan || is_member(&candidate_view, id)))
     };
     // List primaries first, so that the caller sends its first `CLUSTER MEET` to a primary.
     let primaries: BTreeSet<&NodeId> = live_shards(topology).map(|shard| &shard.primary.id).collect();
