@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{
-    Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls, Trust,
+    Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Origin, Secret, Settings, Tls, Trust,
 };
 use tracing::{error, info};
 
@@ -172,7 +172,7 @@ impl TlsTable {
         };
         let trust = Trust::Ca(file(section, "tls.ca", &self.ca)?);
         let tls = Tls { trust, identity, server_name: self.server_name.clone() };
-        tls.validate().map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
+        tls.validate(Origin::File).map_err(|reason| ConfigError::Inconsistent(format!("{section} {reason}")))?;
         Ok(tls)
     }
 }

@@ -1,7 +1,9 @@
 //! Checks the source and target shards of slot moves against the policy's back-off limits.
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{BackoffLimits, Cause, CauseCode, Node, NodeId, NodeState, TopologyShard};
+use slotkeeper_core::domain::{
+    Advice, BackoffLimits, Cause, CauseCode, NextStep, Node, NodeId, NodeState, TopologyShard,
+};
 use slotkeeper_driver::{Driver, Vitals};
 
 /// Time between two checks while the rollout waits.
@@ -63,13 +65,14 @@ pub struct Violation {
 impl Violation {
     fn find(node: &Node, limit: Limit, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<Self> {
         let message = format!("waiting for {node}: {}", limit.check(vitals, primary_offset)?);
-        let mut hint = format!(
-            "the rollout continues when the node recovers; to change the limit, run `cluster set {}`",
-            limit.flag()
-        );
+        let mut hint = Advice::from("the rollout continues when the node recovers")
+            .and_for_group(format!("; to change the limit, use cluster set {}", limit.flag()));
         if vitals.is_err() {
-            hint += "; if the node is permanently lost, set the limit to `none` or run `rollout abort`, because a node \
-                     cannot be declared lost during a rollout";
+            hint = hint
+                .and("; if the node is permanently lost, ")
+                .and_for_group("set the limit to none or ")
+                .and(NextStep::Abort)
+                .and(", because a node cannot be declared lost during a rollout");
         }
         let cause = Cause::new(CauseCode::BackingOff, message).with_hint(hint);
         Some(Self { subject: (node.id.clone(), limit, vitals.is_ok()), cause })

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use slotkeeper_core::domain::{
-    Action, ActionId, ActionKind, ActionState, Arrival, Cause, CauseCode, Checkpoint, ClusterName, DriftKind, NodeId,
-    PlanId, Rejection, Rollback, Rollout, RolloutState, Slot, SlotSet, Topology,
+    Action, ActionId, ActionKind, ActionState, Advice, Arrival, Cause, CauseCode, Checkpoint, ClusterName, DriftKind,
+    NextStep, NodeId, PlanId, Rejection, Rollback, Rollout, RolloutState, Slot, SlotSet, Topology,
 };
 use slotkeeper_driver::drift::{ExpectedChanges, drift};
 use slotkeeper_driver::hold::HoldState;
@@ -57,7 +57,9 @@ const IDLE_CHECK_MS: u64 = 2_000;
 /// The minimum time between two commits of the number of migrated keys.
 const MIGRATED_INTERVAL_MS: u64 = 2_000;
 
-const CHECK_HINT: &str = "run `slotkeeper check` and fix what it reports";
+fn advise_check() -> Advice {
+    Advice::from(NextStep::Check).and(" and fix what it reports")
+}
 
 /// What to wait for before the next step.
 enum WaitFor {
@@ -248,14 +250,14 @@ impl RolloutRunner {
     /// Returns a cause if another slotkeeper has the hold, or has moved slots while this one did not have it.
     async fn find_interference(&self, hold: Option<&HoldState>, record: &PlanRecord) -> Option<Cause> {
         let (message, hint) = match hold? {
-            HoldState::Refused(holder) => (holder.to_string(), "wait until it has finished, or stop it"),
+            HoldState::Refused(holder) => (holder.to_string(), "wait until it has finished, or stop it".into()),
             HoldState::Held { was_interrupted: true } if !is_aborting(record) => {
                 let is_planned = |slot| record.plan.body.actions.iter().any(|action| is_repair_of(action, slot));
                 let mut drift = self.controller.drift(&self.cluster).await.ok()?.drift.into_iter();
                 let change =
                     drift.find(|drift| drift.kind == DriftKind::ForeignClaim && !drift.slots.iter().all(is_planned))?;
                 let message = format!("the cluster changed while this rollout did not hold it: {}", change.message);
-                (message, "run `rollout abort`, and plan again")
+                (message, Advice::from(NextStep::Abort).and(", and plan again"))
             }
             _ => return None,
         };
@@ -568,7 +570,7 @@ impl RolloutRunner {
                 local.mark_incomplete(*id, cause.clone(), self.now_ms());
                 return WaitFor::Nothing;
             }
-            cause.hint = Some(CHECK_HINT.to_owned());
+            *cause = cause.clone().with_hint(advise_check());
         }
         if matches!(step, Step::ReportDataLoss(_)) {
             // The same fault may have hit finished actions. Find them now, so that the operator sees the entire loss.
@@ -614,7 +616,7 @@ impl RolloutRunner {
         {
             warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
             let cause = Cause::new(CauseCode::ActionRejected, reason)
-                .with_hint("run `rollout abort`, then run `plan refresh PLAN`");
+                .with_hint(NextStep::Abort.then(NextStep::ProposeRest { plan: None }));
             local.defer(id, cause.for_action(id), self.now_ms());
             return WaitFor::Nothing;
         }
@@ -710,18 +712,18 @@ impl RolloutRunner {
         if is_aborting(record) {
             let message =
                 format!("the abort leaves open slots, which need a repair; for example, {}", error.reason().message);
-            let warning = Cause::new(CauseCode::SlotsOpen, message).with_hint(CHECK_HINT);
+            let warning = Cause::new(CauseCode::SlotsOpen, message).with_hint(advise_check());
             self.try_report(record, Step::Warn(warning)).await;
             return Verification::Passed;
         }
         self.verifications = 0;
         if ending {
             let cause = error.reason().to_cause(CauseCode::SlotsOpen).context("cannot end the rollback");
-            return Verification::Failed(cause.or_hint("run `rollout abort`, then run `slotkeeper check`"));
+            return Verification::Failed(cause.or_hint(NextStep::Abort.then(NextStep::Check)));
         }
-        let mut cause = error.reason().to_cause(CauseCode::VerificationFailed).context("final verification failed");
-        cause.hint.get_or_insert_with(|| CHECK_HINT.to_owned()).push_str("; the rollout then continues automatically");
-        Verification::Failed(cause)
+        let cause = error.reason().to_cause(CauseCode::VerificationFailed).context("final verification failed");
+        let advice = cause.to_advice().unwrap_or_else(advise_check).and("; the rollout then continues automatically");
+        Verification::Failed(cause.with_hint(advice))
     }
 
     /// Reports the nodes that a failure during the rollout has left in the wrong role. Only a repair may change that.

@@ -702,6 +702,15 @@ impl Op {
             Self::InTerm { what, .. } => what.version(),
             Self::SetClaim { .. } | Self::ScheduleStart { .. } | Self::RemoveDrained { .. } => 2,
             Self::Steer { acks, .. } if acks.iter().any(|ack| matches!(ack, Ack::DiscardValues(_))) => 2,
+            Self::Fail { error: cause, .. }
+            | Self::SetCause { cause: Some(cause), .. }
+            | Self::Warn { warning: cause, .. }
+            | Self::Block { cause, .. }
+            | Self::ReportDataLoss { report: DataLossReport { evidence: cause, .. }, .. }
+                if cause.advice.is_some() =>
+            {
+                2
+            }
             _ if self.proposed_plan().is_some_and(needs_version_2) => 2,
             _ => 1,
         }
@@ -723,7 +732,7 @@ impl Op {
         Some(plan)
     }
 
-    /// Returns the operation as command version 1 states it, or `None` if its plan needs no later version.
+    /// Returns the operation as command version 1 states it, or `None` if it needs no later version.
     /// The digest is equal, except in a roll, where each switchover then needs its own approval.
     #[must_use]
     pub fn to_version_1(&self) -> Option<Self> {
@@ -733,7 +742,16 @@ impl Op {
         if let Self::RemoveDrained { cluster, nodes } = self {
             return Some(Self::Change { cluster: cluster.clone(), changes: list_removals(nodes), plan: None });
         }
-        let mut op = self.proposed_plan().is_some_and(needs_version_2).then(|| self.clone())?;
+        let mut op = (self.version() > 1).then(|| self.clone())?;
+        if let Self::Fail { error: cause, .. }
+        | Self::SetCause { cause: Some(cause), .. }
+        | Self::Warn { warning: cause, .. }
+        | Self::Block { cause, .. }
+        | Self::ReportDataLoss { report: DataLossReport { evidence: cause, .. }, .. } = &mut op
+        {
+            cause.advice = None;
+            return Some(op);
+        }
         let (Self::Change { plan: Some(plan), .. }
         | Self::Eject { plan: Some(plan), .. }
         | Self::Readmit { plan, .. }

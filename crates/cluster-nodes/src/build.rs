@@ -322,9 +322,8 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
                 continue;
             }
             (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) if is_live => {
-                notes.push(format!(
-                    "replica {id} of {primary} is marked {flag}: imported as active; run `slotkeeper check`"
-                ));
+                notes
+                    .push(format!("replica {id} of {primary} is marked {flag}: imported as active; check the cluster"));
                 NodeState::Active
             }
             (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) => {

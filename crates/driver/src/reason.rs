@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use slotkeeper_core::domain::{Cause, CauseCode};
+use slotkeeper_core::domain::{Advice, Cause, CauseCode};
 
 /// Why an operation failed or is waiting. The executor adds a code to make it a [`Cause`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,8 @@ impl Reason {
     /// Converts the reason to a cause with the given code.
     #[must_use]
     pub fn to_cause(&self, code: CauseCode) -> Cause {
-        Cause { hint: (!self.hint.is_empty()).then(|| self.hint.to_string()), ..Cause::new(code, &self.message) }
+        let cause = Cause::new(code, &self.message);
+        if self.hint.is_empty() { cause } else { cause.with_hint(self.hint.to_advice()) }
     }
 
     /// Sets the hint unless the reason already has one.
@@ -37,10 +38,8 @@ impl Reason {
     }
 
     /// If the hint says how to fix the problem, appends `follow_up`, the operator's next step, to that text.
-    pub(super) fn followed_by(mut self, follow_up: &str) -> Self {
-        if let Some(fix) = &mut self.hint.fix {
-            fix.push_str(follow_up);
-        }
+    pub(super) fn followed_by(mut self, follow_up: impl Into<Advice>) -> Self {
+        self.hint.fix = self.hint.fix.map(|fix| fix.and(follow_up));
         self
     }
 
@@ -76,34 +75,38 @@ impl fmt::Display for Reason {
 /// Which step is needed depends on the state of the rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hint {
-    fix: Option<String>,
-    alternative: Option<String>,
+    fix: Option<Advice>,
+    alternative: Option<Advice>,
 }
 
 impl Hint {
     /// Creates a hint that tells the operator how to fix the problem. The driver later appends the step that continues
     /// the rollout, such as `rollout resume`.
-    pub fn fix(text: impl Into<String>) -> Self {
+    pub fn fix(text: impl Into<Advice>) -> Self {
         Self { fix: Some(text.into()), ..Self::default() }
     }
 
     /// Creates a hint that tells the operator what to do instead of continuing, such as aborting the rollout. No
     /// follow-up step is appended to it.
-    pub fn alternative(text: impl Into<String>) -> Self {
+    pub fn alternative(text: impl Into<Advice>) -> Self {
         Self::default().or(text)
     }
 
     /// Adds a second option for the operator, displayed as `<fix>; or <alternative>`.
-    pub(super) fn or(self, alternative: impl Into<String>) -> Self {
+    pub(super) fn or(self, alternative: impl Into<Advice>) -> Self {
         Self { alternative: Some(alternative.into()), ..self }
     }
 
     /// Combines the hints for several problems, omitting duplicates.
     pub(super) fn merge(hints: &[Self]) -> Self {
         Self {
-            fix: join_distinct(hints.iter().filter_map(|hint| hint.fix.as_deref())),
-            alternative: join_distinct(hints.iter().filter_map(|hint| hint.alternative.as_deref())),
+            fix: join_distinct(hints.iter().filter_map(|hint| hint.fix.clone())),
+            alternative: join_distinct(hints.iter().filter_map(|hint| hint.alternative.clone())),
         }
+    }
+
+    fn to_advice(&self) -> Advice {
+        Advice::join(self.fix.iter().chain(&self.alternative).cloned(), "; or ").unwrap_or_default()
     }
 
     const fn is_empty(&self) -> bool {
@@ -113,22 +116,18 @@ impl Hint {
 
 impl fmt::Display for Hint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.fix, &self.alternative) {
-            (Some(fix), Some(alternative)) => write!(f, "{fix}; or {alternative}"),
-            (Some(text), None) | (None, Some(text)) => f.write_str(text),
-            (None, None) => Ok(()),
-        }
+        self.to_advice().fmt(f)
     }
 }
 
-fn join_distinct<'a>(texts: impl Iterator<Item = &'a str>) -> Option<String> {
+fn join_distinct(texts: impl Iterator<Item = Advice>) -> Option<Advice> {
     let mut distinct = Vec::new();
     for text in texts {
         if !distinct.contains(&text) {
             distinct.push(text);
         }
     }
-    (!distinct.is_empty()).then(|| distinct.join("; "))
+    Advice::join(distinct, "; ")
 }
 
 #[cfg(test)]

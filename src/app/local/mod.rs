@@ -23,7 +23,7 @@ use slotkeeper_cluster_nodes::Health;
 use slotkeeper_core::domain::{Address, CheckName, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
 use slotkeeper_driver::Driver;
 use slotkeeper_driver::nodes::NodesError;
-use slotkeeper_driver::redis::{ConnectionPool, Credentials, Redis, Secret, Servers, Settings, Tls, Trust};
+use slotkeeper_driver::redis::{ConnectionPool, Credentials, Origin, Redis, Secret, Servers, Settings, Tls, Trust};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -219,8 +219,14 @@ fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
         password: Secret::new(password.expose_secret()),
     });
     let tls = options.tls.as_ref().map(convert_tls);
-    tls.as_ref().map_or(Ok(()), Tls::validate).map_err(LocalError::Invalid)?;
-    Ok(Settings { credentials, tls, failpoints: super::redis::failpoints(), ..Settings::default() })
+    tls.as_ref().map_or(Ok(()), |tls| tls.validate(Origin::Flags)).map_err(LocalError::Invalid)?;
+    Ok(Settings {
+        credentials,
+        tls,
+        origin: Origin::Flags,
+        failpoints: super::redis::failpoints(),
+        ..Settings::default()
+    })
 }
 
 fn convert_tls(tls: &LocalTls) -> Tls {

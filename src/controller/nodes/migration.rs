@@ -31,7 +31,7 @@ impl Controller {
             let is_new =
                 self.previous_receipt(caller, &cluster.name)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
             if is_new && let Some(reason) = rollback_error(self, &cluster).await {
-                let hint = "let the rollout finish, or run `rollout abort` to keep the slots that have moved";
+                let hint = "let the rollout finish, or abort it to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
             }
         }

@@ -92,7 +92,7 @@ impl Observed {
         for drift in drift.iter().filter(|drift| observed.last.contains(&key(drift))) {
             if observed.reported.insert(key(drift), drift.message.clone()).is_none() {
                 let kind = drift.kind.as_str();
-                let hint = drift.remedy.hint();
+                let hint = drift.remedy.advice(None);
                 warn!(%cluster, kind, detail = drift.message, %hint, "topology drift detected");
             }
         }

@@ -50,7 +50,7 @@ impl Controller {
         let uncounted = assigned_slots(&current).filter(|slot| !sample.keys.contains_key(&slot.get()));
         if let [first, ..] = ranges_of(uncounted).as_slice() {
             let reason =
-                format!("the nodes returned no key counts for some slots, including {first}: run `slotkeeper check`");
+                format!("the nodes returned no key counts for some slots, including {first}; check the cluster");
             return Err(ControlError::Unavailable(reason));
         }
         Ok(LiveSlotStats { taken_at, slots: slots(&sample) })

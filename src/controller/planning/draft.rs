@@ -92,7 +92,7 @@ pub fn draft(
         body = run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?;
     }
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
-        return Err(Rejection::conflict(format!("{conflict}: run `maintenance end` first")).into());
+        return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());
     }
     add_estimates(&mut body, cluster, &limits, observations);
     let mut checks = planner::checks(&ReviewInput {
@@ -397,7 +397,7 @@ fn repair(
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
         body.no_plan_reason =
-            Some(format!("a repair cannot fix this drift: {}; run `slotkeeper check`", drift.message));
+            Some(format!("a repair cannot fix this drift: {}; the check command shows what to do", drift.message));
     }
     planner::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)

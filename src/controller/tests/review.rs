@@ -83,7 +83,7 @@ async fn empty_repair_reports_the_remaining_drift() {
     let drafted =
         draft(&cluster, &[], &propose, &admin(), Instant(START_MS), &|| [0; 32], Some(&observations)).unwrap();
     let reason = drafted.no_plan_reason.unwrap();
-    assert!(reason.ends_with("slot 5: another node owns it; run `slotkeeper check`"), "{reason}");
+    assert!(reason.ends_with("slot 5: another node owns it; the check command shows what to do"), "{reason}");
 }
 
 #[tokio::test]

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionId, ActionState, Cause, CauseCode, Limits, Plan, PlanId, PlanState, Principal, Role, RolloutState, Serving,
-    ShardId, Slot,
+    ActionId, ActionState, Cause, CauseCode, Limits, NextStep, Plan, PlanId, PlanState, Principal, Role, RolloutState,
+    Serving, ShardId, Slot,
 };
 use slotkeeper_driver::{Cache, Direction, DriverError, Job, Manual, Scripted};
 use tokio::sync::Semaphore;
@@ -460,7 +460,8 @@ async fn failed_final_verification_blocks_the_rollout() {
     let cause = fixture.rollout().cause.unwrap();
     let message = "final verification failed: node-b still claims slot 9092";
     let hint = "run `slotkeeper check` and fix what it reports; the rollout then continues automatically";
-    assert_eq!(cause, Cause::new(CauseCode::VerificationFailed, message).with_hint(hint));
+    assert!(cause.advice.as_ref().unwrap().steps().eq([&NextStep::Check]));
+    assert_eq!(Cause { advice: None, ..cause }, Cause::new(CauseCode::VerificationFailed, message).with_hint(hint));
     driver.set_verify_result(Ok(()));
     fixture.until_rollout(RolloutState::Succeeded).await;
 }

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use slotkeeper_core::domain::{Condition, DriftKind};
-use slotkeeper_core::wire::{DriftItem, DriftView, Problem};
+use slotkeeper_core::wire::{DriftItem, DriftView, Problem, RemedyView};
 
 use super::{ClusterPath, ReadQuery};
 use crate::server::Shared;
@@ -30,6 +30,8 @@ pub async fn show_drift(
     let controller = app.controller.clone();
     let name = cluster.clone();
     let report = app.query_nodes(&cluster, async move { controller.drift(&name).await }).await?;
+    let current = app.controller.cluster(&cluster)?;
+    let rollout = current.active_plan().and_then(|record| record.rollout.as_ref());
     let drift = report.drift.into_iter().map(|drift| DriftItem {
         kind: drift.kind,
         condition: match drift.kind {
@@ -43,7 +45,8 @@ pub async fn show_drift(
         shard: drift.shard,
         ranges: drift.slots.ranges(),
         message: drift.message,
-        hint: drift.remedy.hint(),
+        hint: drift.remedy.advice(rollout.map(|rollout| rollout.state)).to_string(),
+        remedy: Some(RemedyView::new(&drift.remedy, &cluster, rollout.map(|rollout| (&rollout.plan, rollout.state)))),
     });
     Ok(Json(DriftView {
         generation: report.version.generation.0,

@@ -9,7 +9,7 @@ use super::{PageRequest, Reply, Result, invalid};
 
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
     let topology = request.rest.topology(cluster).await?;
-    let dry_run = !matches!(request.form.get("op"), "propose" | "repair");
+    let dry_run = !matches!(request.form.get("op"), "propose" | "repair" | "discard-stray-keys" | "give-up");
     let mut response = None;
     if request.is_post {
         let result = propose(request, cluster, dry_run).await;
@@ -49,8 +49,11 @@ async fn propose(request: &PageRequest<'_>, cluster: &str, dry_run: bool) -> Res
 /// Converts the form to a `PlanRequest`.
 fn body(request: &PageRequest<'_>) -> Result<Value> {
     let form = &request.form;
-    if form.get("op") == "repair" {
-        return Ok(json!({"repair": true}));
+    match form.get("op") {
+        "repair" => return Ok(json!({"repair": true})),
+        "discard-stray-keys" => return Ok(json!({"repair": true, "discard_stray_keys": true})),
+        "give-up" => return Ok(json!({"repair": true, "lost": true, "drain": form.all("lost")})),
+        _ => {}
     }
     let weight: Option<u32> = request.parse("weight", "an integer")?;
     // The API resolves this, because the topology does not list a primary that has not joined yet.

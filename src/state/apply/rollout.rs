@@ -94,8 +94,7 @@ pub(super) fn steer(
     let has_removed = body.actions.iter().any(|action| removes(action) && rollout.state_of(action.id).is_some());
     if verb == RolloutVerb::RollBack && has_removed && !body.is_removal() {
         return Err(Rejection::conflict(format!(
-            "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or run \
-             `rollout abort`"
+            "cannot roll back plan {id}: it has begun to remove the drained nodes; let the rollout finish, or abort it"
         )));
     }
     let has_progress =

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
-use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Serving, Topology, Zone};
+use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Remedy, RolloutState, Serving, Topology, Zone};
 use slotkeeper_core::wire::{DriftItem, DriftView, NodeRole, NodeStatusView, NodeView};
 use slotkeeper_render::addresses::Addresses;
 
@@ -15,7 +15,7 @@ use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
 use crate::settings::Settings;
-use crate::shared::hints::{self, Report};
+use crate::shared::hints::Report;
 use crate::shared::load;
 use crate::shared::session::{ServerArgs, Session, StateUse};
 use crate::term::output::{Format, escape, plural};
@@ -23,6 +23,8 @@ use crate::term::table::{left, render, right};
 
 /// Maximum number of drift items of one kind listed without `-o wide`.
 const MAX_ITEMS: usize = 5;
+/// Maximum number of unassigned slot ranges that are listed.
+const MAX_RANGES: usize = 8;
 const CHECKING: &str = "checking the nodes";
 /// How long a controller in this process may take for its first poll of the nodes.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,15 +40,13 @@ pub struct CheckArgs {
 pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
     let mut session = Session::open(&args.servers, Vec::new(), StateUse::Ignore, settings, start)?;
     session.infers_replicas = true;
-    session.run(|session| {
-        session.read_cluster()?;
-        session.local.iter().for_each(|local| local.start_monitor());
-        let health = Health::read(&session.api)?;
-        // A controller group shows the nodes with `node list`.
-        let nodes = session.local.as_ref().map(|_| read_nodes(&session.api)).transpose()?;
-        health.report(nodes.as_deref(), &health.name_servers(&session.settings))?;
-        if health.is_ok() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
-    })
+    session.read_cluster()?;
+    session.local.iter().for_each(|local| local.start_monitor());
+    let health = Health::read(&session.api)?;
+    // A controller group shows the nodes with `node list`.
+    let nodes = session.local.as_ref().map(|_| read_nodes(&session.api)).transpose()?;
+    health.report(nodes.as_deref(), &health.name_servers(&session.settings))?;
+    if health.is_ok() { Ok(()) } else { Err(CliError::Exit(Exit::Conflict, String::new())) }
 }
 
 /// Returns the nodes once the controller has polled them, each primary followed by its replicas.
@@ -74,6 +74,8 @@ pub struct Health {
     /// `None` if the driver does not query nodes.
     drift: Option<DriftView>,
     violations: Vec<String>,
+    /// The state of the active rollout. It is read only if slots are unassigned.
+    rollout: Option<RolloutState>,
 }
 
 impl Health {
@@ -84,7 +86,9 @@ impl Health {
         let drift = is_monitored.then(|| api.call_while(CHECKING, api.cluster.drift())).transpose()?;
         let mut violations = violations(&topology);
         violations.extend_from_slice(health_problems(&view));
-        Ok(Self { topology, drift, violations })
+        let active = view.active_plan.as_ref().filter(|_| topology.table.unassigned_count() > 0);
+        let rollout = active.map(|plan| api.call(api.cluster.plan(plan).rollout())).transpose()?;
+        Ok(Self { topology, drift, violations, rollout: rollout.map(|rollout| rollout.state) })
     }
 
     pub fn is_ok(&self) -> bool {
@@ -104,8 +108,12 @@ impl Health {
     /// Returns one entry per problem, with its hint.
     pub fn problems(&self, settings: &Settings) -> String {
         let mut report = Report::default();
+        // The unassigned slots come first. The remedy of a drift item takes precedence, because it knows their cause.
+        let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.hint.is_empty());
+        let needs_cover = lacks_hint && self.topology.table.unassigned_count() > 0;
+        let mut hint = needs_cover.then(|| Remedy::Cover.advice(self.rollout));
         for violation in &self.violations {
-            let _ = writeln!(report, "FAIL  {}", escape(violation));
+            report.append(Report::entry(&format!("FAIL  {}", escape(violation)), hint.take(), settings));
         }
         report.append(format_drift(&self.topology, self.items(), settings));
         report.render(settings)
@@ -138,7 +146,7 @@ impl Health {
         }
         text += &self.problems(settings);
         for warning in warnings {
-            let message = settings.describe(&escape(&hints::adapt(&warning.message, settings)));
+            let message = settings.describe(&escape(&warning.message));
             let _ = writeln!(text, "warn  {}: {message}", warning.name);
         }
         settings.output.text(text.trim_end())
@@ -189,11 +197,13 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) 
     text
 }
 
-/// Formats drift items, each with a hint on how to fix it. If more than `MAX_ITEMS` items have the same kind, lists
+/// Formats drift items, and each distinct hint once. If more than `MAX_ITEMS` items have the same kind, lists
 /// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
 pub fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
-    let format_item = |message: &str, item: &DriftItem| {
-        Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), Some(&item.hint), settings)
+    let mut printed = BTreeSet::new();
+    let mut format_item = |message: &str, item: &DriftItem| {
+        let hint = item.advice().filter(|advice| printed.insert(advice.clone()));
+        Report::entry(&format!("FAIL  {}: {}", item.label(), escape(message)), hint, settings)
     };
     let mut text = Report::default();
     for group in
@@ -247,7 +257,10 @@ fn violations(topology: &Topology) -> Vec<String> {
     let mut violations = Vec::new();
     let unassigned = topology.table.unassigned();
     if !unassigned.is_empty() {
-        violations.push(format!("{} unassigned: {unassigned}", plural(unassigned.len() as u64, "slot")));
+        let ranges = unassigned.ranges();
+        let mut listed: Vec<String> = ranges.iter().take(MAX_RANGES).map(ToString::to_string).collect();
+        listed.extend((ranges.len() > MAX_RANGES).then(|| "…".to_owned()));
+        violations.push(format!("{} unassigned: {}", plural(unassigned.len() as u64, "slot"), listed.join(",")));
     }
     violations
 }
@@ -257,6 +270,7 @@ mod tests {
     use slotkeeper_core::domain::{
         ClusterId, Host, Node, NodeState, ShardId, ShardState, SlotTable, TopologyShard, Weight,
     };
+    use slotkeeper_core::wire::RemedyView;
 
     use super::*;
     use crate::settings::GlobalArgs;
@@ -298,7 +312,8 @@ mod tests {
             shard: None,
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
             message: format!("{node} is down"),
-            hint: "plan create --repair".to_owned(),
+            hint: "run `plan create --repair`".to_owned(),
+            remedy: Some(RemedyView::new(&Remedy::Repair, &"prod-07".parse().unwrap(), None)),
         }
     }
 
@@ -318,10 +333,10 @@ mod tests {
         assert_eq!(heading, expected);
 
         let text = format_drift(&topology, &drift.drift, &settings).render(&settings);
-        let hint = "      hint: slotkeeper --cluster prod-07 plan create --repair\n";
-        let entry = |kind: &str, message: &str| format!("FAIL  {kind}: {message} is down\n{hint}");
+        let hint = "      hint: run `slotkeeper --cluster prod-07 plan create --repair`\n";
+        let entry = |kind: &str, message: &str| format!("FAIL  {kind}: {message} is down\n");
         let mut expected =
-            entry("unreachable", "p0") + &entry("unreachable", "7 of 8 nodes in zone zone-2, such as r0");
+            entry("unreachable", "p0") + hint + &entry("unreachable", "7 of 8 nodes in zone zone-2, such as r0");
         expected += "      -o wide lists all\n";
         expected.extend((0..5).map(|n| entry("missing-node", &format!("r{n}"))));
         expected += "      … and 2 more like these (-o wide lists all)\n";

@@ -1,47 +1,14 @@
 //! Formats hints from the controller so that the commands in them can be pasted into a shell.
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use clap::Subcommand as _;
+use slotkeeper_core::domain::Advice;
 use slotkeeper_core::wire::CauseView;
+use slotkeeper_render::advice::Shell;
 
-use crate::error::CliError;
 use crate::settings::Settings;
 use crate::term::output::escape;
-
-static PROGRAM: LazyLock<clap::Command> =
-    LazyLock::new(|| crate::Command::augment_subcommands(clap::Command::new("slotkeeper")));
-
-/// The commands and settings that need a controller group, and what takes their place. The first match counts.
-const LOCAL_ADVICE: &[(&str, &str)] = &[
-    ("plan create --repair", "APPLY --repair"),
-    ("plan create", "APPLY"),
-    ("`plan refresh`, or start the plan again if it is approved", "this command again"),
-    ("`plan refresh PLAN`", "your `apply` command again"),
-    ("`plan refresh`", "your `apply` command again"),
-    ("`maintenance end`", "`slotkeeper maintenance endFLAGS`"),
-    ("rollout resume", "APPLY"),
-    ("rollout abort", "APPLY --abort"),
-    ("rollout rollback", "APPLY --rollback"),
-    ("node drain --lost", "APPLY --lost --drain"),
-    ("node drain", "APPLY --drain"),
-    ("node remove", "APPLY --drain"),
-    ("node add ADDRESS --replica-of SHARD", "APPLY --add ADDRESS,replica-of=ADDRESS"),
-    ("node add", "APPLY --add"),
-    ("node undrain", "APPLY"),
-    ("cluster import --replace --seed HOST:PORT", "APPLY"),
-    ("cluster import --replace", "APPLY"),
-    ("cluster import --seed", "slotkeeper apply --seed"),
-    ("`slotkeeper check`", "`slotkeeper checkFLAGS`"),
-    ("`check`", "`slotkeeper checkFLAGS`"),
-    ("set tls in [redis]", "pass --tls"),
-    ("set tls.ca", "pass --cacert"),
-    ("set tls.cert and tls.key", "pass --cert and --key"),
-    ("tls.cert and tls.key", "--cert and --key"),
-    ("remove tls from [redis]", "omit --tls"),
-    ("the credentials in [redis]", "REDISCLI_AUTH and --user"),
-];
 
 /// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one line, with
 /// control characters escaped. Returns `None` if neither is set.
@@ -53,38 +20,14 @@ pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Opti
 
 /// Formats a hint as an indented line. Returns an empty string for `None`.
 #[must_use]
-pub fn line(hint: Option<&str>, settings: &Settings) -> String {
-    let Some(hint) = hint.filter(|hint| !hint.is_empty()) else { return String::new() };
-    let is_local = settings.seed_flags.is_some();
-    let hint = if is_local { adapt(hint, settings) } else { qualify_commands(hint, &settings.global_flags()) };
-    format!("      hint: {}\n", escape(&hint))
+pub fn line(hint: Option<Advice>, settings: &Settings) -> String {
+    hint.map(|hint| format!("      hint: {}\n", escape(&render(hint, settings)))).unwrap_or_default()
 }
 
-/// Rewrites the controller's advice for a user who has no controller group. Returns `text` itself for other users.
-#[must_use]
-pub fn adapt(text: &str, settings: &Settings) -> String {
-    let Some(flags) = &settings.seed_flags else { return text.to_owned() };
-    let mut adapted = String::new();
-    let mut rest = text;
-    while let Some(next) = rest.chars().next() {
-        if let Some((advice, local)) = LOCAL_ADVICE.iter().find(|(advice, _)| rest.starts_with(advice)) {
-            adapted += &local.replace("APPLY", "slotkeeper applyFLAGS").replace("FLAGS", flags);
-            rest = &rest[advice.len()..];
-        } else {
-            adapted.push(next);
-            rest = &rest[next.len_utf8()..];
-        }
-    }
-    adapted
-}
-
-/// Applies [`adapt`] to an error's message.
-#[must_use]
-pub fn adapt_error(error: CliError, settings: &Settings) -> CliError {
-    match error {
-        CliError::Exit(exit, message) => CliError::Exit(exit, adapt(&message, settings)),
-        CliError::ClosedPipe => CliError::ClosedPipe,
-    }
+/// Words advice for the way in which this command reaches the cluster.
+pub fn render(advice: impl Into<Advice>, settings: &Settings) -> String {
+    let global_flags = settings.global_flags();
+    settings.seed_flags.as_deref().map_or(Shell::Group(&global_flags), Shell::Seed).render(&advice.into())
 }
 
 /// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
@@ -101,7 +44,7 @@ enum Part {
 impl Report {
     /// Creates a report of one line and its hint.
     #[must_use]
-    pub fn entry(text: &str, hint: Option<&str>, settings: &Settings) -> Self {
+    pub fn entry(text: &str, hint: Option<Advice>, settings: &Settings) -> Self {
         Self(vec![Part::Text(format!("{text}\n")), Part::Hint(line(hint, settings))])
     }
 
@@ -142,70 +85,97 @@ impl fmt::Write for Report {
     }
 }
 
-/// Prefixes each CLI command in `hint` with the program name and the global flags. A one-word command such as `check`
-/// is also an English word, so it counts only at the start of a code span, with or without the program name.
-fn qualify_commands(hint: &str, global_flags: &str) -> String {
-    let words: Vec<&str> = hint.split(' ').collect();
-    let name =
-        |index: usize| words.get(index).map_or("", |word| word.trim_matches(|c: char| !c.is_ascii_alphanumeric()));
-    let qualify = |(index, word): (usize, &&str)| {
-        let rest = word.trim_start_matches(['(', '`']);
-        let before = &word[..word.len() - rest.len()];
-        let is_command = match PROGRAM.find_subcommand(rest) {
-            Some(group) if group.has_subcommands() => group.find_subcommand(name(index + 1)).is_some(),
-            _ => before.ends_with('`') && PROGRAM.find_subcommand(name(index)).is_some_and(|c| !c.has_subcommands()),
-        };
-        if word.ends_with("`slotkeeper") {
-            format!("{word}{global_flags}")
-        } else if is_command && words[..index].last().is_none_or(|last| !last.ends_with("`slotkeeper")) {
-            format!("{before}slotkeeper{global_flags} {rest}")
-        } else {
-            (*word).to_owned()
-        }
-    };
-    words.iter().enumerate().map(qualify).collect::<Vec<_>>().join(" ")
-}
-
 #[cfg(test)]
 mod tests {
+    use clap::{Args as _, Subcommand as _};
+    use serde_json::{from_value, json};
+    use slotkeeper_core::domain::{Ack, Address, Chore, Condition, NextStep, Remedy, RolloutState};
+    use slotkeeper_core::wire::{DriftItem, ImportRequest, NodePatch, PlanRequest, RemedyView, SteerRequest};
+
     use super::*;
     use crate::settings::GlobalArgs;
 
     #[test]
     fn ids_are_abbreviated_except_in_hints() {
         let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
-        let report = Report::entry(&format!("hint: {id}"), Some(&id), &settings);
+        let report = Report::entry(&format!("hint: {id}"), Some(id.as_str().into()), &settings);
         assert_eq!(report.render(&settings), format!("hint: abababab\n      hint: {id}\n"));
     }
 
-    #[test]
-    fn advice_without_a_group_names_apply() {
-        let mut settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
-        let hint = "run `rollout abort`, then `node drain --lost h:2` — or `check`";
-        assert_eq!(adapt(hint, &settings), hint);
-        settings.seed_flags = Some(" --seed h:1".to_owned());
-        let expected = "run `slotkeeper apply --seed h:1 --abort`, then `slotkeeper apply --seed h:1 --lost --drain h:2` \
-                        — or `slotkeeper check --seed h:1`";
-        assert_eq!(adapt(hint, &settings), expected);
+    /// Returns the remedies that have steps, each with its number of choices.
+    fn remedies() -> Vec<(Remedy, usize)> {
+        let address = |text: &str| text.parse::<Address>().unwrap();
+        vec![
+            (Remedy::Repair, 1),
+            (Remedy::Cover, 1),
+            (Remedy::CollectKeys, 2),
+            (Remedy::Forget, 1),
+            (Remedy::GiveUp { nodes: vec![address("h:2"), address("n.invalid:1")], moved: Some(address("h:2")) }, 1),
+            (Remedy::Import(address("h:2")), 1),
+            (Remedy::Remove(vec![address("h:2"), address("h:3")]), 1),
+            (Remedy::Outside(Chore::Treat(Condition::WrongIdentity)), 0),
+            (Remedy::Outside(Chore::ReachCluster(address("h:2"))), 0),
+            (Remedy::Outside(Chore::FollowMove { from: address("h:2"), to: address("[::1]:3") }), 1),
+        ]
     }
 
     #[test]
-    fn only_cli_commands_get_the_global_flags() {
-        let hint = "redis-cli --cluster check h:1 (`check`), check it, then rollout resume; \
-                    or keep the cluster as it is: rollout abort";
-        assert_eq!(
-            qualify_commands("CLUSTER RESET it, then run `rollout resume`", ""),
-            "CLUSTER RESET it, then run `slotkeeper rollout resume`"
-        );
-        assert_eq!(
-            qualify_commands("run `slotkeeper check` or `slotkeeper plan create`", " --cluster b"),
-            "run `slotkeeper --cluster b check` or `slotkeeper --cluster b plan create`"
-        );
-        assert_eq!(
-            qualify_commands(hint, " --cluster b"),
-            "redis-cli --cluster check h:1 (`slotkeeper --cluster b check`), check it, then \
-             slotkeeper --cluster b rollout resume; \
-             or keep the cluster as it is: slotkeeper --cluster b rollout abort"
-        );
+    fn every_command_parses_on_its_surface() {
+        let program = crate::Command::augment_subcommands(GlobalArgs::augment_args(clap::Command::new("slotkeeper")));
+        let steps = [
+            NextStep::RESUME,
+            NextStep::Resume { ack: Some(Ack::KeysLost(1)) },
+            NextStep::ShowRollout,
+            NextStep::Undrain { node: "n".parse().unwrap() },
+            NextStep::ProposeRest { plan: Some("p-1".parse().unwrap()) },
+        ];
+        let remedies = remedies().into_iter().map(|(remedy, _)| remedy.advice(Some(RolloutState::Blocked)));
+        let advice = Advice::join(remedies.chain(steps.map(Advice::from)), "; ").unwrap();
+        let (seed, group) = (" --seed h:1", " --cluster b");
+        for (shell, flags) in [(Shell::Seed(seed), seed), (Shell::Group(group), group)] {
+            let text = shell.render(&advice).replace("HOST", "h").replace("PORT", "9");
+            let commands: Vec<&str> = text.split('`').skip(1).step_by(2).collect();
+            assert!(commands.len() > 20, "{text}");
+            for command in commands {
+                assert!(command.starts_with("slotkeeper ") && command.contains(flags), "{command}");
+                let parsed = program.clone().try_get_matches_from(command.split(' '));
+                assert!(parsed.is_ok(), "{command}: {parsed:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_request_is_valid_and_plans_follow_one_abort() {
+        let (cluster, plan) = ("b".parse().unwrap(), "p-1".parse().unwrap());
+        for (remedy, count) in remedies() {
+            for state in [None, Some(RolloutState::Blocked), Some(RolloutState::Aborting)] {
+                let view = RemedyView::new(&remedy, &cluster, state.map(|state| (&plan, state)));
+                assert_eq!(from_value::<RemedyView>(json!(view)).unwrap(), view);
+                assert_eq!(view.choices.len(), count, "{view:?}");
+                let needs_abort = state == Some(RolloutState::Blocked) && !matches!(remedy, Remedy::Outside(_));
+                assert!(view.choices.iter().all(|choice| choice.requests[0].path.ends_with("/abort") == needs_abort));
+                for request in view.choices.iter().flat_map(|choice| &choice.requests) {
+                    let body = json!(request.body);
+                    match (request.method.as_str(), request.path.strip_prefix("/v1/clusters/b/").unwrap()) {
+                        ("POST", "plans") => from_value::<PlanRequest>(body).unwrap().validate().unwrap(),
+                        ("POST", "import") => from_value::<ImportRequest>(body).unwrap().validate().unwrap(),
+                        ("POST", "plans/p-1/rollout/abort") => drop(from_value::<SteerRequest>(body).unwrap()),
+                        ("PATCH", "nodes/h:2") => drop(from_value::<NodePatch>(body).unwrap()),
+                        ("DELETE", "nodes/h:2" | "nodes/h:3") => assert!(body.is_null()),
+                        other => panic!("unexpected request {other:?}"),
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn other_releases_are_shown_by_their_hint() {
+        let older = json!({"kind": "unreachable", "ranges": [], "message": "down", "hint": "start it"});
+        let mut newer = older.clone();
+        newer["remedy"] = json!({"kind": "new", "choices": [], "advice": [{"step": {"kind": "new"}}]});
+        for item in [older, newer] {
+            assert_eq!(from_value::<DriftItem>(item).unwrap().advice(), Some("start it".into()));
+        }
     }
 }

@@ -12,7 +12,6 @@ use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, StartLocal};
 use crate::settings::{EndpointSource, Settings};
-use crate::shared::hints;
 use crate::shared::seed::SeedArg;
 
 const PASSWORD_VARIABLES: [&str; 2] = ["REDISCLI_AUTH", "VALKEYCLI_AUTH"];
@@ -103,8 +102,7 @@ impl Session {
         let mut settings = settings.clone();
         settings.seed_flags = Some(args.flags(first, &settings));
         let options = args.options(seeds, state, &settings)?;
-        let local = settings.output.while_waiting(READING, || start(&options));
-        let local = local.map_err(|error| hints::adapt_error(error.into(), &settings))?;
+        let local = settings.output.while_waiting(READING, || start(&options))?;
         let seed = &local.seed().address;
         settings.seed_flags = Some(args.flags(seed, &settings));
         settings.cluster = seed.to_string();
@@ -139,11 +137,6 @@ impl Session {
             lost: Vec::new(),
             infers_replicas: false,
         })
-    }
-
-    /// Runs `command`, and adapts the advice in its error to the session.
-    pub fn run<T>(&self, command: impl FnOnce(&Self) -> Result<T, CliError>) -> Result<T, CliError> {
-        command(self).map_err(|error| hints::adapt_error(error, &self.settings))
     }
 
     /// Fails early if the controller is local and another slotkeeper holds the cluster.

@@ -8,6 +8,7 @@ mod plan;
 mod rollout;
 mod access;
 
+mod advice;
 mod digest;
 pub mod double_option;
 mod duration;
@@ -24,6 +25,7 @@ pub mod tree;
 mod tests;
 
 pub use access::*;
+pub use advice::{Advice, AdvicePart, NextStep};
 pub use cluster::*;
 pub use digest::{Digest, Fingerprint, hex};
 pub use duration::{format_millis, parse_duration};

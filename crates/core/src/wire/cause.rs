@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Cause, CauseCode, DataLoss, Rollout, SlotRange};
+use crate::domain::{Advice, Cause, CauseCode, DataLoss, Rollout, RolloutState, SlotRange};
 
 /// Why a rollout or an action is waiting, has failed, or needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +24,11 @@ pub struct CauseView {
     /// What the operator can do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// The `hint` as prose and steps, from which the CLI and the console make commands and buttons. The form of the
+    /// items may change between versions.
+    #[serde(default, deserialize_with = "super::remedy::deserialize_advice", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Value>>))]
+    pub advice: Option<Advice>,
 }
 
 /// Evidence that an action lost keys.
@@ -43,21 +48,34 @@ impl CauseView {
     /// Returns why the rollout is waiting or needs attention, or `None` if there is nothing to report.
     #[must_use]
     pub fn of_rollout(rollout: &Rollout) -> Option<Self> {
-        rollout.effective_cause().as_ref().map(Self::from)
+        rollout.effective_cause().map(|cause| Self::in_rollout(&cause, rollout))
+    }
+
+    /// Returns what the operator can do: the typed advice, or else the text of the hint.
+    #[must_use]
+    pub fn to_advice(&self) -> Option<Advice> {
+        self.advice.clone().or_else(|| self.hint.clone().map(Advice::from))
+    }
+
+    /// Converts a cause, with the advice that applies to the present state of its rollout.
+    fn in_rollout(cause: &Cause, rollout: &Rollout) -> Self {
+        let Some(advice) = cause.advice.clone() else { return cause.into() };
+        let advice = advice.for_rollout(&rollout.plan, rollout.state == RolloutState::Aborting);
+        Self::from(&cause.clone().with_hint(advice))
     }
 
     /// Converts an action's error to its API form. Drops the hint once the rollout has ended, because hints explain how
     /// to continue the rollout. An `UnsafeToContinue` error, which is what ended the rollout, keeps its hint.
     pub(super) fn of_action_error(error: &Cause, rollout: &Rollout) -> Self {
         let hint_applies = !rollout.state.is_final() || error.code == CauseCode::UnsafeToContinue;
-        Self { hint: error.hint.clone().filter(|_| hint_applies), ..error.into() }
+        if hint_applies { Self::in_rollout(error, rollout) } else { Self { hint: None, advice: None, ..error.into() } }
     }
 }
 
 impl From<&Cause> for CauseView {
     fn from(cause: &Cause) -> Self {
-        let Cause { code, action, message, hint } = cause.clone();
-        Self { code, action: action.map(|id| id.to_string()), message, hint }
+        let Cause { code, action, message, hint, advice } = cause.clone();
+        Self { code, action: action.map(|id| id.to_string()), message, hint, advice }
     }
 }
 

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::RemedyView;
 use super::plan::CheckView;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Condition, DriftKind, NodeId, ShardId, SlotRange};
+use crate::domain::{Advice, Condition, DriftKind, NodeId, ShardId, SlotRange};
 
 /// The result of comparing the data nodes with the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +50,19 @@ pub struct DriftItem {
     pub message: String,
     /// Suggested next step for the operator. Empty if the cause is unknown.
     pub hint: String,
+    /// What resolves the difference. Servers of release 0.1.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<RemedyView>,
 }
 
 impl DriftItem {
+    /// Returns what the operator can do: the advice of the remedy, or else the text of the hint.
+    #[must_use]
+    pub fn advice(&self) -> Option<Advice> {
+        let typed = self.remedy.as_ref().and_then(|remedy| remedy.advice.clone());
+        (!self.hint.is_empty()).then(|| typed.unwrap_or_else(|| self.hint.as_str().into()))
+    }
+
     /// Returns the most specific name of the problem: the node's condition if there is one, or else the kind.
     #[must_use]
     pub fn label(&self) -> &'static str {

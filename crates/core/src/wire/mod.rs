@@ -28,6 +28,7 @@ mod problem;
 mod propose;
 mod review;
 mod revision;
+mod remedy;
 mod rollout;
 mod cause;
 #[cfg(feature = "openapi")]
@@ -64,6 +65,7 @@ pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
 pub use propose::{PlanItem, PlanRequest, PlanResponse, SwitchoverRequest};
+pub use remedy::{RemedyChoice, RemedyRequest, RemedyView};
 pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{

@@ -93,7 +93,7 @@ impl From<NodeStatus> for NodeStatusView {
             load: server.load,
         });
         let detail = status.diagnosis.map(|diagnosis| diagnosis.detail);
-        Self { condition, detail, hint: condition.hint().map(str::to_owned), server }
+        Self { condition, detail, hint: condition.advice().map(|advice| advice.to_string()), server }
     }
 }
 

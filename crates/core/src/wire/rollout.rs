@@ -6,7 +6,9 @@ use super::plan::ActionView;
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{CauseView, DataLossView, NodeStatusView, PrincipalBody, Text, Timestamp};
-use crate::domain::{Ack, Action, ActionState, Address, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
+use crate::domain::{
+    Ack, Action, ActionState, Address, Advice, PlanBody, PlanId, PrincipalName, Rollout, RolloutState,
+};
 
 /// The execution state of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -241,6 +243,12 @@ impl RolloutView {
     pub fn hint(&self) -> Option<&str> {
         self.cause.as_ref()?.hint.as_deref()
     }
+
+    /// Returns the typed form of [`Self::hint`].
+    #[must_use]
+    pub fn advice(&self) -> Option<Advice> {
+        self.cause.as_ref()?.to_advice()
+    }
 }
 
 impl RolloutAction {
@@ -248,6 +256,12 @@ impl RolloutAction {
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         self.error.as_ref()?.hint.as_deref()
+    }
+
+    /// Returns the typed form of [`Self::hint`].
+    #[must_use]
+    pub fn advice(&self) -> Option<Advice> {
+        self.error.as_ref()?.to_advice()
     }
 
     /// Builds the view of `action` in the `pending` state, for a plan that has no rollout yet.

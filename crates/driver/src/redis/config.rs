@@ -126,6 +126,24 @@ impl Default for ActionTimeouts {
     }
 }
 
+/// Where the user sets credentials and TLS. Errors name the setting in that place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// The configuration file of a controller.
+    File,
+    /// The flags of a command that has `--seed`.
+    Flags,
+}
+
+impl Origin {
+    pub(super) fn select<T>(self, for_file: T, for_flags: T) -> T {
+        match self {
+            Self::File => for_file,
+            Self::Flags => for_flags,
+        }
+    }
+}
+
 /// Settings of the driver.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -133,6 +151,8 @@ pub struct Settings {
     pub credentials: Option<Credentials>,
     /// The TLS settings, or `None` for plain TCP.
     pub tls: Option<Tls>,
+    /// Where `credentials` and `tls` come from.
+    pub origin: Origin,
     /// Per-server overrides. The first match replaces both `credentials` and `tls`.
     pub overrides: Vec<Access>,
     /// The addresses that the driver may connect to.
@@ -161,6 +181,7 @@ impl Default for Settings {
         Self {
             credentials: None,
             tls: None,
+            origin: Origin::File,
             overrides: Vec::new(),
             networks: Networks::default(),
             migration_method: MethodSetting::Auto,
@@ -189,7 +210,8 @@ impl Settings {
     /// messages.
     #[must_use]
     pub fn table(&self, host: &Host, port: u16) -> String {
-        self.access_of(host, port).map_or_else(|| "[redis]".to_owned(), |access| Access::table(&access.servers))
+        let main = self.origin.select("[redis]", "this command");
+        self.access_of(host, port).map_or_else(|| main.to_owned(), |access| Access::table(&access.servers))
     }
 
     fn access_of(&self, host: &Host, port: u16) -> Option<&Access> {

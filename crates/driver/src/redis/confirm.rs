@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use redis::Value;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role};
-use slotkeeper_core::domain::{Ack, Checkpoint, Node, NodeState, Risk, Slot};
+use slotkeeper_core::domain::{Ack, Advice, Checkpoint, NextStep, Node, NodeState, Risk, Slot};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
 use super::conn::error::ConnectionError;
@@ -245,7 +245,7 @@ impl<'a> Replicas<'a> {
             queries.push(async move { self.check_view(node, slots).await.map_err(|lag| format!("{node}: {lag}")) });
         }
         let mut replies = stream::iter(queries).buffer_unordered(missing + 1);
-        let mut status = "most of them are not in the topology".to_owned();
+        let mut status = "most of them are not in the topology".into();
         while missing > 0 {
             match replies.next().await {
                 Some(Ok(())) => missing -= 1,
@@ -284,9 +284,10 @@ impl<'a> Replicas<'a> {
             _ => format!("check the replication link and the cluster bus from {replica} to {primary}"),
         };
         let alternative = if find_node(self.job, &replica.id).is_some() {
-            format!("move slots without that replica with `rollout resume --ack {}`", Ack::LostNode(replica.id.clone()))
+            let ack = Some(Ack::LostNode(replica.id.clone()));
+            Advice::from(NextStep::Resume { ack }).and(" to move slots without that replica")
         } else {
-            "stop that server, which is not in the topology".to_owned()
+            "stop that server, which is not in the topology".into()
         };
         let hint = Hint::fix(fix).or(alternative);
         NodeError::Transient(Reason::new(format!("replica {replica} {what} {primary}: {lag}"), hint))

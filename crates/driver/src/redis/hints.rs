@@ -1,7 +1,7 @@
 //! Hints that tell operators how to fix a blocked or failed action. [`add_follow_up`] appends how to continue the
 //! rollout afterwards.
 
-use slotkeeper_core::domain::{Ack, CheckName, Condition, Node, NodeId, Slot, ranges_of};
+use slotkeeper_core::domain::{Ack, Advice, CheckName, Condition, NextStep, Node, NodeId, Slot, ranges_of};
 use tokio::time::{Duration, Instant};
 
 use super::conn::error::{ConnectionError, ErrorReply};
@@ -12,31 +12,29 @@ use crate::{DriverError, Hint, Job, Reason};
 /// How long an action may stall before its wait reason is reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
 
-pub(crate) const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
-
 pub(crate) const CONTINUES: &str = "; the rollout then continues automatically";
-const RESUME: &str = ", then run `rollout resume`";
-/// The hint suffix for a failed action. The other actions keep running, and `rollout resume` is rejected until they
-/// finish.
-const RESUME_LATER: &str = ", then run `rollout resume` after the other actions have finished";
 const ENDS: &str = "; the rollout then ends automatically";
 
 pub(crate) fn unreachable_node() -> Hint {
     Hint::fix("start the node and make it reachable from the controller, or let its replica take over")
-        .or("if it is permanently lost, run `rollout abort`, then run `slotkeeper check`")
+        .or(Advice::from("if it is permanently lost, ").and(NextStep::Abort.then(NextStep::Check)))
 }
 
 pub(crate) fn full_target() -> Hint {
     Hint::fix("free memory on the target or raise its maxmemory")
 }
 
+pub(crate) fn abort_and_repair() -> Advice {
+    NextStep::Abort.then(NextStep::Repair)
+}
+
 pub(crate) fn abort_and_check() -> Hint {
-    Hint::alternative("run `rollout abort`, then run `slotkeeper check`")
+    Hint::alternative(NextStep::Abort.then(NextStep::Check))
 }
 
 pub(crate) fn big_key() -> Hint {
-    Hint::fix("delete or shrink the key")
-        .or(format!("run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack {}`", CheckName::BigKey))
+    let propose = NextStep::Abort.then(NextStep::ProposeRest { plan: None });
+    Hint::fix("delete or shrink the key").or(propose.and(format!(" and approve with `--ack {}`", CheckName::BigKey)))
 }
 
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
@@ -47,7 +45,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
             "check the credentials in {table} and grant the permissions listed by the acl-permissions check"
         )),
         ConnectionError::Address { .. } => {
-            Hint::fix("change allow_networks in [redis], or the node's address with `node set`")
+            Hint::fix(Advice::from("change ").and_for_group("allow_networks in [redis], or ").and("the node's address"))
         }
         ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
         ConnectionError::OtherNode { .. } => abort_and_check(),
@@ -83,34 +81,35 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
 }
 
 fn for_condition(condition: Condition) -> Hint {
-    condition.hint().map(Hint::fix).unwrap_or_default()
+    condition.advice().map(Hint::fix).unwrap_or_default()
 }
 
 /// Returns the hint for an unexpected slot state.
 pub(crate) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Hint {
     match obstacle {
         Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } | Obstacle::Unowned { .. } => {
-            Hint::alternative(ABORT_AND_REPAIR)
+            Hint::alternative(abort_and_repair())
         }
         Obstacle::OpenElsewhere { .. } => for_other_tool(),
-        Obstacle::Stray { .. } => {
-            Hint::alternative("run `rollout abort`, which returns the slot to the node that has those keys")
-        }
+        Obstacle::Stray { .. } => Hint::alternative(
+            Advice::from(NextStep::Abort).and(", which returns the slot to the node that has those keys"),
+        ),
     }
 }
 
 fn for_other_tool() -> Hint {
-    Hint::fix("let the tool that is migrating the slot finish").or(ABORT_AND_REPAIR)
+    Hint::fix("let the tool that is migrating the slot finish").or(abort_and_repair())
 }
 
 /// Returns the hint for a key that has one value on `owner`, the owner of its slot, and another on `other`.
 pub(crate) fn for_conflict(owner: &Node, other: &Node) -> Hint {
-    Hint::alternative(format!(
-        "clients read the value on {owner}; to keep that one for each such key, run `rollout resume --ack {}`; or, to \
-         keep those on {other}, run `rollout resume --ack {}`",
-        Ack::DiscardValues(other.id.clone()),
-        Ack::DiscardValues(owner.id.clone())
-    ))
+    let discard = |node: &Node| NextStep::Resume { ack: Some(Ack::DiscardValues(node.id.clone())) };
+    Hint::alternative(
+        Advice::from(format!("clients read the value on {owner}; to keep that one for each such key, "))
+            .and(discard(other))
+            .and(format!("; or, to keep those on {other}, "))
+            .and(discard(owner)),
+    )
 }
 
 /// Returns the hint for a `MIGRATING` or `IMPORTING` slot that blocks `job`. The hint is empty if the slot
@@ -120,7 +119,9 @@ pub(crate) fn for_open_slot(job: &Job, slot: Slot) -> Hint {
         return Hint::default();
     }
     if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {
-        return Hint::alternative(format!("run `rollout show` to see what blocks the action that moves slot {slot}"));
+        return Hint::alternative(
+            Advice::from(NextStep::ShowRollout).and(format!(" to see what blocks the action that moves slot {slot}")),
+        );
     }
     for_other_tool()
 }
@@ -158,8 +159,13 @@ pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Re
 /// Extends the error's hint with what follows the fix: the operator runs `rollout resume`, or the rollout continues or
 /// ends by itself.
 pub(crate) fn add_follow_up(job: &Job, error: DriverError) -> DriverError {
-    let (if_incomplete, if_blocked, if_failed) =
-        if is_ending(job) { (ENDS, ENDS, "") } else { (CONTINUES, RESUME, RESUME_LATER) };
+    let (if_incomplete, if_blocked, if_failed) = if is_ending(job) {
+        (ENDS, ENDS.into(), Advice::default())
+    } else {
+        let resume = Advice::from(", then ").and(NextStep::RESUME);
+        // After a failure, the other actions keep running, and the rollout cannot be resumed until they finish.
+        (CONTINUES, resume.clone(), resume.and(" after the other actions have finished"))
+    };
     match error {
         DriverError::Incomplete(reason) => {
             DriverError::Incomplete(with_default_hint(reason).followed_by(if_incomplete))
@@ -177,5 +183,5 @@ fn is_ending(job: &Job) -> bool {
 }
 
 fn with_default_hint(reason: Reason) -> Reason {
-    reason.or_hint(Hint::fix("run `slotkeeper check` and fix what it reports"))
+    reason.or_hint(Hint::fix(Advice::from(NextStep::Check).and(" and fix what it reports")))
 }

@@ -35,8 +35,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, Risk, ShardId, Slot, SlotRange,
-    SlotSet, Topology, TopologyShard,
+    ActionId, ActionKind, Advice, ClusterName, DriverKind, NextStep, Node, NodeId, NodeRepair, PlanId, Risk, ShardId,
+    Slot, SlotRange, SlotSet, Topology, TopologyShard,
 };
 use tokio::time::Instant;
 use tracing::info;
@@ -53,7 +53,8 @@ use self::actions::replica_migration::Suspensions;
 use self::actions::stray_keys::KeyCollection;
 use self::actions::{arrivals, membership, promotion, roles, veto};
 pub use self::config::{
-    Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls, Trust,
+    Access, ActionTimeouts, Addresses, Credentials, MethodSetting, Network, Networks, Origin, Secret, Settings, Tls,
+    Trust,
 };
 pub use self::conn::connection::Connection;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
@@ -144,7 +145,9 @@ impl Redis {
             ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
                 "cannot roll back a slot assignment: the slots have no previous owner to return to",
-                Hint::alternative("run `rollout abort`, which keeps the actions that were already rolled back"),
+                Hint::alternative(
+                    Advice::from(NextStep::Abort).and(", which keeps the actions that were already rolled back"),
+                ),
             ))),
             ActionKind::AssignSlots { from, to, ranges } => {
                 let lost = from.as_ref().map(find_shard).transpose()?;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use slotkeeper_cluster_nodes::{Flag, Role};
-use slotkeeper_core::domain::{Ack, ActionKind, Node, NodeId, NodeState, Slot, SlotSet};
+use slotkeeper_core::domain::{Ack, ActionKind, Advice, NextStep, Node, NodeId, NodeState, Slot, SlotSet};
 
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::command;
@@ -180,10 +180,9 @@ fn describe(job: &Job, claimant: &NodeProbe, slot: Slot, error: &UnsafeClaim<Nod
         UnsafeClaim::NotMigrated(_) => format!("{prefix} has not migrated its keys").into(),
         UnsafeClaim::Unchecked(_) => Reason::new(
             format!("{prefix} is unreachable and may hold the only copy of its keys"),
-            Hint::fix(format!("start {owner} with its data")).or(format!(
-                "accept the loss with `rollout resume --ack {}` if that data is gone",
-                Ack::LostNode(id.clone())
-            )),
+            Hint::fix(format!("start {owner} with its data"))
+                .or(Advice::from(NextStep::Resume { ack: Some(Ack::LostNode(id.clone())) })
+                    .and(" to accept the loss if that data is gone")),
         ),
     })
 }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift, DriftKind,
-    Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, Operation, PlanBody, PlanEffects, Risk, ServerVersion, Shard,
-    ShardChange, ShardId, ShardState, Slot, max_safe_key_bytes, plural,
+    ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Advice, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift,
+    DriftKind, Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, Operation, PlanBody, PlanEffects, Risk,
+    ServerVersion, Shard, ShardChange, ShardId, ShardState, Slot, max_safe_key_bytes, plural,
 };
 
 use super::facts::Facts;
@@ -38,7 +38,7 @@ pub fn unacknowledged(
     acks: &BTreeSet<Ack>,
 ) -> Vec<String> {
     let required = findings(body, shards, facts).into_iter().filter(|finding| finding.needs_ack);
-    let hint = "run `plan refresh`, then approve it with --ack";
+    let hint = "propose the plan again, then approve it with --ack";
     let missing = required.filter(|finding| {
         !acks.contains(&finding.name.into()) || finding.risks.iter().any(|risk| !risk.is_accepted(reviewed, acks))
     });
@@ -167,11 +167,11 @@ fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -
         ([], []) => Check::ok(CheckName::Reachable, "every node that the plan needs is reachable"),
         ([], _) => Check::warn(CheckName::Reachable, format!("unavailable replicas: {}", names(&replicas))),
         ([(_, first), ..], _) => {
-            let fix = first.condition.hint().unwrap_or("run `slotkeeper check`");
-            let retry = "then run `plan refresh`, or start the plan again if it is approved";
+            let fix = first.condition.advice().filter(Advice::is_prose).unwrap_or_else(|| "check the cluster".into());
+            let retry = "then propose the plan again, or start it again if it is approved";
             let is_drained = |shard: &Shard| shard.state == ShardState::Draining && outage(&shard.primary).is_some();
             let lost = if shards.iter().any(is_drained) {
-                "; if a drained node is gone for good, run `node drain --lost ADDRESS`"
+                "; if a drained node is gone for good, drain it with --lost"
             } else {
                 ""
             };
@@ -223,9 +223,9 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
     let names: BTreeSet<&str> = alive.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let text = format!(
-            "{} is marked as lost but is running, and this plan would discard its keys; run `node undrain`, then \
-             drain it without --lost; if another server now has its address, use `node set` to give it an unused \
-             address",
+            "{} is marked as lost but is running, and this plan would discard its keys; drain it without --lost \
+             (a controller group must undrain it first); if another server now has its address, give the node an \
+             unused address",
             format_list(names.iter().copied())
         );
         Check::fail(CheckName::LostNodeRunning, text)
@@ -349,7 +349,7 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     });
     let messages: Vec<String> = messages.collect();
     (!messages.is_empty()).then(|| {
-        let hint = "wait for the initial sync or restore replication, then run `plan refresh`; or drain the replica \
+        let hint = "wait for the initial sync or restore replication, then propose the plan again; or drain the replica \
             too (with --lost if the primary is lost), which moves the slots to other shards";
         Check::fail(CheckName::ReplicaNotInSync, format!("{}: {hint}", summarize(&messages)))
     })
@@ -367,7 +367,7 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Check {
         );
     }
     let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
-    let more = if messages.len() > MESSAGES_MAX { ": run `slotkeeper check`" } else { "" };
+    let more = if messages.len() > MESSAGES_MAX { ": the check command lists all" } else { "" };
     let name = if findings.iter().all(|fact| fact.kind == DriftKind::OpenSlot) {
         CheckName::OpenSlots
     } else {
@@ -670,7 +670,7 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Check> {
         let names = format_list(names.iter().map(String::as_str));
         let text = format!(
             "these nodes hold keys in slots that they do not own, and can delete them once they are drained: {names}; \
-             to recover the keys, run `plan create --repair` first"
+             to recover the keys, repair the cluster first (--repair)"
         );
         let shards = facts.sample.stray_keys.keys().filter(|shard| participants.sources.contains_key(shard));
         Check::ack(CheckName::StrayKeys, text).with_risks(shards.cloned().map(Risk::StrayKeys))

@@ -125,7 +125,7 @@ impl<'a> Roles<'a> {
             let fullest = spread::find_fullest(&primaries, domain_of)?;
             (domains.len() >= 3 && primaries.len() >= 3 && 2 * fullest.1 >= primaries.len()).then_some(fullest)
         })?;
-        let hint = if self.balance().is_empty() { "" } else { ": run `plan create --balance-primaries`" };
+        let hint = if self.balance().is_empty() { "" } else { ": spread them with --balance-primaries" };
         let text = format!(
             "{domain} has {count} of {} primaries, so losing it leaves no majority to elect their replicas{hint}",
             primaries.len()

@@ -1,13 +1,13 @@
 //! The overview and the cluster page.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    DriftKind, Exposure, Instant, LoadFigures, Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardId,
-    ShardState, Slot, SlotRange, Topology, TopologyShard,
+    Address, Advice, Exposure, Instant, LoadFigures, NextStep, Node, NodeId, NodeState, Permission, PlanState,
+    RolloutState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
 use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
@@ -16,11 +16,11 @@ use slotkeeper_core::wire::{
 };
 
 use super::form::{Button, Buttons};
-use super::hint::hint;
 use super::load::{LoadCharts, meter};
 use super::slot_map::SlotMap;
 use super::text::{Markup, Number, ToHtml, Words};
 use super::{Form, Shards, node, review_path};
+use crate::advice::{DISCARD_LABEL, GIVE_UP_LABEL, REPAIR_LABEL, hint};
 use crate::format::si;
 use crate::short_ids::ShortIds;
 
@@ -244,11 +244,32 @@ impl<'a> ClusterPage<'a> {
         if self.form.text("all").is_some() { all } else { &all[..all.len().min(PROBLEMS_SHOWN)] }
     }
 
-    /// Returns the button that proposes a repair, unless all problems are conditions of single nodes.
-    fn repair_button(&self) -> Option<Buttons> {
-        let button = Button::new("repair", "Propose repair", "").require(self.user, Permission::Operate);
-        let is_drift = |item: &DriftItem| !matches!(item.kind, DriftKind::Unreachable | DriftKind::UnhealthyNode);
-        self.summary.health.drift().iter().any(is_drift).then(|| Buttons { buttons: vec![button] })
+    fn remedy_steps(&self) -> impl Iterator<Item = &NextStep> {
+        let remedies = self.summary.health.drift().iter().filter_map(|item| item.remedy.as_ref()?.advice.as_ref());
+        remedies.flat_map(Advice::steps)
+    }
+
+    /// Returns the nodes that the remedies offer to give up.
+    fn lost_nodes(&self) -> BTreeSet<&Address> {
+        let lists =
+            self.remedy_steps().filter_map(|step| if let NextStep::GiveUp { lost } = step { Some(lost) } else { None });
+        lists.flatten().collect()
+    }
+
+    /// Returns a button for each remedy that is a plan.
+    fn repair_buttons(&self) -> Option<Buttons> {
+        let offers = |wanted: NextStep| self.remedy_steps().any(|step| *step == wanted);
+        let buttons = [
+            offers(NextStep::Repair).then(|| Button::new("repair", REPAIR_LABEL, "")),
+            offers(NextStep::DiscardStrayKeys).then(|| Button::new("discard-stray-keys", DISCARD_LABEL, "")),
+            (!self.lost_nodes().is_empty()).then(|| Button::new("give-up", GIVE_UP_LABEL, "")),
+        ];
+        let is_busy = self.summary.cluster.active_plan.is_some();
+        let restrict = |button: Button| {
+            button.require(self.user, Permission::Operate).disable_if(is_busy, "The rollout must end first.")
+        };
+        let buttons: Vec<Button> = buttons.into_iter().flatten().map(restrict).collect();
+        (!buttons.is_empty()).then_some(Buttons { buttons })
     }
 
     fn nodes(&self, shard: &'a TopologyShard) -> Vec<(&'a Node, Vec<&'static str>)> {

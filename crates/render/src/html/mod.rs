@@ -6,7 +6,6 @@
 mod cluster;
 mod flows;
 mod form;
-mod hint;
 mod load;
 mod maintenance;
 mod node;
@@ -15,7 +14,7 @@ mod review;
 mod rollout;
 mod shards;
 mod slot_map;
-mod text;
+pub(crate) mod text;
 mod title;
 
 pub use cluster::{ClusterPage, ClusterSummary, Health, Overview};

@@ -5,9 +5,9 @@ use slotkeeper_core::domain::{Condition, Instant, NodeState, Permission};
 use slotkeeper_core::wire::{ClusterView, LoadHistoryView, NodeRole, NodeStatusView, NodeView, ShardView, WhoAmI};
 
 use super::form::{Button, Buttons};
-use super::hint::hint;
 use super::load::LoadCharts;
 use super::text::{Number, ToHtml, Words};
+use crate::advice::hint;
 use crate::format::duration;
 
 #[derive(Template)]

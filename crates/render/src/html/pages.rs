@@ -11,9 +11,9 @@ use slotkeeper_core::wire::{
 };
 
 use super::form::{Button, Buttons};
-use super::hint::hint;
 use super::text::{Number, ToHtml, Words};
 use super::{Form, Review, Shards};
+use crate::advice::hint;
 use crate::short_ids::ShortIds;
 
 /// The rendered content of a page.

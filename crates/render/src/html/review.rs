@@ -10,10 +10,9 @@ use slotkeeper_core::wire::{ClusterView, PlanView, WhoAmI};
 
 use super::flows::Flows;
 use super::form::{Button, Buttons, ROWS_SHOWN};
-use super::hint::hint;
 use super::load::meter;
 use super::slot_map::{Cell, SlotMap};
-use super::text::{Markup, Number, ToHtml, Words, escape};
+use super::text::{Markup, Number, ToHtml, Words, code_spans, escape};
 use super::{Form, Shards, plan_title, review_path};
 use crate::format::{describe_keys, duration, span};
 
@@ -148,10 +147,10 @@ impl<'a> Review<'a> {
         self.plan.shards.iter().any(|shard| shard.memory.is_some())
     }
 
-    /// Renders the message of a check. Only the console has buttons to refer to.
+    /// Renders the message of a check.
     fn message(&self, check: &CheckView) -> Markup {
         let text = self.shards.describe(&check.message);
-        if self.reviewer().is_some() { hint(&text) } else { Markup(escape(text).to_string()) }
+        if self.reviewer().is_some() { code_spans(&text) } else { Markup(escape(text).to_string()) }
     }
 
     /// Describes the plan's actions other than slot moves, such as promotions and repairs.

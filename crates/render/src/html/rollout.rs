@@ -6,10 +6,10 @@ use slotkeeper_core::wire::RolloutView;
 use slotkeeper_core::wire::plan::MoveView;
 
 use super::form::{Button, Buttons};
-use super::hint::hint;
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
 use super::{Review, Reviewer, review_path};
+use crate::advice::hint;
 use crate::format::{duration, si, span};
 
 #[derive(Template)]

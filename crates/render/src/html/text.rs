@@ -24,6 +24,16 @@ pub fn escape(text: impl fmt::Display) -> impl fmt::Display {
     escaped
 }
 
+/// Escapes `text`, and marks what is between backticks as code.
+pub fn code_spans(text: &str) -> Markup {
+    let parts = text.split('`').map(escape).enumerate();
+    Markup(
+        parts
+            .map(|(index, part)| if index % 2 == 0 { part.to_string() } else { format!("<code>{part}</code>") })
+            .collect(),
+    )
+}
+
 pub trait Number: Copy + fmt::Display + TryInto<u64> {
     /// Formats the number with thousands separators: `16,384`.
     fn grouped(self) -> String {

@@ -10,7 +10,7 @@ mod tests;
 use std::fmt::Write as _;
 
 pub use markdown::inline;
-pub use sections::next;
+pub use sections::{fails_node_check, next};
 use slotkeeper_core::domain::{CheckLevel, Instant, PlanState, Rollback};
 use slotkeeper_core::wire::plan::{CheckView, PlanView};
 

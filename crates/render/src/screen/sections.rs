@@ -457,8 +457,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
             // If a check failed because of the nodes' state, a refreshed plan would fail it too. Suggest
             // `slotkeeper check` first.
-            let node_checks = [CheckName::OpenSlots, CheckName::NodesDisagree, CheckName::Reachable];
-            if plan.freshness.fresh && node_checks.into_iter().any(|name| fails(plan, name)) {
+            if plan.freshness.fresh && fails_node_check(plan) {
                 vec![
                     format!("Next: slotkeeper{global_flags} check    # shows how to fix the nodes"),
                     format!("      {refresh}"),
@@ -496,6 +495,12 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
 
 fn fails(plan: &PlanView, name: CheckName) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.name == name)
+}
+
+/// Returns whether the plan fails because of a finding, for which `check` has the remedy.
+#[must_use]
+pub fn fails_node_check(plan: &PlanView) -> bool {
+    [CheckName::OpenSlots, CheckName::NodesDisagree, CheckName::Reachable].into_iter().any(|name| fails(plan, name))
 }
 
 /// Formats a time to the minute: `2026-03-02 14:05Z`.

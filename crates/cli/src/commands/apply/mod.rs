@@ -72,23 +72,22 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
     session.named.extend(request.add.iter().map(NodeSpec::address));
     session.infers_replicas = args.repair;
-    session.run(|session| {
-        session.require_no_holder()?;
-        let interrupts = Interrupts::listen()?;
-        let Session { api, settings, .. } = session;
-        let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
-        let result = apply.run(request);
-        let outcome = apply.outcome.into_inner();
-        if is_json && (result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some()) {
-            settings.output.json(&outcome)?;
-        }
-        match result {
-            Ok(()) if args.detailed_exitcode && outcome.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
-            // Exit code 0 would claim that the change was made.
-            Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
-            result => result,
-        }
-    })
+    let session = &session;
+    session.require_no_holder()?;
+    let interrupts = Interrupts::listen()?;
+    let Session { api, settings, .. } = session;
+    let apply = Apply { args, session, api, settings, interrupts, outcome: RefCell::default() };
+    let result = apply.run(request);
+    let outcome = apply.outcome.into_inner();
+    if is_json && (result.is_ok() || outcome.plan.is_some() || outcome.rollout.is_some()) {
+        settings.output.json(&outcome)?;
+    }
+    match result {
+        Ok(()) if args.detailed_exitcode && outcome.changed => Err(CliError::Exit(Exit::NotEmpty, String::new())),
+        // Exit code 0 would claim that the change was made.
+        Err(CliError::ClosedPipe) if !args.dry_run => Err(CliError::Exit(Exit::Interrupted, String::new())),
+        result => result,
+    }
 }
 
 /// Takes the servers in `removed` out of a request that drains them.

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, Address, PlanState};
+use slotkeeper_core::domain::{Ack, Address, Advice, NextStep, PlanState};
 use slotkeeper_core::wire::{ApprovalRequest, PlanRequest, PlanResponse, PlanView};
-use slotkeeper_render::screen::{Screen, plan_title};
+use slotkeeper_render::screen::{Screen, fails_node_check, plan_title};
 
 use super::Apply;
 use crate::api::PLANNING;
@@ -80,7 +80,8 @@ impl Apply<'_> {
         let response = self.api.call_while(PLANNING, self.api.cluster.propose(request, dry_run));
         let response = response.map_err(|error| match error {
             CliError::Exit(Exit::NotFound, message) if self.session.local.is_some() => {
-                let hint = "a dead node without slots is no member; `plan create --repair` makes the servers forget it";
+                let repair = hints::render(NextStep::Repair, self.settings);
+                let hint = format!("a dead node without slots is no member; to make the servers forget it, {repair}");
                 CliError::Exit(Exit::NotFound, format!("{message}\n  {hint}"))
             }
             error => error,
@@ -129,10 +130,12 @@ impl Apply<'_> {
         self.outcome.borrow_mut().plan = Some(plan.clone());
         self.show(&plan)?;
         if plan.has_failures() {
-            return Err(CliError::conflict(format!(
-                "the plan cannot run, because a check fails; {}",
-                self.describe_effect()
-            )));
+            let mut message = format!("the plan cannot run, because a check fails; {}", self.describe_effect());
+            if fails_node_check(&plan) {
+                let hint = Advice::from("\n  hint: ").and(NextStep::Check).and(", which shows how to fix the nodes");
+                message += &hints::render(hint, settings);
+            }
+            return Err(CliError::conflict(message));
         }
         if args.dry_run {
             return Ok(plan);
@@ -150,12 +153,8 @@ impl Apply<'_> {
     fn show(&self, plan: &PlanView) -> Result<(), CliError> {
         let settings = self.settings;
         let output = settings.output;
-        let mut plan = plan.clone();
-        for check in &mut plan.checks {
-            check.message = hints::adapt(&check.message, settings);
-        }
         let screen = Screen {
-            plan: &plan,
+            plan,
             cluster: &settings.cluster,
             global_flags: "",
             now: now(),

@@ -5,8 +5,10 @@ mod stats;
 
 use clap::{Args, Subcommand};
 use slotkeeper_cluster_nodes as cluster_nodes;
-use slotkeeper_core::domain::{ClusterName, DriverKind, NodeState, ProbeKind, Window, format_millis};
-use slotkeeper_core::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
+use slotkeeper_core::domain::{Advice, ClusterName, DriverKind, NextStep, NodeState, ProbeKind, Window, format_millis};
+use slotkeeper_core::wire::{
+    CauseView, ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody,
+};
 use slotkeeper_render::short_ids::has_redis_id;
 
 use self::import::ImportArgs;
@@ -216,7 +218,8 @@ fn nodes(status: &StatusView, settings: &Settings) -> String {
     let mut text = String::new();
     for brief in &status.nodes {
         text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
-        text += &hints::line(Some(&brief.hint), &settings.for_cluster(&brief.cluster));
+        let hint = Advice::from(NextStep::Check).and(" for details");
+        text += &hints::line(Some(hint), &settings.for_cluster(&brief.cluster));
     }
     text
 }
@@ -237,7 +240,7 @@ fn cause(cluster: &ClusterView, settings: &Settings) -> String {
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state.as_str().replace('_', " ");
     let mut text = format!("{}: {state}: {}\n", cluster.name, settings.describe(&detail));
-    text += &hints::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
+    text += &hints::line(rollout.cause.as_ref().and_then(CauseView::to_advice), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
     text
 }
@@ -345,15 +348,15 @@ fn windows(windows: &[Window]) -> String {
 
 fn export(args: &ExportArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
     let settings = &args.cluster.name.as_ref().map_or_else(|| settings.clone(), |name| settings.for_cluster(name));
-    let (topology, nodes) =
-        Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?.run(|session| {
-            session.read_cluster()?;
-            let api = &session.api;
-            let topology = api.call(api.cluster.topology_linearizable())?;
-            let is_file = settings.output.is_human_readable() && !args.cluster_nodes;
-            let has_empty_shard = topology.table.counts().contains(&0);
-            Ok((topology, if is_file && has_empty_shard { api.call(api.cluster.nodes())? } else { Vec::new() }))
-        })?;
+    let (topology, nodes) = {
+        let session = Session::open(&args.servers, Vec::new(), StateUse::Preview, settings, start)?;
+        session.read_cluster()?;
+        let api = &session.api;
+        let topology = api.call(api.cluster.topology_linearizable())?;
+        let is_file = settings.output.is_human_readable() && !args.cluster_nodes;
+        let has_empty_shard = topology.table.counts().contains(&0);
+        (topology, if is_file && has_empty_shard { api.call(api.cluster.nodes())? } else { Vec::new() })
+    };
     if !settings.output.is_human_readable() {
         return settings.output.json(&TopologyBody::from(&topology));
     }
@@ -417,7 +420,8 @@ mod tests {
             text.split_inclusive('\n').skip(1 + clusters.len()).collect::<String>()
         };
         assert_eq!(below(&clusters, &status("leader", &[])), "");
-        let expected = "east: 2 of 4 nodes are unreachable\n      hint: `slotkeeper --cluster east check`\n";
+        let expected =
+            "east: 2 of 4 nodes are unreachable\n      hint: run `slotkeeper --cluster east check` for details\n";
         assert_eq!(below(&clusters, &status("leader", &["east"])), expected);
         assert_eq!(below(&clusters, &status("follower", &["east"])), expected);
     }

@@ -114,9 +114,9 @@ pub fn run(command: &MaintenanceCommand, settings: &Settings, start: StartLocal)
     let open = |servers, state| Session::open(servers, Vec::new(), state, settings, start);
     match command {
         MaintenanceCommand::Roll(args) => roll::run(args, settings, start),
-        MaintenanceCommand::Begin(args) => open(&args.servers, StateUse::Write)?.run(|session| begin(args, session)),
-        MaintenanceCommand::End(args) => open(&args.servers, StateUse::Write)?.run(|session| end(args, session)),
-        MaintenanceCommand::List(args) => open(&args.servers, StateUse::Preview)?.run(list),
+        MaintenanceCommand::Begin(args) => begin(args, &open(&args.servers, StateUse::Write)?),
+        MaintenanceCommand::End(args) => end(args, &open(&args.servers, StateUse::Write)?),
+        MaintenanceCommand::List(args) => list(&open(&args.servers, StateUse::Preview)?),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, CheckLevel, CheckName, PlanId, PlanState, RolloutState};
+use slotkeeper_core::domain::{Ack, CheckLevel, CheckName, NextStep, PlanId, PlanState, RolloutState};
 use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
     ApprovalRequest, MaintenanceBegin, MaintenanceEnd, MaintenanceEnded, MaintenanceGrant, PlanView,
@@ -49,7 +49,8 @@ impl<'a> Requests<'a> {
         let cluster = api.call(api.cluster.show())?;
         let is_own = |plan: &PlanId| cluster.maintenance.iter().any(|own| own.plan.as_ref() == Some(plan));
         if cluster.active_plan.as_ref().is_some_and(|plan| !is_own(plan)) {
-            return Err(CliError::conflict("a rollout is unfinished: run `rollout resume` first"));
+            let resume = hints::render(NextStep::RESUME, &session.settings);
+            return Err(CliError::conflict(format!("a rollout is unfinished: {resume} first")));
         }
         session.read_cluster()?;
         local.start_executor();
@@ -130,7 +131,7 @@ impl<'a> Requests<'a> {
                 return Err(self.name_servers(CliError::from(error).context(gave_up)));
             }
             if report.is_due(&reason) {
-                let reason = api.name_servers(settings).describe(&hints::adapt(&reason, settings));
+                let reason = api.name_servers(settings).describe(&reason);
                 settings.output.note(&format!("waiting: {}", escape(&reason)));
             }
             api.pause(RETRY_INTERVAL);
@@ -148,7 +149,7 @@ impl<'a> Requests<'a> {
     fn attend(&self, handle: &PlanHandle, plan: &PlanView, policy: WaitPolicy, reason: &str) -> Result<(), CliError> {
         let Session { api, local, .. } = self.session;
         let is_stopped = matches!(plan.rollout_state, Some(RolloutState::Paused | RolloutState::Blocked));
-        let again = "run this command again to continue, or `maintenance end` to cancel";
+        let again = "run this command again to continue, or end the maintenance to cancel";
         match plan.state {
             PlanState::Proposed if local.is_some() => {
                 self.require_acks(plan.checks.iter().filter(|check| check.needs_ack))?;

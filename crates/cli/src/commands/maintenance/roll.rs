@@ -67,18 +67,15 @@ pub fn run(args: &RollArgs, settings: &Settings, start: StartLocal) -> Result<()
         return Err(CliError::invalid("--exec names no node: use {host}, {port}, {address} or {id} in the command"));
     }
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
-    Session::open(&args.servers, Vec::new(), state, settings, start)?.run(|session| {
-        let Session { api, local, .. } = session;
-        let journal = match local {
-            Some(local) => Journal::open(local.state_dir(), "roll")?,
-            None => {
-                Journal::open(&args.servers.state_root()?.join("rolls"), api.call(api.cluster.show())?.id.as_str())?
-            }
-        };
-        let unfinished = if args.start_over { None } else { journal.read()? };
-        let progress = select_progress(&args.exec, unfinished, session)?;
-        Roll { args, session, journal, progress }.run()
-    })
+    let session = &Session::open(&args.servers, Vec::new(), state, settings, start)?;
+    let Session { api, local, .. } = session;
+    let journal = match local {
+        Some(local) => Journal::open(local.state_dir(), "roll")?,
+        None => Journal::open(&args.servers.state_root()?.join("rolls"), api.call(api.cluster.show())?.id.as_str())?,
+    };
+    let unfinished = if args.start_over { None } else { journal.read()? };
+    let progress = select_progress(&args.exec, unfinished, session)?;
+    Roll { args, session, journal, progress }.run()
 }
 
 /// Continues the `unfinished` roll if it has the same command. Otherwise, returns a new roll that takes over only the

@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::CauseCode;
 use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
+use slotkeeper_core::domain::{Advice, CauseCode};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
@@ -245,7 +245,7 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Cl
 
 /// Formats the rollout's state and progress, its failed actions and its warnings.
 pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
-    let mut text = Report::entry(&line(rollout), rollout.hint(), settings);
+    let mut text = Report::entry(&line(rollout), rollout.advice(), settings);
     for action in rollout.actions.iter().filter(|action| is_failed(action.state)).take(ACTIONS_SHOWN) {
         text.append(Report::entry(&watch::action_line(action, &settings.addresses), None, settings));
     }
@@ -257,7 +257,7 @@ pub fn render_status(rollout: &RolloutView, settings: &Settings) -> String {
 
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
-    let mut text = Report::entry(&heading, rollout.hint(), settings);
+    let mut text = Report::entry(&heading, rollout.advice(), settings);
     text.append(format_unhealthy_nodes(rollout, settings));
     let _ = writeln!(text, "started by {} {}", rollout.started_by.name, rollout.started_at);
     if let Some(ended) = rollout.ended_at {
@@ -302,16 +302,17 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
 
 /// Returns the advice to show the operator for `action`. Returns `None` for a failed action during an abort or
 /// rollback, because that action will not be retried.
-fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
+fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<Advice> {
     let is_over = is_failed(action.state) && matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
-    action.hint().filter(|_| !is_over)
+    action.advice().filter(|_| !is_over)
 }
 
 /// Formats the nodes that are not healthy now. The rollout's cause may be older.
 fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> Report {
     let mut report = Report::default();
     for UnhealthyNode { address, status } in &rollout.unhealthy_nodes {
-        let hint = status.hint.as_deref().filter(|hint| rollout.hint().is_none_or(|shown| !shown.contains(hint)));
+        let is_shown = rollout.hint().zip(status.hint.as_deref()).is_some_and(|(shown, hint)| shown.contains(hint));
+        let hint = status.condition.advice().filter(|_| !is_shown);
         report.append(Report::entry(&format!("node {address}: {}", status.condition.as_str()), hint, settings));
     }
     report
@@ -328,7 +329,7 @@ fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
     losses
         .chain(warnings)
         .map(|(label, cause)| {
-            Report::entry(&format!("{label}: {}", escape(&cause.to_string())), cause.hint.as_deref(), settings)
+            Report::entry(&format!("{label}: {}", escape(&cause.to_string())), cause.to_advice(), settings)
         })
         .collect()
 }
@@ -450,7 +451,7 @@ mod tests {
             "started_at": "2026-03-02T14:05:00Z", "ended_at": "2026-03-02T14:06:00Z",
             "warnings": [{"code": "action-warning", "action": "a-1", "message": "slot 5: a key is lost"},
                          {"code": "action-warning", "action": "a-2", "message": "slot 6: a key may come",
-                          "hint": "rollout abort"}],
+                          "hint": "run `rollout abort`", "advice": [{"step": {"kind": "abort"}}]}],
             "progress": {"actions_total": 2, "actions_done": 2, "actions_in_flight": 0, "actions_failed": 0,
                          "slots_total": 2, "slots_done": 2, "slots_in_flight": 0},
             "actions": [],
@@ -459,7 +460,7 @@ mod tests {
         let shown = render(&rollout, false, &settings);
         let warnings = "ended 2026-03-02T14:06:00Z\n\
                         warning: action a-1: slot 5: a key is lost\n\
-                        warning: action a-2: slot 6: a key may come\n      hint: slotkeeper rollout abort\n";
+                        warning: action a-2: slot 6: a key may come\n      hint: run `slotkeeper rollout abort`\n";
         assert!(shown.ends_with(warnings), "{shown}");
     }
 
@@ -475,13 +476,14 @@ mod tests {
                 "actions": [{"id": "a-1", "kind": "set_replica_of", "node": "n", "shard": "s", "state": "failed",
                              "since": "2026-03-02T14:06:00Z", "attempts": 1,
                              "error": {"code": "action-failed", "message": "h:1 is unreachable",
-                                       "hint": "start it, then rollout resume to retry"}}],
+                                       "hint": "start it, then run `rollout resume`",
+                                       "advice": [{"text": "start it, then "}, {"step": {"kind": "resume"}}]}}],
             }))
             .unwrap();
             render(&rollout, false, &settings)
         };
         let failed = "\n  a-1 n replica of s: failed: h:1 is unreachable (at 2026-03-02T14:06:00Z)\n";
-        let advice = "      hint: start it, then slotkeeper rollout resume to retry\n";
+        let advice = "      hint: start it, then run `slotkeeper rollout resume`\n";
         assert!(shown("running").ends_with(&[failed, advice].concat()), "{}", shown("running"));
         for state in ["aborting", "rolling_back"] {
             assert!(shown(state).ends_with(failed), "{}", shown(state));

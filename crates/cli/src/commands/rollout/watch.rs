@@ -138,7 +138,7 @@ impl<'a> View<'a> {
         for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
             if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
                 // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
-                let hint = action.hint().filter(|_| action.hint() != rollout.hint());
+                let hint = action.advice().filter(|_| action.hint() != rollout.hint());
                 self.print(&Report::entry(&action_line(action, &self.settings.addresses), hint, self.settings))?;
             }
         }
@@ -172,7 +172,7 @@ impl<'a> View<'a> {
                 }
                 if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
                     self.printed_at = Some(Instant::now());
-                    self.print(&Report::entry(&line(&timed), rollout.hint(), self.settings))?;
+                    self.print(&Report::entry(&line(&timed), rollout.advice(), self.settings))?;
                 }
             }
         }
@@ -202,7 +202,7 @@ impl<'a> View<'a> {
     fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
         let Some(bar) = &self.bar else { return Ok(()) };
         bar.finish_and_clear();
-        self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.settings))
+        self.output.text(&Report::entry(&line(rollout), rollout.advice(), self.settings).render(self.settings))
     }
 }
 
@@ -370,7 +370,7 @@ mod tests {
     fn lines_wrap_at_words_except_for_hints() {
         let (words, hint_line) = ("a-word-of-15-ch ".repeat(9), format!("      hint: {}", "typed ".repeat(30)));
         let settings = Settings::resolve_offline(&crate::settings::GlobalArgs::default()).unwrap();
-        let report = Report::entry(words.trim_end(), Some(&"typed ".repeat(30)), &settings);
+        let report = Report::entry(words.trim_end(), Some("typed ".repeat(30).into()), &settings);
         let text = report.render_with(&settings, wrap_lines);
         let lines: Vec<&str> = text.lines().collect();
         // Four words take 63 columns and five take 79. Continuation lines are indented.

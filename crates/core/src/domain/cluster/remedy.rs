@@ -1,6 +1,6 @@
 //! What resolves a finding of the diagnosis.
 
-use crate::domain::{Address, Condition};
+use crate::domain::{Address, Advice, Condition, NextStep, RolloutState};
 
 /// The next step that resolves a [`Drift`](crate::domain::Drift).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,83 +68,110 @@ impl Remedy {
         matches!(self, Self::Repair | Self::Cover | Self::CollectKeys | Self::Forget)
     }
 
-    /// Returns the advice for the user of a controller group.
+    /// Returns the stable name used in the API.
     #[must_use]
-    pub fn hint(&self) -> String {
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Wait(_) => "wait",
+            Self::Repair => "repair",
+            Self::Cover => "cover",
+            Self::CollectKeys => "collect-keys",
+            Self::Forget => "forget",
+            Self::GiveUp { .. } => "give-up",
+            Self::Import(_) => "import",
+            Self::Remove(_) => "remove",
+            Self::Outside(_) => "outside",
+        }
+    }
+
+    /// Returns what the operator can do. `rollout` is the state of the cluster's active rollout, if there is one.
+    #[must_use]
+    pub fn advice(&self, rollout: Option<RolloutState>) -> Advice {
+        // No plan or import can begin during a rollout.
+        let first = match rollout {
+            None => Advice::default(),
+            Some(RolloutState::Aborting) => "wait for the abort, then ".into(),
+            Some(_) => Advice::from("wait for the rollout, or ").and(NextStep::Abort).and(", then "),
+        };
+        // The rollout may be waiting for the node, so starting it comes first.
+        let start = |nodes: &str| {
+            let separator = if rollout.is_some() { "; otherwise " } else { "; " };
+            Advice::from(format!("start the {nodes}{separator}")).and(first.clone())
+        };
         match self {
             Self::Wait(Until::Gossip) => "wait twice the cluster-node-timeout; if this lasts, check that the nodes \
                 can reach each other's cluster bus ports"
-                .to_owned(),
-            Self::Wait(Until::Recorded) => "no action needed: the leader records the failover".to_owned(),
-            Self::Repair => "run `plan create --repair`".to_owned(),
-            Self::Cover => "if a server outside the cluster has the keys of these slots, run `plan create --repair \
-                --add HOST:PORT`; if not, run `plan create --repair`"
-                .to_owned(),
-            Self::CollectKeys => "run `plan create --repair`, which moves the keys to the owners of their slots; or \
-                run `plan create --repair --discard-stray-keys`"
-                .to_owned(),
-            Self::Forget => "start the node; if it is running with a new node ID, run `plan create --repair --add \
-                HOST:PORT`; if it is permanently lost, run `plan create --repair`"
-                .to_owned(),
+                .into(),
+            Self::Wait(Until::Recorded) => "no action needed: the leader records the failover".into(),
+            Self::Repair => first.and(NextStep::Repair),
+            Self::Cover => first
+                .and("if a server outside the cluster has the keys of these slots, ")
+                .and(NextStep::TakeBack { lost: Vec::new() })
+                .and("; if not, ")
+                .and(NextStep::Repair),
+            Self::CollectKeys => first
+                .and(NextStep::Repair)
+                .and(", which moves the keys to the owners of their slots; or ")
+                .and(NextStep::DiscardStrayKeys),
+            Self::Forget => start("node")
+                .and("if it is running with a new node ID, ")
+                .and(NextStep::TakeBack { lost: Vec::new() })
+                .and("; if it is permanently lost, ")
+                .and(NextStep::Repair),
             Self::GiveUp { nodes, moved } => {
-                let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-                let flags = format!("--lost --drain {}", names.join(" --drain "));
                 let (subject, pronoun) = if nodes.len() == 1 { ("node", "it is") } else { ("nodes", "they are") };
-                let mut parts = vec![format!("start the unreachable {subject}")];
+                let mut advice = start(&format!("unreachable {subject}"));
                 if nodes.iter().any(Address::is_placeholder) {
-                    parts.push(format!(
-                        "if a server is running with a new node ID, run `plan create --repair --add HOST:PORT {flags}`"
-                    ));
+                    let step = NextStep::TakeBack { lost: nodes.clone() };
+                    advice = advice.and("if a server is running with a new node ID, ").and(step).and("; ");
                 }
-                parts.push(format!(
-                    "if {pronoun} permanently lost, run `plan create --repair {flags}`, which promotes a replica or \
-                     else abandons the data"
-                ));
-                parts.extend(moved.as_ref().map(describe_move));
-                parts.join("; ")
+                advice
+                    .and(format!("if {pronoun} permanently lost, "))
+                    .and(NextStep::GiveUp { lost: nodes.clone() })
+                    .and(", which promotes a replica or else abandons the data")
+                    .and(moved.as_ref().map(describe_move).unwrap_or_default())
             }
             Self::Import(seed) => {
-                format!("run `cluster import --replace --seed {seed}`, which records the cluster as it is")
+                first.and(NextStep::Import { seed: seed.clone() }).and(", which records the cluster as it is")
             }
             Self::Remove(nodes) => {
-                let commands: Vec<String> = nodes.iter().map(|node| format!("`node remove {node}`")).collect();
-                format!("run {}", commands.join(", then "))
+                let steps = nodes.iter().map(|node| NextStep::Remove { node: node.clone() }.into());
+                first.and(Advice::join(steps, ", then ").unwrap_or_default())
             }
-            Self::Outside(chore) => chore.hint(),
+            Self::Outside(chore) => chore.advice(),
         }
     }
 }
 
 impl Chore {
-    fn hint(&self) -> String {
+    fn advice(&self) -> Advice {
         match self {
-            Self::Treat(condition) => condition.hint().unwrap_or_default().to_owned(),
+            Self::Treat(condition) => condition.advice().unwrap_or_default(),
             Self::StopDuplicate => {
-                "clients can write to both; stop the one that was made from a copy, and keep its files".to_owned()
+                "clients can write to both; stop the one that was made from a copy, and keep its files".into()
             }
             Self::StopDeparted => {
-                "the server has joined another cluster; stop it, so that this cluster can replace it".to_owned()
+                "the server has joined another cluster; stop it, so that this cluster can replace it".into()
             }
             Self::ReachNode => "the node is still connected to its peers; if this lasts, check the controller's \
                 network access to it"
-                .to_owned(),
-            Self::ReachCluster(node) => format!(
+                .into(),
+            Self::ReachCluster(node) => Advice::from(
                 "no node can be reached at its recorded address, so check the network access from the controller and \
-                 start the nodes; {}",
-                describe_move(node)
-            ),
-            Self::FollowMove { from, to: Address { host, port } } => format!(
+                 start the nodes",
+            )
+            .and(describe_move(node)),
+            Self::FollowMove { from, to } => Advice::from(
                 "the node is connected to its peers at another address, which the leader records once it can reach \
-                 the node there; if this persists, check allow_networks in [redis] and the controller's access to the \
-                 node, or, if it moved, run `node set {from} --host {host} --port {port}`"
-            ),
+                 the node there; if this persists, check ",
+            )
+            .and_for_group("allow_networks in [redis] and ")
+            .and("the controller's access to the node, or, if it moved, ")
+            .and(NextStep::SetAddress { node: from.clone(), to: Some(to.clone()) }),
         }
     }
 }
 
-fn describe_move(node: &Address) -> String {
-    format!(
-        "if it moved, run `node set {node} --host HOST --port PORT` on a controller group, or else apply a cluster file \
-         that has the new addresses"
-    )
+fn describe_move(node: &Address) -> Advice {
+    Advice::from("; if it moved, ").and(NextStep::SetAddress { node: node.clone(), to: None })
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{ActionId, NewerName};
+use crate::domain::{ActionId, Advice, NewerName};
 
 /// The stable, machine-readable class of a [`Cause`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,12 +63,15 @@ pub struct Cause {
     /// What the operator can do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// The typed form of `hint`, unless that is only prose. Needs command version 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<Advice>,
 }
 
 impl Cause {
     /// Creates a cause with no action and no hint.
     pub fn new(code: CauseCode, message: impl Into<String>) -> Self {
-        Self { code, action: None, message: message.into(), hint: None }
+        Self { code, action: None, message: message.into(), hint: None, advice: None }
     }
 
     /// Sets the affected action.
@@ -79,14 +82,21 @@ impl Cause {
 
     /// Sets or replaces the hint.
     #[must_use]
-    pub fn with_hint(self, hint: impl Into<String>) -> Self {
-        Self { hint: Some(hint.into()), ..self }
+    pub fn with_hint(self, hint: impl Into<Advice>) -> Self {
+        let advice: Advice = hint.into();
+        Self { hint: Some(advice.to_string()), advice: (!advice.is_prose()).then_some(advice), ..self }
     }
 
     /// Sets the hint unless the cause already has one.
     #[must_use]
-    pub fn or_hint(self, hint: impl Into<String>) -> Self {
+    pub fn or_hint(self, hint: impl Into<Advice>) -> Self {
         if self.hint.is_some() { self } else { self.with_hint(hint) }
+    }
+
+    /// Returns what the operator can do: the typed advice, or else the text of the hint.
+    #[must_use]
+    pub fn to_advice(&self) -> Option<Advice> {
+        self.advice.clone().or_else(|| self.hint.clone().map(Advice::from))
     }
 
     /// Prefixes the message with `context` and a colon.
@@ -95,14 +105,16 @@ impl Cause {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
-    /// Returns a copy whose message and hint each have at most `max_bytes`, cut at a character boundary.
+    /// Returns a copy whose message and hint each have at most `max_bytes`, cut at a character boundary. A hint that
+    /// is cut loses its typed form.
     #[must_use]
     pub fn truncated(&self, max_bytes: usize) -> Self {
         let truncate = |text: &str| {
             let end = (0..=max_bytes.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
             text[..end.unwrap_or(0)].to_owned()
         };
-        Self { message: truncate(&self.message), hint: self.hint.as_deref().map(truncate), ..*self }
+        let advice = self.advice.clone().filter(|_| self.hint.as_ref().is_some_and(|hint| hint.len() <= max_bytes));
+        Self { message: truncate(&self.message), hint: self.hint.as_deref().map(truncate), advice, ..*self }
     }
 }
 

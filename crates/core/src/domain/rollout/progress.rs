@@ -6,7 +6,8 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, Cause, CauseCode, DataLoss, Evidence, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap,
+    ActionId, Advice, Cause, CauseCode, DataLoss, Evidence, Instant, NextStep, PlanId, Principal, PrincipalName,
+    ShardId, SharedMap,
 };
 
 /// The lifecycle state of a rollout.
@@ -346,15 +347,17 @@ impl Rollout {
     pub fn effective_cause(&self) -> Option<Cause> {
         if self.restored {
             let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
-            let hint = "compare the nodes with the slot table (`slotkeeper check`), then run `rollout resume` or run \
-                `rollout abort`";
+            let hint = Advice::from("to compare the nodes with the slot table, ")
+                .and(NextStep::Check.then(NextStep::RESUME))
+                .and(" or ")
+                .and(NextStep::Abort);
             return Some(Cause::new(CauseCode::Restored, message).with_hint(hint));
         }
         if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
-            let hint = format!(
-                "check the keys in these slots and fix the cause, then run `rollout resume --ack {ack}` or run \
-                 `rollout abort`"
-            );
+            let hint = Advice::from("check the keys in these slots and fix the cause, then ")
+                .and(NextStep::Resume { ack: Some(ack) })
+                .and(" or ")
+                .and(NextStep::Abort);
             return Some(self.data_loss.summary().with_hint(hint));
         }
         if self.state.is_final() && !self.data_loss.is_empty() {

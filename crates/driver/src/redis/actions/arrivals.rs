@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use slotkeeper_core::domain::{ActionId, Arrival, Fork, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{ActionId, Advice, Arrival, Fork, Slot, SlotSet, TopologyShard};
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
@@ -155,13 +155,17 @@ impl KeyCount {
 fn describe_unserved(query: &ShardQuery<'_>, primary: &NodeProbe, slots: &[Slot]) -> Option<Reason> {
     let prefix = format!("{} does not serve the moved {}", primary.node, hints::format_slots(slots));
     let Some(owner) = primary.view.owner(*slots.first()?) else {
-        return Some(Reason::new(format!("{prefix}, which have no owner"), Hint::alternative(hints::ABORT_AND_REPAIR)));
+        return Some(Reason::new(
+            format!("{prefix}, which have no owner"),
+            Hint::alternative(hints::abort_and_repair()),
+        ));
     };
     let address = find_address(query.topology, &owner.id);
     Some(if primary.sees_as_running(&owner.id) {
-        Reason::new(format!("{prefix}: {address} owns them"), Hint::alternative(hints::ABORT_AND_REPAIR))
+        Reason::new(format!("{prefix}: {address} owns them"), Hint::alternative(hints::abort_and_repair()))
     } else {
-        let hint = Hint::alternative(format!("start {address} with its data, {}", hints::ABORT_AND_REPAIR));
+        let hint =
+            Hint::alternative(Advice::from(format!("start {address} with its data, ")).and(hints::abort_and_repair()));
         Reason::new(format!("{prefix}: their owner {address} is down"), hint)
     })
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use redis::Cmd;
 use slotkeeper_cluster_nodes::{Flag, Health, Role};
-use slotkeeper_core::domain::{Node, NodeId, NodeState, Risk, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{Advice, NextStep, Node, NodeId, NodeState, Risk, Slot, SlotSet, TopologyShard};
 use tokio::time::{Instant, timeout};
 
 use super::loss_check::LossCheck;
@@ -83,12 +83,12 @@ impl SlotAssignment<'_> {
         let mut sent = 0;
         loop {
             self.job.lease.held().await;
-            if let Some(lost) = self.find_returned_node().await {
+            if let Some((node, lost)) = self.find_returned_node().await {
                 let reason =
                     format!("{lost} was declared lost but is running again and holds the only copy of its keys");
                 let reason = Reason::new(
                     reason,
-                    Hint::fix("run `node undrain` for that node; its shard keeps its remaining slots"),
+                    Hint::fix(Advice::from(NextStep::Undrain { node }).and("; its shard keeps its remaining slots")),
                 );
                 self.resolve_failure(kind, DriverError::Abort(reason)).await?;
             }
@@ -161,16 +161,17 @@ impl SlotAssignment<'_> {
     /// Checks whether a node of the shard that was declared lost is running again, and returns its address if so.
     /// Claiming the slots would make that node delete its keys. Also looks in the target's `CLUSTER NODES` output, in
     /// case the node has a new address.
-    async fn find_returned_node(&self) -> Option<String> {
+    async fn find_returned_node(&self) -> Option<(NodeId, String)> {
         let lost = self.lost?;
         let is_running = join_all(members(lost).map(|node| timeout(LOST_NODE_TIMEOUT, self.is_running(node)))).await;
         if let Some((node, _)) = members(lost).zip(is_running).find(|(_, is_running)| matches!(is_running, Ok(true))) {
-            return Some(node.to_string());
+            return Some((node.id.clone(), node.to_string()));
         }
         let target = probe_primary(self.pool, self.job.into(), self.to, &self.to.primary.id, &[]).await.ok()?;
         let find_entry = |node: &Node| target.view.node(&node.id).filter(|entry| target.is_in_contact(entry));
         let (node, entry) = members(lost).find_map(|node| Some((node, find_entry(node)?)))?;
-        Some(entry.host.as_ref().map_or_else(|| node.to_string(), |host| format!("{host}:{}", entry.port)))
+        let address = entry.host.as_ref().map_or_else(|| node.to_string(), |host| format!("{host}:{}", entry.port));
+        Some((node.id.clone(), address))
     }
 
     /// Returns whether the node replies with its registered id or is loading its data.
@@ -190,7 +191,7 @@ impl SlotAssignment<'_> {
         if target.has_left_cluster(&self.job.topology) {
             let reason =
                 format!("{} does not know this cluster: it was reset or has joined another cluster", target.node);
-            let hint = Hint::alternative(format!("run `rollout abort`, then run `node remove {}`", target.node));
+            let hint = Hint::alternative(NextStep::Abort.then(NextStep::Remove { node: (&target.node).into() }));
             return Err(NodeError::Permanent(Reason::new(reason, hint)));
         }
         others.retain(|other| other.id != target.id);
@@ -278,7 +279,7 @@ impl SlotAssignment<'_> {
         }
         let Some((other, slot)) = found else { return Ok(()) };
         let reason = format!("{} has keys in slot {slot}, which is unassigned", other.node);
-        Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hints::ABORT_AND_REPAIR))))
+        Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hints::abort_and_repair()))))
     }
 
     /// Checks that the primaries in `others` see `target` as the owner of `slots` and no longer flag them as migrating

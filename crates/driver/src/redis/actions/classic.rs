@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use slotkeeper_cluster_nodes::{Flag, Open};
-use slotkeeper_core::domain::{NodeId, Slot, SlotSet, TopologyShard, plural};
+use slotkeeper_core::domain::{NextStep, NodeId, Slot, SlotSet, TopologyShard, plural};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
@@ -206,8 +206,7 @@ impl<'a> ClassicMigration<'a> {
         match result {
             Ok(()) if self.arrived => Ok(()),
             Ok(()) => {
-                let hint =
-                    if self.foreign.is_empty() { Hint::default() } else { Hint::fix("run `plan create --repair`") };
+                let hint = if self.foreign.is_empty() { Hint::default() } else { Hint::fix(NextStep::Repair) };
                 Err(DriverError::Failed(Reason::new(reason, hint)))
             }
             Err(stall) if stall.clean => Err(self.fail_cleanly(reason.into())),
@@ -223,7 +222,7 @@ impl<'a> ClassicMigration<'a> {
         if !self.retry_state.keys_on_target.is_empty() {
             let slots: Vec<Slot> = self.retry_state.keys_on_target.iter().copied().collect();
             self.job.warn(&format!(
-                "{}: {} is unreachable and may hold keys; when it returns, recover them with `plan create --repair`",
+                "{}: {} is unreachable and may hold keys; when it returns, recover them with a repair (--repair)",
                 hints::format_slots(&slots),
                 self.to.primary
             ));
@@ -1126,7 +1125,7 @@ fn describe_stray_keys(slots: &[Slot], target: &NodeProbe) -> Option<Reason> {
     if stray.is_empty() {
         return None;
     }
-    let hint = Hint::alternative(hints::ABORT_AND_REPAIR);
+    let hint = Hint::alternative(hints::abort_and_repair());
     let keys: u64 = stray.iter().map(|slot| target.slot_state(*slot).keys).sum();
     let message = format!(
         "{} already holds {} in {} without owning it, and the move could bring back deleted keys",

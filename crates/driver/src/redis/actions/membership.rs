@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, NodeId, NodeState, Risk, ShardId, Topology};
+use slotkeeper_core::domain::{Ack, Advice, NextStep, NodeId, NodeState, Risk, ShardId, Topology};
 use tokio::time::Instant;
 
 use super::clients::{self, Clients};
@@ -53,7 +53,7 @@ pub(in crate::redis) async fn join(
             let members = Topology::clone(&job.planned)
                 .without(|id| id != node && job.topology.nodes().all(|member| member.id != *id));
             if let Err(error) = leave(servers, job, members, node).await {
-                job.warn(&format!("the other nodes still know node {node}: {error}; run `slotkeeper check`"));
+                job.warn(&format!("the other nodes still know node {node}: {error}; check the cluster"));
             }
             Err(DriverError::Failed(reason))
         }
@@ -113,7 +113,8 @@ pub(in crate::redis) async fn meet(servers: &Servers, job: &Job, node: &NodeId) 
 /// Rolls back a join.
 pub(in crate::redis) async fn undo_join(servers: &Servers, job: &Job, node: &NodeId) -> Result<(), DriverError> {
     leave(servers, job, Topology::clone(&job.topology), node).await.map_err(|error| {
-        let hint = Hint::alternative("run `rollout abort` first, which keeps the new server in the cluster");
+        let hint =
+            Hint::alternative(Advice::from(NextStep::Abort).and(" first, which keeps the new server in the cluster"));
         DriverError::Failed(Reason::new(error.to_string(), hint))
     })
 }
@@ -153,7 +154,7 @@ pub(in crate::redis) async fn remove(
     }
     // A replica counts as a spare until it has forgotten the node. The removal itself is final.
     if let Err(error) = recall_replicas(pool, job, node).await {
-        job.warn(&format!("a replica has migrated to another shard: {error}; run `slotkeeper check`"));
+        job.warn(&format!("a replica has migrated to another shard: {error}; check the cluster"));
     }
     Ok(())
 }

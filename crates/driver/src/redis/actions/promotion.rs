@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{Flag, Health, Role};
-use slotkeeper_core::domain::{Node, NodeId, NodeState, Risk, TopologyShard};
+use slotkeeper_core::domain::{NextStep, Node, NodeId, NodeState, Risk, TopologyShard};
 use tokio::time::Instant;
 
 use super::election;
@@ -361,10 +361,9 @@ fn stale_replica_reason(primary: &Node, to: &Node, missed_s: u64) -> Reason {
         seconds => format!("the replica missed the last {seconds} s of writes"),
     };
     let reason = format!("cannot force a failover from {primary} to {to}: {copy}");
-    let hint = Hint::fix(format!("restart {primary} if its data is intact")).or(format!(
-        "run `rollout abort`, then run `node drain --lost {}` and acknowledge the loss in the new plan",
-        primary.id
-    ));
+    let give_up = NextStep::Abort.then(NextStep::GiveUp { lost: vec![primary.into()] });
+    let hint = Hint::fix(format!("restart {primary} if its data is intact"))
+        .or(give_up.and(" and acknowledge the loss in the new plan"));
     Reason::new(reason, hint)
 }
 

@@ -221,7 +221,7 @@ async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
     let conn = pool.shared(&job.cluster, node).await?;
     if has_keys(&conn).await? {
         let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
-        return Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hints::ABORT_AND_REPAIR))));
+        return Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hints::abort_and_repair()))));
     }
     for open in server.view.myself().map_or(&[][..], |me| &me.open) {
         job.lease.held().await;

@@ -22,7 +22,7 @@ use super::reply::{command, text};
 use super::stream::{Budget, Stream, detect_tls_mismatch, read_refusal};
 use super::tcp::{self, format_address};
 use crate::nodes::NodesError;
-use crate::redis::config::{Credentials, Settings};
+use crate::redis::config::{Credentials, Origin, Settings};
 
 /// The timeout for checking whether a server accepts TCP connections.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -32,6 +32,7 @@ pub struct Connection {
     address: String,
     /// The TOML table that configures access to this server, such as `[redis]`. Error messages name it.
     table: String,
+    origin: Origin,
     inner: MultiplexedConnection,
     /// The task that reads replies. It is aborted on drop.
     reader: AbortHandle,
@@ -101,7 +102,8 @@ impl Connection {
         let name = tls.and_then(|tls| tls.server_name.as_deref()).unwrap_or(host.as_str());
         let budget = Budget::new(settings.reply_bytes);
         let handshake = async {
-            let stream = Stream::new(tcp, tls, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
+            let stream =
+                Stream::new(tcp, tls, settings.origin, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
             // Disable the timeouts of the `redis` crate. Each call applies its own.
             let session = session(credentials);
             let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
@@ -129,7 +131,7 @@ impl Connection {
         let (connection, reader) = match handshake {
             Ok(handshake) => handshake,
             Err(ConnectionError::Unreachable { reason, .. }) => {
-                let mismatch = detect_tls_mismatch(socket_addr, tls.is_some(), &table).await;
+                let mismatch = detect_tls_mismatch(socket_addr, tls.is_some(), settings.origin, &table).await;
                 let message = budget.error().or(mismatch.map(|detail| format!("{reason}; {detail}"))).unwrap_or(reason);
                 return Err(ConnectionError::Unreachable { address, reason: message });
             }
@@ -151,6 +153,7 @@ impl Connection {
             node_id: OnceLock::new(),
             address,
             table,
+            origin: settings.origin,
         })
     }
 
@@ -348,7 +351,7 @@ impl Connection {
         if self.has_replied.load(Ordering::Relaxed) {
             return reason;
         }
-        let mismatch = detect_tls_mismatch(self.socket_addr, self.tls, &self.table).await;
+        let mismatch = detect_tls_mismatch(self.socket_addr, self.tls, self.origin, &self.table).await;
         let detail = mismatch.as_deref().unwrap_or("check that it is a Redis server and that the TLS settings match");
         format!("{reason}; {detail}")
     }
@@ -373,8 +376,11 @@ pub(crate) async fn diagnose_timeout(
     let (_, socket_addr) = timeout(ACCEPT_TIMEOUT, tcp::connect(&settings.networks, host, port)).await.ok()?.ok()?;
     // A server without TLS treats a TLS handshake as an incomplete command and waits for more input.
     let is_encrypted = settings.access(host, port).1.is_some();
-    let mismatch =
-        if is_encrypted { detect_tls_mismatch(socket_addr, true, &settings.table(host, port)).await } else { None };
+    let mismatch = if is_encrypted {
+        detect_tls_mismatch(socket_addr, true, settings.origin, &settings.table(host, port)).await
+    } else {
+        None
+    };
     let unresponsive = || NodesError::Unresponsive(describe_timeout(time_limit.as_millis()));
     Some(mismatch.map_or_else(unresponsive, NodesError::Unavailable))
 }

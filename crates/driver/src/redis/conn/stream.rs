@@ -18,7 +18,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::error::ErrorReply;
 use super::tls::{config, explain};
-use crate::redis::config::Tls;
+use crate::redis::config::{Origin, Tls};
 
 /// The timeout for detecting whether a server uses TLS.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -83,6 +83,7 @@ impl Budget {
 pub(crate) struct Stream {
     transport: Transport,
     budget: Arc<Budget>,
+    origin: Origin,
 }
 
 enum Transport {
@@ -92,13 +93,20 @@ enum Transport {
 
 impl Stream {
     /// Wraps `tcp`, performing a TLS handshake if `tls` is set. The server's certificate must match `name`.
-    pub async fn new(tcp: TcpStream, tls: Option<&Tls>, name: &str, budget: Arc<Budget>) -> Result<Self, String> {
-        let Some(tls) = tls else { return Ok(Self { transport: Transport::Plain(tcp), budget }) };
+    pub async fn new(
+        tcp: TcpStream,
+        tls: Option<&Tls>,
+        origin: Origin,
+        name: &str,
+        budget: Arc<Budget>,
+    ) -> Result<Self, String> {
+        let Some(tls) = tls else { return Ok(Self { transport: Transport::Plain(tcp), budget, origin }) };
         let name = ServerName::try_from(name.to_owned()).map_err(|error| format!("TLS: {name:?}: {error}"))?;
-        let config = config(tls).map_err(|error| format!("TLS: {error}"))?;
-        let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(explain);
+        let config = config(tls, origin).map_err(|error| format!("TLS: {error}"))?;
+        let connected =
+            TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(|error| explain(error, origin));
         let transport = Transport::Tls(Box::new(connected.map_err(|error| format!("TLS: {error}"))?));
-        Ok(Self { transport, budget })
+        Ok(Self { transport, budget, origin })
     }
 }
 
@@ -115,7 +123,7 @@ pub(super) async fn read_refusal(address: SocketAddr) -> Option<ErrorReply> {
 }
 
 /// Returns a message if the server's use of TLS differs from `tls`. `table` names the configuration table to change.
-pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, table: &str) -> Option<String> {
+pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, origin: Origin, table: &str) -> Option<String> {
     // Test for the protocol that is not configured. A server without TLS replies to a plaintext `PING`, and a TLS
     // server replies to a malformed handshake with an alert.
     let request: &[u8] = if tls { b"PING\r\n" } else { &[0x16, 3, 1, 0, 4, 1, 0, 0, 0] };
@@ -128,19 +136,24 @@ pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, table: &
     };
     match (tls, timeout(PROBE_TIMEOUT, first).await.ok()??) {
         (true, b'+' | b'-') => {
-            Some(format!("the server does not use TLS: remove tls from {table}, or enable TLS on the server"))
+            let fix = origin.select(format!("remove tls from {table}"), "omit --tls".to_owned());
+            Some(format!("the server does not use TLS: {fix}, or enable TLS on the server"))
         }
-        (false, 0x15 | 0x16) => Some(format!("the server requires TLS: set tls in {table}")),
+        (false, 0x15 | 0x16) => {
+            let fix = origin.select(format!("set tls in {table}"), "pass --tls".to_owned());
+            Some(format!("the server requires TLS: {fix}"))
+        }
         _ => None,
     }
 }
 
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let origin = self.origin;
         let before = buf.filled().len();
         ready!(match &mut self.transport {
             Transport::Plain(tcp) => Pin::new(tcp).poll_read(cx, buf),
-            Transport::Tls(tls) => Pin::new(tls).poll_read(cx, buf).map_err(explain),
+            Transport::Tls(tls) => Pin::new(tls).poll_read(cx, buf).map_err(|error| explain(error, origin)),
         })?;
         Poll::Ready(self.budget.consume(&buf.filled()[before..]))
     }

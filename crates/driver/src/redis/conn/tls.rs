@@ -14,26 +14,26 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-use crate::redis::config::{Tls, Trust};
+use crate::redis::config::{Origin, Tls, Trust};
 
 impl Tls {
     /// Checks that the certificates and the key can be used together.
     ///
     /// # Errors
     /// Returns a message that names the invalid setting.
-    pub fn validate(&self) -> Result<(), String> {
-        config(self).map(drop)
+    pub fn validate(&self, origin: Origin) -> Result<(), String> {
+        config(self, origin).map(drop)
     }
 }
 
-pub(super) fn config(tls: &Tls) -> Result<ClientConfig, String> {
+pub(super) fn config(tls: &Tls, origin: Origin) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder();
     let algorithms = builder.crypto_provider().signature_verification_algorithms;
     let any_name = |roots| Arc::new(AnyNameVerifier { roots, algorithms });
     let builder = match &tls.trust {
-        Trust::Ca(pem) => builder.with_root_certificates(parse_roots(pem)?),
+        Trust::Ca(pem) => builder.with_root_certificates(parse_roots(pem, origin)?),
         Trust::CaForAnyName(pem) => {
-            builder.dangerous().with_custom_certificate_verifier(any_name(Some(parse_roots(pem)?)))
+            builder.dangerous().with_custom_certificate_verifier(any_name(Some(parse_roots(pem, origin)?)))
         }
         Trust::SystemRoots => {
             builder.with_platform_verifier().map_err(|error| format!("cannot load the system's roots: {error}"))?
@@ -41,26 +41,29 @@ pub(super) fn config(tls: &Tls) -> Result<ClientConfig, String> {
         Trust::Any => builder.dangerous().with_custom_certificate_verifier(any_name(None)),
     };
     let Some((certificate, key)) = &tls.identity else { return Ok(builder.with_no_client_auth()) };
+    let (cert_name, key_name) = origin.select(("tls.cert", "tls.key"), ("--cert", "--key"));
     let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>();
-    let chain = chain.map_err(|error| format!("tls.cert: {error}"))?;
-    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|error| format!("tls.key: {error}"))?;
-    builder.with_client_auth_cert(chain, key).map_err(|error| format!("tls.cert and tls.key: {}", describe(&error)))
+    let chain = chain.map_err(|error| format!("{cert_name}: {error}"))?;
+    let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|error| format!("{key_name}: {error}"))?;
+    builder
+        .with_client_auth_cert(chain, key)
+        .map_err(|error| format!("{cert_name} and {key_name}: {}", describe(&error, origin)))
 }
 
 /// Replaces the message of a TLS error with that of [`describe`]. Returns any other error unchanged.
-pub(super) fn explain(error: io::Error) -> io::Error {
+pub(super) fn explain(error: io::Error, origin: Origin) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(cause) => io::Error::new(error.kind(), describe(cause)),
+        Some(cause) => io::Error::new(error.kind(), describe(cause, origin)),
         None => error,
     }
 }
 
 /// Describes a TLS error, with the remedy if the cause is known.
-fn describe(error: &Error) -> String {
+fn describe(error: &Error, origin: Origin) -> String {
     use Error::{AlertReceived, InvalidCertificate};
     match error {
         InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "the server's certificate has an unknown issuer: set tls.ca".to_owned()
+            format!("the server's certificate has an unknown issuer: {}", origin.select("set tls.ca", "pass --cacert"))
         }
         // rustls has no variant for this error of its certificate parser.
         InvalidCertificate(CertificateError::Other(cause)) if cause.to_string() == "UnsupportedCertVersion" => {
@@ -69,19 +72,20 @@ fn describe(error: &Error) -> String {
                 .to_owned()
         }
         AlertReceived(AlertDescription::CertificateRequired) => {
-            "the server requires a client certificate: set tls.cert and tls.key".to_owned()
+            let fix = origin.select("set tls.cert and tls.key", "pass --cert and --key");
+            format!("the server requires a client certificate: {fix}")
         }
         error => error.to_string(),
     }
 }
 
-fn parse_roots(pem: &[u8]) -> Result<RootCertStore, String> {
+fn parse_roots(pem: &[u8], origin: Origin) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
         roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
     }
     if roots.is_empty() {
-        return Err("no certificate in tls.ca".to_owned());
+        return Err(format!("no certificate in {}", origin.select("tls.ca", "--cacert")));
     }
     Ok(roots)
 }

@@ -91,7 +91,7 @@ fn find_host(
     // The target's name resolves to loopback here, as is common if the controller runs on the target's host. The source
     // is on another host, so it would connect to itself.
     let reason = format!("{target} resolves to {ip} on this controller, which {} cannot connect to", source.node);
-    let hint = Hint::fix("use `node set` to register an address that the other nodes can reach");
+    let hint = Hint::fix("give the node an address that the other nodes can reach");
     Err(NodeError::Permanent(Reason::new(reason, hint)))
 }
 

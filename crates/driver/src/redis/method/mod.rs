@@ -114,7 +114,9 @@ pub(super) async fn check_repair(
             Err(error) => return vec![error.to_string()],
         };
         if let Err(reason) = check_single_database(&server.address, server.databases) {
-            return vec![format!("{reason}; {MULTI_DATABASE_HINT}; then run `cluster import --replace`")];
+            return vec![format!(
+                "{reason}; {MULTI_DATABASE_HINT}; a controller group must then import the cluster again"
+            )];
         }
     }
     let capabilities = |shard: &ShardId| Some(&servers.get(shard)?.as_ref().ok()?.capabilities);

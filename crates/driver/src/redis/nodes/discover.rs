@@ -287,8 +287,8 @@ fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
     let empty = names(&|node| !node.owns_slots());
     if !empty.is_empty() && statuses.iter().any(NodeStatus::owns_slots) {
         notes.push(format!(
-            "the next plan gives slots to these empty primaries: {empty}; to use one as a replica instead, run \
-             `node remove ADDRESS`, then `node add ADDRESS --replica-of SHARD`"
+            "the next plan gives slots to these empty primaries: {empty}; to use one as a replica instead, remove it \
+             and add it as a replica"
         ));
     }
     let lossy = names(&|node| node.facts.durability != Durability::Always);

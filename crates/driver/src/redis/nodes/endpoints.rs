@@ -186,7 +186,7 @@ impl Servers {
             let address = &survey.nodes[*peer].address;
             if endpoints(peer).is_some_and(|peer| !can_reach(peer.bus_ip, *bus_ip)) {
                 return Err(NodesError::Refused(format!(
-                    "node {node} has the loopback address {ip}, which {address} cannot reach; change it with `node set`"
+                    "node {node} has the loopback address {ip}, which {address} cannot reach; give it another address"
                 )));
             }
             meets.push(async move { self.client(address).execute(guard, args, "before-meet").await });

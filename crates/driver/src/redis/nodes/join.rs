@@ -27,7 +27,7 @@ const MAJOR_MIN: u32 = 4;
 /// The hints for a server that is in use, without and with data.
 const RESET: &str = "restart it with an empty directory first";
 const CHECK_ADDRESS: &str = "only an empty, unused server can join, so check the address; \
-    if it was a node of this cluster, run `plan create --repair --add HOST:PORT`";
+    if it was a node of this cluster, add it with --repair";
 
 /// Checks that a server can join. `together` lists the servers that join in the same request.
 pub(super) async fn inspect(
@@ -174,8 +174,7 @@ pub(super) async fn check(
     let (found, _) = check_candidate(&address, &view, &facts, &known, &newcomers)?;
     if found != *id {
         return Err(NodesError::Refused(format!(
-            "{address} cannot join: it reports node ID {found}, but was added as {id}; run `node remove {address}` and \
-             add it again"
+            "{address} cannot join: it reports node ID {found}, but was added as {id}; remove it and add it again"
         )));
     }
     let shard = planned.shards.iter().find(|shard| shard.replicas.iter().any(|replica| replica.id == *id));
@@ -463,7 +462,7 @@ fn check_primaries(topology: &Topology, survey: &Survey) -> Result<(), NodesErro
             Some(Err(error)) => error.to_string(),
             Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
             Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
-                "it does not know most of the other primaries: run `slotkeeper check`".to_owned()
+                "it does not know most of the other primaries: the check command shows what to do".to_owned()
             }
             _ => continue,
         };

@@ -213,16 +213,16 @@ pub(super) fn check_others(
             // A server with another ID is at this address. That is harmless only if it knows no other node: it was then
             // reset, and cannot gossip the removed node back into the cluster.
             Some(Ok(report)) if !has_expected_id(&node.id, report) && report.view.nodes.len() > 1 => {
-                ("another node is at that address".to_owned(), "update its address with `node set`")
+                ("another node is at that address".to_owned(), "update its address")
             }
             _ => continue,
         };
         let at = Address::from(node);
         let lost = topology.nodes().filter(|other| other.state == NodeState::Lost).chain([node]);
         let lost: Vec<String> = lost.map(ToString::to_string).collect();
-        let command = format!("`plan create --repair --lost --drain {}`", lost.join(" --drain "));
+        let flags = format!("--repair --lost --drain {}", lost.join(" --drain "));
         return Err(NodesError::Unavailable(format!(
-            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run {command}"
+            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or give it up with {flags}"
         )));
     }
     Ok(())
@@ -250,7 +250,7 @@ pub(super) fn check_after(
         let owned: usize = entry.ranges.iter().map(|range| range.count()).sum();
         if owned > 0 {
             let reason = format!(
-                "{address} still owns {} according to {at}; run `plan create --repair` first",
+                "{address} still owns {} according to {at}; repair the cluster first (--repair)",
                 plural(owned, "slot")
             );
             return Err(NodesError::Refused(reason));
@@ -265,9 +265,9 @@ pub(super) fn check_after(
         let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost);
         if let Some(open) = open {
             let hint = if survey.report(id).is_some() {
-                "run `plan create --repair` first"
+                "repair the cluster first (--repair)"
             } else {
-                "start it, or run `node drain --lost`"
+                "start it, or drain it with --lost"
             };
             let reason =
                 format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);

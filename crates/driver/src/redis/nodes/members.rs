@@ -29,7 +29,7 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -
     }
     Err(NodesError::Refused(format!(
         "{address} may have the last copy of {} because its primary {primary} is unreachable; start the \
-         primary, or run `slotkeeper check`",
+         primary, or follow the advice of the check command",
         plural(slots, "slot")
     )))
 }

@@ -187,7 +187,7 @@ async fn keys_on_unreachable_target_are_reported_and_repaired() {
     assert!(job.progress.warning().unwrap().contains("read as missing"));
     job.progress.pop_warning();
     let warning = job.progress.warning().expect("a warning is reported");
-    assert!(warning.starts_with(&expected) && warning.contains("plan create --repair"), "{warning}");
+    assert!(warning.starts_with(&expected) && warning.contains("with a repair (--repair)"), "{warning}");
 
     cluster.servers[2].restart();
     cluster.settle();

@@ -211,7 +211,7 @@ fn disconnected_replica_cannot_replace_a_running_primary() {
         let expected = format!("replica-not-in-sync: r-0 cannot take over from s-0000 because it {phrase}: ");
         assert!(reason.len() == 1 && reason[0].starts_with(&expected), "{reason:?}");
         assert!(
-            reason[0].contains("wait for the initial sync") && reason[0].contains("then run `plan refresh`"),
+            reason[0].contains("wait for the initial sync") && reason[0].contains("then propose the plan again"),
             "{reason:?}"
         );
     }
@@ -257,7 +257,7 @@ fn each_condition_is_reported_at_its_level() {
     type Change<'a> = Box<dyn FnOnce(&mut Facts) + 'a>;
     let cases: Vec<(&str, CheckLevel, &str, bool, Change<'_>)> = vec![
         ("reachable", Fail, "s-0002 (unreachable: connection refused)", false, Box::new(|f| unreachable(f, 2))),
-        ("reachable", Fail, "from the controller; then run `plan refresh`", false, Box::new(|f| unreachable(f, 2))),
+        ("reachable", Fail, "from the controller; then propose the plan again", false, Box::new(|f| unreachable(f, 2))),
         (
             "reachable",
             Warn,

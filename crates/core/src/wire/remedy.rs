@@ -1,0 +1,107 @@
+//! The remedy of a finding, as requests that a client can send.
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+
+use crate::domain::{Address, Advice, ClusterName, NextStep, PlanId, Remedy, RolloutState};
+
+/// What resolves a finding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemedyView {
+    /// `wait`, `repair`, `cover`, `collect-keys`, `forget`, `give-up`, `import`, `remove` or `outside`. Later releases
+    /// may add kinds.
+    pub kind: String,
+    /// The alternatives that the API offers. `hint` says when each applies, and what a person can do instead.
+    pub choices: Vec<RemedyChoice>,
+    /// The `hint` as prose and steps, from which the CLI and the console make commands and buttons. The form of the
+    /// items may change between versions.
+    #[serde(default, deserialize_with = "deserialize_advice", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Value>>))]
+    pub advice: Option<Advice>,
+}
+
+/// One way to resolve a finding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemedyChoice {
+    /// `repair`, `discard-stray-keys`, `give-up`, `import`, `remove` or `set-address`. Later releases may add kinds.
+    pub kind: String,
+    /// The requests to send, in order. After an abort, wait until the rollout has ended. A plan that a request proposes
+    /// must be approved and run before the next request.
+    pub requests: Vec<RemedyRequest>,
+}
+
+/// A request to this API.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemedyRequest {
+    /// The HTTP method.
+    pub method: String,
+    /// The path, beginning with `/v1`.
+    pub path: String,
+    /// The JSON body, if the request has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<Value>,
+}
+
+impl RemedyView {
+    /// Converts a remedy. `rollout` has the plan and the state of the cluster's active rollout.
+    #[must_use]
+    pub fn new(remedy: &Remedy, cluster: &ClusterName, rollout: Option<(&PlanId, RolloutState)>) -> Self {
+        let advice = remedy.advice(rollout.map(|(_, state)| state));
+        let base = format!("/v1/clusters/{cluster}");
+        let needs_abort = advice.steps().any(|step| *step == NextStep::Abort);
+        let abort = rollout.filter(|_| needs_abort).map(|(plan, _)| RemedyRequest {
+            method: "POST".to_owned(),
+            path: format!("{base}/plans/{plan}/rollout/abort"),
+            body: Some(json!({})),
+        });
+        let mut choices: Vec<RemedyChoice> = Vec::new();
+        for (kind, request) in advice.steps().filter_map(|step| build_request(step, &base)) {
+            // Steps of one kind, such as several removals, form a sequence.
+            if let Some(choice) = choices.last_mut().filter(|choice| choice.kind == kind) {
+                choice.requests.push(request);
+            } else {
+                let requests = abort.iter().cloned().chain([request]).collect();
+                choices.push(RemedyChoice { kind: kind.to_owned(), requests });
+            }
+        }
+        Self { kind: remedy.name().to_owned(), choices, advice: Some(advice) }
+    }
+}
+
+/// Returns the kind of choice and its request, unless the step lacks a value or is no choice of a remedy.
+fn build_request(step: &NextStep, base: &str) -> Option<(&'static str, RemedyRequest)> {
+    let propose = |kind, body| (kind, "POST", format!("{base}/plans"), Some(body));
+    // A path must not contain the brackets of an IPv6 address.
+    let node_path = |node: &Address| format!("{base}/nodes/{node}").replace('[', "%5B").replace(']', "%5D");
+    let (kind, method, path, body) = match step {
+        NextStep::Repair => propose("repair", json!({"repair": true})),
+        NextStep::DiscardStrayKeys => {
+            propose("discard-stray-keys", json!({"repair": true, "discard_stray_keys": true}))
+        }
+        NextStep::GiveUp { lost } => propose("give-up", json!({"repair": true, "lost": true, "drain": lost})),
+        NextStep::Import { seed } => {
+            ("import", "POST", format!("{base}/import"), Some(json!({"seed": seed, "replace": true})))
+        }
+        NextStep::Remove { node } => ("remove", "DELETE", node_path(node), None),
+        NextStep::SetAddress { node, to: Some(to) } => {
+            ("set-address", "PATCH", node_path(node), Some(json!({"host": to.host, "port": to.port})))
+        }
+        NextStep::SetAddress { to: None, .. }
+        | NextStep::TakeBack { .. }
+        | NextStep::Check
+        | NextStep::Undrain { .. }
+        | NextStep::ShowRollout
+        | NextStep::Resume { .. }
+        | NextStep::Abort
+        | NextStep::ProposeRest { .. } => return None,
+    };
+    Some((kind, RemedyRequest { method: method.to_owned(), path, body }))
+}
+
+/// Reads the advice of a newer release as `None`, so that the client shows the text of the hint.
+pub(super) fn deserialize_advice<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Advice>, D::Error> {
+    Ok(serde_json::from_value(Value::deserialize(deserializer)?).ok())
+}
