@@ -98,7 +98,8 @@ mod tests {
         );
         assert_eq!(
             Shell::Group(" --cluster b").render(&advice),
-            "run `slotkeeper --cluster b rollout abort`, then run `slotkeeper --cluster b plan create --repair`; or set x"
+            "run `slotkeeper --cluster b rollout abort`, then run `slotkeeper --cluster b plan create --repair`; \
+             or set x"
         );
         assert_eq!(hint(&advice).0, "choose <b>Abort</b>, then choose <b>Propose repair</b>; or set x");
     }

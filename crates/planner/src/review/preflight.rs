@@ -349,8 +349,8 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     });
     let messages: Vec<String> = messages.collect();
     (!messages.is_empty()).then(|| {
-        let hint = "wait for the initial sync or restore replication, then propose the plan again; or drain the replica \
-            too (with --lost if the primary is lost), which moves the slots to other shards";
+        let hint = "wait for the initial sync or restore replication, then propose the plan again; or drain the \
+            replica too (with --lost if the primary is lost), which moves the slots to other shards";
         Check::fail(CheckName::ReplicaNotInSync, format!("{}: {hint}", summarize(&messages)))
     })
 }
