@@ -879,8 +879,7 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<Step> {
     let Some(rollout) = &record.rollout else { return Vec::new() };
     let can_retry = rollout.state == RolloutState::Blocked && rollout.data_loss.unacknowledged().is_empty();
     match &rollout.cause {
-        // The state keeps only the start of a long message.
-        Some(reported) if cause.message.starts_with(&reported.message) => Vec::new(),
+        Some(reported) if cause.is_stored_as(reported) => Vec::new(),
         // Only a running rollout accepts a new cause. Those that end by themselves need not be kept.
         Some(Cause { code: CauseCode::FencingFailed | CauseCode::Outage | CauseCode::ActionIncomplete, .. })
             if can_retry =>

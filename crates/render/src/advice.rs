@@ -46,7 +46,7 @@ fn render_for_seed(step: &NextStep, flags: &str) -> String {
         NextStep::Remove { node } => apply(&format!(" --drain {node}")),
         NextStep::Abort => apply(" --abort"),
         NextStep::Undrain { .. } => "run your apply command again without --lost".to_owned(),
-        NextStep::SetAddress { .. } => "apply a cluster file that has the new addresses".to_owned(),
+        NextStep::SetAddress { to, .. } => apply(&format!(" --repair --add {to}")),
         NextStep::ShowRollout => "read the other errors of the rollout".to_owned(),
         NextStep::ProposeRest { .. } => "run your apply command again".to_owned(),
     }

@@ -30,7 +30,7 @@ impl Controller {
             return Ok(None);
         };
         let topology = cluster.topology();
-        let survey = inspector.nodes().survey(&topology, Depth::Views).await;
+        let survey = inspector.nodes().survey(&topology, Depth::Keys).await;
         let mut options = propose.repair_options.clone();
         let mut changes = Vec::new();
         let mut lost: Vec<NodeId> = Vec::new();
@@ -90,7 +90,8 @@ impl Controller {
     }
 }
 
-/// Returns whether a primary with slots is lost, or too many slots are unassigned to repair them one by one.
+/// Returns whether a primary with slots is lost, a replica must be promoted to reach its stray keys, or too many slots
+/// are unassigned to repair them one by one.
 fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
     let table = &topology.table;
     // Slots that a node has, and the table does not, must be recorded before the others are assigned.
@@ -98,6 +99,7 @@ fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
         drift::repairs(topology, survey, &ExpectedChanges::default()).keys().all(|slot| table.owner(*slot).is_some())
     };
     topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0)
+        || survey.reports().any(|(_, report)| report.facts.is_replica_with_stray_keys())
         || table.unassigned_count() > COVERED_MAX && is_recorded()
 }
 

@@ -197,6 +197,12 @@ fn plan_goal(
 ) -> Result<PlanBody, ControlError> {
     let facts = observations.map(|observations| &observations.facts);
     let NodeActions { replica_moves, removals, .. } = propose.node_actions.clone().unwrap_or_default();
+    let mut promotions = promotions(cluster, facts, &replica_moves);
+    // A switchover would lose the primary's open slots, and needs a cluster that can vote.
+    let is_settled = |facts: &&Facts| promotions.is_empty() && facts.drift.iter().all(|drift| drift.slots.is_empty());
+    if let Some(facts) = facts.filter(|_| propose.repair_options.changes_topology).filter(is_settled) {
+        recovery::add_key_promotions(&mut promotions, cluster, facts);
+    }
     let body = planner::assemble(&AssemblyInput {
         input,
         nodes,
@@ -206,7 +212,7 @@ fn plan_goal(
         placement: propose.placement,
         limits,
         history: &history::owner_history(cluster, None),
-        promotions: &promotions(cluster, facts, &replica_moves),
+        promotions: &promotions,
     })?;
     let body = planner::with_leading_waves(body, order_replica_moves(cluster, replica_moves));
     let mut body = planner::with_leading_waves(body, joins(cluster));

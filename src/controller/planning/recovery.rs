@@ -45,6 +45,8 @@ pub fn add_node_repairs(
     let clear =
         if propose.repair_options.discards_stray_keys { NodeRepair::DiscardKeys } else { NodeRepair::CollectKeys };
     let holders = facts.nodes.iter().filter(|(_, node)| node.stray_keys > 0 && !node.lost);
+    // A replica can give up keys only once it is promoted. Any other promoted node has the keys of its new slots.
+    let holders = holders.filter(|(id, node)| node.link_up.is_some() == promoted.contains(id));
     let mut repairs = found.repairs.clone();
     repairs.extend(holders.map(|(id, _)| (clear, id.clone())));
     repairs.extend(facts.returning.iter().map(|id| (NodeRepair::Reattach, id.clone())));
@@ -58,9 +60,8 @@ pub fn add_node_repairs(
         let is_recorded = cluster.nodes.contains_key(&node);
         let is_needed = match repair {
             NodeRepair::Meet => is_recorded,
-            _ if promoted.contains(&node) => false,
             NodeRepair::CollectKeys | NodeRepair::DiscardKeys => is_recorded && (is_full || exposes_keys(&node)),
-            NodeRepair::Reattach => is_recorded && is_full && !cluster.is_primary(&node),
+            NodeRepair::Reattach => is_recorded && is_full && !cluster.is_primary(&node) && !promoted.contains(&node),
             NodeRepair::Forget => !is_recorded && (is_full || propose.clean_up && found.replaced.contains(&node)),
         };
         if is_needed {
@@ -106,4 +107,16 @@ pub fn limit_moves(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId
     let max_moves = lost.iter().map(|shard| cluster.table.count_of(shard)).sum();
     let goal = propose.repair_options.changes_topology.then_some(Goal::Budget { max_moves });
     Propose { goal: goal.or(propose.goal), ..propose.clone() }
+}
+
+/// Adds a switchover to each replica that has stray keys, because only a primary can migrate or delete them.
+pub fn add_key_promotions(promotions: &mut Vec<ActionKind>, cluster: &Cluster, facts: &Facts) {
+    for (id, _) in facts.nodes.iter().filter(|(_, node)| node.is_replica_with_stray_keys()) {
+        let Some(home) = cluster.shard_of(id).map(|shard| &shard.value).filter(|shard| shard.primary != *id) else {
+            continue;
+        };
+        if !promotions.iter().any(|kind| matches!(kind, ActionKind::Promote { shard, .. } if *shard == home.id)) {
+            promotions.push(ActionKind::Promote { shard: home.id.clone(), from: home.primary.clone(), to: id.clone() });
+        }
+    }
 }

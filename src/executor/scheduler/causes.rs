@@ -70,8 +70,7 @@ impl Scheduler<'_> {
 /// Returns whether `current` already reports `cause`. Causes for the same action always match, so each waiting action
 /// is reported once. Causes without an action match only if their messages do.
 fn is_reported(cause: &Cause, current: &Cause) -> bool {
-    // Compare by prefix, because the state machine truncates long messages.
-    cause.action == current.action && (cause.action.is_some() || cause.message.starts_with(&current.message))
+    cause.action == current.action && (cause.action.is_some() || cause.is_stored_as(current))
 }
 
 fn describe(kind: &ActionKind) -> String {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::json;
 use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Remedy, RolloutState, Serving, Topology, Zone};
-use slotkeeper_core::wire::{DriftItem, DriftView, NodeRole, NodeStatusView, NodeView};
+use slotkeeper_core::wire::{CauseView, DriftItem, DriftView, NodeRole, NodeStatusView, NodeView, RolloutView};
 use slotkeeper_render::addresses::Addresses;
 
 use super::cluster::health_problems;
@@ -74,8 +74,8 @@ pub struct Health {
     /// `None` if the driver does not query nodes.
     drift: Option<DriftView>,
     violations: Vec<String>,
-    /// The state of the active rollout. It is read only if slots are unassigned.
-    rollout: Option<RolloutState>,
+    /// The active rollout, if the driver queries nodes.
+    rollout: Option<RolloutView>,
 }
 
 impl Health {
@@ -86,13 +86,18 @@ impl Health {
         let drift = is_monitored.then(|| api.call_while(CHECKING, api.cluster.drift())).transpose()?;
         let mut violations = violations(&topology);
         violations.extend_from_slice(health_problems(&view));
-        let active = view.active_plan.as_ref().filter(|_| topology.table.unassigned_count() > 0);
+        let active = view.active_plan.as_ref().filter(|_| is_monitored);
         let rollout = active.map(|plan| api.call(api.cluster.plan(plan).rollout())).transpose()?;
-        Ok(Self { topology, drift, violations, rollout: rollout.map(|rollout| rollout.state) })
+        Ok(Self { topology, drift, violations, rollout })
     }
 
     pub fn is_ok(&self) -> bool {
-        self.violations.is_empty() && self.items().is_empty()
+        self.violations.is_empty() && self.items().is_empty() && self.find_blockage().is_none()
+    }
+
+    /// Returns what blocks the rollout. Its open slots are no drift, so nothing else would report them.
+    fn find_blockage(&self) -> Option<&CauseView> {
+        self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Blocked)?.cause.as_ref()
     }
 
     pub fn name_servers(&self, settings: &Settings) -> Settings {
@@ -111,11 +116,15 @@ impl Health {
         // The unassigned slots come first. The remedy of a drift item takes precedence, because it knows their cause.
         let lacks_hint = self.drift.is_some() && self.items().iter().all(|item| item.hint.is_empty());
         let needs_cover = lacks_hint && self.topology.table.unassigned_count() > 0;
-        let mut hint = needs_cover.then(|| Remedy::Cover.advice(self.rollout));
+        let mut hint = needs_cover.then(|| Remedy::Cover.advice(self.rollout.as_ref().map(|rollout| rollout.state)));
         for violation in &self.violations {
             report.append(Report::entry(&format!("FAIL  {}", escape(violation)), hint.take(), settings));
         }
         report.append(format_drift(&self.topology, self.items(), settings));
+        if let Some(cause) = self.find_blockage() {
+            let text = format!("FAIL  the rollout is blocked: {}", escape(&cause.to_string()));
+            report.append(Report::entry(&text, cause.to_advice(), settings));
+        }
         report.render(settings)
     }
 
@@ -128,6 +137,9 @@ impl Health {
         if !settings.output.is_human_readable() {
             let (ok, violations, drift) = (self.is_ok(), &self.violations, self.items());
             let mut report = json!({"ok": ok, "violations": violations, "drift": drift, "warnings": warnings});
+            if let Some(cause) = self.find_blockage() {
+                report["blocked"] = json!(cause);
+            }
             if let Some(nodes) = nodes {
                 report["nodes"] = json!(nodes);
             }

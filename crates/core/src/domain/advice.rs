@@ -46,7 +46,7 @@ pub enum NextStep {
         /// The recorded address.
         node: Address,
         /// The new address, unless only the operator knows it.
-        to: Option<Address>,
+        to: Address,
     },
     /// List the actions of the rollout.
     ShowRollout,
@@ -85,8 +85,7 @@ impl NextStep {
             Self::Import { seed } => format!("cluster import --replace --seed {seed}"),
             Self::Remove { node } => format!("node remove {node}"),
             Self::Undrain { node } => format!("node undrain {node}"),
-            Self::SetAddress { node, to: Some(to) } => format!("node set {node} --host {} --port {}", to.host, to.port),
-            Self::SetAddress { node, to: None } => format!("node set {node} --host HOST --port PORT"),
+            Self::SetAddress { node, to } => format!("node set {node} --host {} --port {}", to.host, to.port),
             Self::ShowRollout => "rollout show".to_owned(),
             Self::Resume { .. } => format!("rollout resume{}", self.flags()),
             Self::Abort => "rollout abort".to_owned(),

@@ -86,11 +86,10 @@ fn build_request(step: &NextStep, base: &str) -> Option<(&'static str, RemedyReq
             ("import", "POST", format!("{base}/import"), Some(json!({"seed": seed, "replace": true})))
         }
         NextStep::Remove { node } => ("remove", "DELETE", node_path(node), None),
-        NextStep::SetAddress { node, to: Some(to) } => {
+        NextStep::SetAddress { node, to } => {
             ("set-address", "PATCH", node_path(node), Some(json!({"host": to.host, "port": to.port})))
         }
-        NextStep::SetAddress { to: None, .. }
-        | NextStep::TakeBack { .. }
+        NextStep::TakeBack { .. }
         | NextStep::Check
         | NextStep::Undrain { .. }
         | NextStep::ShowRollout

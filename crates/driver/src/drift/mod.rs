@@ -30,6 +30,7 @@ pub(crate) use self::index::count_recorded_slots;
 pub use self::lost::{LostMoves, find_lost_moves};
 pub use self::members::can_return;
 pub(super) use self::members::{has_expected_id, has_no_peers, live_shards, members, owns_slots_alone};
+pub(crate) use self::repairs::is_taken_for_primary;
 pub use self::repairs::{find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
 pub use self::stray_keys::COVERED_MAX;
 pub(crate) use self::stray_keys::list_foreign_slots;
@@ -246,7 +247,7 @@ fn choose_for_absent(index: &SurveyIndex<'_>, id: &NodeId) -> Remedy {
         Err(error) if error.condition() != Condition::Unreachable => Chore::Treat(error.condition()),
         Err(_) if !peers.is_empty() => Chore::ReachNode,
         // Without a peer's word, nothing tells a dead node from one that the controller is cut off from.
-        Err(_) if index.views.is_empty() => Chore::ReachCluster(node.address.clone()),
+        Err(_) if index.views.is_empty() => Chore::ReachCluster,
         // If most primaries are unreachable, the nodes may all have changed their addresses.
         Err(_) => return remedies::give_up(&node.address, 2 * index.primaries().count() < index.topology.shards.len()),
     };
@@ -368,6 +369,9 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
                 }
                 Role::Master if !is_primary => {
                     format!("{name} should be a replica in shard {}, but is a primary", shard.id)
+                }
+                Role::ReplicaOf(_) if is_taken_for_primary(index.survey, &node.id) => {
+                    format!("{name} is a replica in shard {}, but its peers take it for a primary", shard.id)
                 }
                 Role::ReplicaOf(other)
                     if !expected_changes.roles.contains(other) && repairs::can_reattach(index, shard, &node.id) =>

@@ -38,7 +38,7 @@ pub(super) fn choose_for_slots(index: &SurveyIndex<'_>, unrepairable: &SlotSet, 
 
 /// Returns the remedy for a node that is down. [`order`] adds the other such nodes.
 pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
-    Remedy::GiveUp { nodes: vec![address.clone()], moved: may_have_moved.then(|| address.clone()) }
+    Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved }
 }
 
 /// Replaces each remedy that cannot succeed yet with the one that must come first. The topology must show where the
@@ -56,7 +56,7 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
     let import = import.map(|drift| drift.remedy.clone());
     for Drift { remedy, .. } in found {
         if remedy.is_repair() && lacks_primary {
-            *remedy = Remedy::GiveUp { nodes: Vec::new(), moved: None };
+            *remedy = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: false };
         }
         if let Remedy::GiveUp { nodes, .. } = remedy {
             nodes.clone_from(&addresses);

@@ -70,6 +70,17 @@ pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
         && !index.views.iter().any(|(id, _)| must_stay(id))
 }
 
+/// Whether `node` is a replica, and its primary lists it as a primary with a higher config epoch. Valkey then ignores
+/// what the node says about its role. See "Ignore stale message" in `clusterProcessPacket` of Valkey 8.
+pub(crate) fn is_taken_for_primary(survey: &Survey, node: &NodeId) -> bool {
+    let role = survey.report(node).and_then(|report| Some(&report.view.myself()?.role));
+    let Some(Role::ReplicaOf(primary)) = role else { return false };
+    let entries = survey.report(primary).and_then(|report| report.view.node(node).zip(report.view.myself()));
+    entries.is_some_and(|(seen, own)| {
+        seen.role == Role::Master && seen.ranges.is_empty() && seen.config_epoch > own.config_epoch
+    })
+}
+
 /// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
 /// replica of `shard`, while it is actually a primary without slots or a replica of another node.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
@@ -78,7 +89,7 @@ pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node:
         index.views.iter().filter(|(id, _)| matches!(index.role(id), Some(Role::ReplicaOf(id)) if id == of)).count()
     };
     let is_detached = || match index.role(node) {
-        Some(Role::ReplicaOf(other)) if other == primary => false,
+        Some(Role::ReplicaOf(other)) if other == primary => is_taken_for_primary(index.survey, node),
         Some(Role::ReplicaOf(other)) if index.shard_of(other) == Some(&shard.id) => !index.claims.has(other),
         // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
         // automatic replica migration. The node cannot take over from its recorded primary either.

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{Drift, DriftKind, NodeId, Slot, SlotSet, Topology, plural};
+use slotkeeper_cluster_nodes::{Flag, Role, View};
+use slotkeeper_core::domain::{Drift, DriftKind, Node, NodeId, Slot, SlotSet, Topology, plural};
 
 use super::index::SurveyIndex;
 use super::new_drift;
@@ -14,7 +14,7 @@ use crate::nodes::Survey;
 /// A repair covers at most this many unassigned slots one by one, with their keys. It assigns more as whole ranges.
 pub const COVERED_MAX: usize = 1_024;
 
-/// Returns the slots in which a key would be a stray key, for each running primary of the cluster.
+/// Returns the slots in which a key would be a stray key, for each running primary and its linked replicas.
 pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     let index = SurveyIndex::new(topology, survey);
     let lost = topology.shards.iter().filter(|shard| index.is_lost(&shard.primary.id));
@@ -41,12 +41,31 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
         !(leads && claimants.iter().all(redirects) && index.view(node).is_some_and(|view| view.flag(slot).is_some()))
     };
     let primaries = index.primaries().map(|(node, _)| node).chain(index.list_isolated());
-    let holders = primaries.filter(|node| survey.report(node).is_some_and(|report| report.facts.keys > 0));
     let select = |node: &NodeId| {
         let leads = topology.shards.iter().any(|shard| shard.primary.id == *node);
-        (node.clone(), Slot::all().filter(|slot| is_foreign(node, leads, *slot)).collect())
+        let mut foreign = SlotSet::new();
+        let has_open_slots = index.view(node).and_then(View::myself).is_some_and(|me| !me.open.is_empty());
+        // Only an open slot differs from the others that have the same claimants and the same recorded owner.
+        for (_, range) in index.claims.runs().flat_map(|(run, _)| topology.table.runs_in(run)) {
+            if has_open_slots {
+                range.slots().filter(|slot| is_foreign(node, leads, *slot)).for_each(|slot| _ = foreign.insert(slot));
+            } else if is_foreign(node, leads, range.first()) {
+                foreign.insert_range(range);
+            }
+        }
+        (node.clone(), foreign)
     };
-    holders.map(select).collect()
+    let mut slots: BTreeMap<NodeId, SlotSet> = primaries.map(select).collect();
+    for shard in &topology.shards {
+        let Some(foreign) = slots.get(&shard.primary.id).cloned() else { continue };
+        let is_linked = |node: &&Node| {
+            index.role(&node.id) == Some(&Role::ReplicaOf(shard.primary.id.clone()))
+                && survey.report(&node.id).is_some_and(|report| report.facts.link_up == Some(true))
+        };
+        slots.extend(shard.replicas.iter().filter(is_linked).map(|node| (node.id.clone(), foreign.clone())));
+    }
+    slots.retain(|node, _| survey.report(node).is_some_and(|report| report.facts.keys > 0));
+    slots
 }
 
 pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {

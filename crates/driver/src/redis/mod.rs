@@ -199,7 +199,10 @@ impl Redis {
             NodeRepair::Reattach => {
                 let (shard, replica) = find_member(job, node)?;
                 roles::set_replica_of(&self.pool, job, node, shard).await?;
-                self.servers.announce_replicas(&guard, &job.topology, shard).await;
+                let claims = self.migrations.repair_locks.get(&job.cluster);
+                let exclusive = claims.lock().await;
+                self.servers.announce_reattachment(&guard, &job.topology, replica, &shard.primary).await?;
+                drop(exclusive);
                 Ok(close_on_replica(&self.pool, job, replica, &shard.primary, |_| true).await?)
             }
         }

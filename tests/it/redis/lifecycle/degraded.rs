@@ -141,7 +141,7 @@ async fn dead_owner_is_adopted_and_recovers() {
     servers[2].kill_9();
     wait_for_reply(&servers[0], &["CLUSTER", "NODES"], "master,fail ");
     let output = import(&fixture.member, &servers[0]);
-    for expected in ["3 nodes in 3 shards", "degraded", &format!("node drain --lost {}", servers[2].address())] {
+    for expected in ["3 nodes in 3 shards", "degraded", &format!("--repair --lost --drain {}", servers[2].address())] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
     servers[2].restart();

@@ -48,7 +48,7 @@ pub struct NodeFacts {
     pub loading: bool,
     /// The number of keys in all databases.
     pub keys: u64,
-    /// The slots in which clients would not find keys on this primary. Empty unless stray keys were counted.
+    /// The slots in which clients would not find keys on this node. Empty unless stray keys were counted.
     pub foreign_slots: SlotSet,
     /// The number of its keys in `foreign_slots`.
     pub stray_keys: u64,
@@ -102,6 +102,13 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
+    /// Returns whether the node is a replica and has stray keys that its primary lacks. Before Redis 7.2, a primary that
+    /// loses a slot deletes its keys without telling its replicas.
+    #[must_use]
+    pub const fn is_replica_with_stray_keys(&self) -> bool {
+        self.stray_keys > 0 && self.link_up.is_some()
+    }
+
     /// The entry in [`Self::unknown`] that means that `INFO` did not report the key count.
     pub const KEYSPACE: &'static str = "keyspace";
 

@@ -19,8 +19,8 @@ pub enum Remedy {
     GiveUp {
         /// All nodes that are down, because no plan can remove one of them without the others.
         nodes: Vec<Address>,
-        /// The address of the node that may have moved instead.
-        moved: Option<Address>,
+        /// Whether the nodes may have new addresses instead, which no peer could have learned.
+        may_have_moved: bool,
     },
     /// The servers hold data in places that the topology lacks, so it must be imported again from this seed.
     Import(Address),
@@ -50,8 +50,8 @@ pub enum Chore {
     StopDeparted,
     /// Let the controller reach a node that its peers still reach.
     ReachNode,
-    /// Let the controller reach any node. This one may have moved.
-    ReachCluster(Address),
+    /// Let the controller reach any node. They may all have moved.
+    ReachCluster,
     /// Let the controller reach a node at the address that its peers have for it.
     FollowMove {
         /// The recorded address.
@@ -118,7 +118,7 @@ impl Remedy {
                 .and(NextStep::TakeBack { lost: Vec::new() })
                 .and("; if it is permanently lost, ")
                 .and(NextStep::Repair),
-            Self::GiveUp { nodes, moved } => {
+            Self::GiveUp { nodes, may_have_moved } => {
                 let (subject, pronoun) = if nodes.len() == 1 { ("node", "it is") } else { ("nodes", "they are") };
                 let mut advice = start(&format!("unreachable {subject}"));
                 if nodes.iter().any(Address::is_placeholder) {
@@ -129,7 +129,7 @@ impl Remedy {
                     .and(format!("if {pronoun} permanently lost, "))
                     .and(NextStep::GiveUp { lost: nodes.clone() })
                     .and(", which promotes a replica or else abandons the data")
-                    .and(moved.as_ref().map(describe_move).unwrap_or_default())
+                    .and(may_have_moved.then(|| describe_move(first.clone())).unwrap_or_default())
             }
             Self::Import(seed) => {
                 first.and(NextStep::Import { seed: seed.clone() }).and(", which records the cluster as it is")
@@ -138,13 +138,13 @@ impl Remedy {
                 let steps = nodes.iter().map(|node| NextStep::Remove { node: node.clone() }.into());
                 first.and(Advice::join(steps, ", then ").unwrap_or_default())
             }
-            Self::Outside(chore) => chore.advice(),
+            Self::Outside(chore) => chore.advice(first),
         }
     }
 }
 
 impl Chore {
-    fn advice(&self) -> Advice {
+    fn advice(&self, first: Advice) -> Advice {
         match self {
             Self::Treat(condition) => condition.advice().unwrap_or_default(),
             Self::StopDuplicate => {
@@ -156,22 +156,25 @@ impl Chore {
             Self::ReachNode => "the node is still connected to its peers; if this lasts, check the controller's \
                 network access to it"
                 .into(),
-            Self::ReachCluster(node) => Advice::from(
+            Self::ReachCluster => Advice::from(
                 "no node can be reached at its recorded address, so check the network access from the controller and \
                  start the nodes",
             )
-            .and(describe_move(node)),
+            .and(describe_move(first)),
             Self::FollowMove { from, to } => Advice::from(
                 "the node is connected to its peers at another address, which the leader records once it can reach \
                  the node there; if this persists, check ",
             )
             .and_for_group("allow_networks in [redis] and ")
             .and("the controller's access to the node, or, if it moved, ")
-            .and(NextStep::SetAddress { node: from.clone(), to: Some(to.clone()) }),
+            .and(NextStep::SetAddress { node: from.clone(), to: to.clone() }),
         }
     }
 }
 
-fn describe_move(node: &Address) -> Advice {
-    Advice::from("; if it moved, ").and(NextStep::SetAddress { node: node.clone(), to: None })
+fn describe_move(first: Advice) -> Advice {
+    Advice::from("; if nodes have moved, ")
+        .and(first)
+        .and(NextStep::TakeBack { lost: Vec::new() })
+        .and(" with each new address")
 }

@@ -105,6 +105,12 @@ impl Cause {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
+    /// Returns whether `stored` has the message of this cause, as far as the state keeps it.
+    #[must_use]
+    pub fn is_stored_as(&self, stored: &Self) -> bool {
+        self.message.starts_with(&stored.message)
+    }
+
     /// Returns a copy whose message and hint each have at most `max_bytes`, cut at a character boundary. A hint that
     /// is cut loses its typed form.
     #[must_use]

@@ -35,7 +35,7 @@ fn at(port: u16) -> Address {
 }
 
 fn give_up(port: u16) -> Remedy {
-    Remedy::GiveUp { nodes: vec![at(port)], moved: None }
+    Remedy::GiveUp { nodes: vec![at(port)], may_have_moved: false }
 }
 
 fn id(text: &str) -> NodeId {
@@ -254,7 +254,7 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
     assert_eq!(remedy(&cut_off), Remedy::Outside(Chore::ReachNode), "its replica reaches it");
     let without_witness = detect_drift(&texts, &ALL);
     assert_eq!(
-        without_witness.iter().filter(|drift| matches!(drift.remedy, Remedy::Outside(Chore::ReachCluster(_)))).count(),
+        without_witness.iter().filter(|drift| matches!(drift.remedy, Remedy::Outside(Chore::ReachCluster))).count(),
         ALL.len()
     );
     let mut dead = NodeOutputs::of(HEALTHY);

@@ -15,7 +15,7 @@ fn remedy_names_the_affected_node() {
     survey.nodes.get_mut(&id(R2)).unwrap().report = other;
     let moved = drift(&topology, &survey, &ExpectedChanges::default());
 
-    assert_eq!(moved[0].remedy, Remedy::GiveUp { nodes: vec![at(21011)], moved: Some(at(21011)) });
+    assert_eq!(moved[0].remedy, Remedy::GiveUp { nodes: vec![at(21011)], may_have_moved: true });
 
     let mut forgotten = NodeOutputs::of(HEALTHY);
     let text = forgotten.0.get_mut(P3).unwrap();

@@ -1,11 +1,19 @@
 //! Brings servers back into the cluster that they or their peers have forgotten. They keep their keys.
 
-use slotkeeper_core::domain::{Address, NodeId, Slot, Topology};
+use std::time::Duration;
+
+use slotkeeper_cluster_nodes::{Role, View};
+use slotkeeper_core::domain::{Address, Node, NodeId, Slot, Topology};
 
 use super::Servers;
 use super::members::{address_of, members};
-use crate::drift::{can_return, find_unmet, has_no_peers};
+use crate::drift::{can_return, find_unmet, has_no_peers, is_taken_for_primary};
 use crate::nodes::{Candidate, Depth, LeaseGuard, NodesError};
+use crate::redis::wait::{Interval, PollTimer};
+
+const ANNOUNCE_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(300));
+/// After this time, gossip spreads a role, or the diagnosis reports that it has not.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Servers {
     /// Joins a server that was a node under another ID, as a primary without slots. Idempotent.
@@ -59,6 +67,38 @@ impl Servers {
         }
         self.send_meet(guard, &survey, node, &peers).await?;
         Ok(peers.is_empty())
+    }
+
+    /// Tells the members that `replica` follows `primary`. No other action may change a slot's owner meanwhile.
+    pub(in crate::redis) async fn announce_reattachment(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        replica: &Node,
+        primary: &Node,
+    ) -> Result<(), NodesError> {
+        let mut timer = PollTimer::start(ANNOUNCE_INTERVAL);
+        while !timer.has_lasted(ANNOUNCE_TIMEOUT) {
+            let survey = self.survey_cluster(topology, Depth::Views).await;
+            let (Some(report), Some(upstream)) = (survey.report(&replica.id), survey.report(&primary.id)) else {
+                break;
+            };
+            let members = members(topology, &survey);
+            let role = Role::ReplicaOf(primary.id.clone());
+            if members.iter().filter_map(|(_, peer)| peer.view.node(&replica.id)).all(|seen| seen.role == role) {
+                break;
+            }
+            // A higher epoch would also win any slot that the primary wrongly claims.
+            let list_slots = |view: &View| view.node(&primary.id).map(|entry| entry.ranges.clone());
+            let is_undisputed = members.iter().all(|(_, peer)| list_slots(&peer.view) == list_slots(&upstream.view));
+            if upstream.facts.server == "valkey" && is_undisputed && is_taken_for_primary(&survey, &replica.id) {
+                self.client(&primary.into()).execute(guard, &["CLUSTER", "BUMPEPOCH"], "before-meet").await?;
+                self.announce_config(guard, topology, &primary.id).await;
+            }
+            self.announce_role(guard, (topology, &survey), (&replica.into(), &report.view)).await;
+            timer.pause().await;
+        }
+        Ok(())
     }
 
     async fn change_slots(

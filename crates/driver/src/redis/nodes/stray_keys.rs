@@ -1,4 +1,4 @@
-//! Counts the stray keys of each primary. Changes nothing.
+//! Counts the stray keys of each node. Changes nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::redis::wait::delay;
 /// Counts the keys outside the inclusive slot ranges in `ARGV`. Redis 8.4 and later report no keys for a slot that they
 /// do not own, and only a script makes the difference exact while clients write.
 const SCRIPT: &str = "\
-local keys = redis.call('DBSIZE')
+local keys = tonumber(string.match(redis.call('INFO', 'keyspace'), 'db0:keys=(%d+)') or 0)
 for at = 1, #ARGV, 2 do
   for slot = tonumber(ARGV[at]), tonumber(ARGV[at + 1]) do keys = keys - redis.call('CLUSTER', 'COUNTKEYSINSLOT', slot) end
 end
@@ -26,14 +26,26 @@ return keys";
 const RECOUNT_DELAY: Duration = Duration::from_millis(300);
 
 impl Servers {
-    /// Returns a full survey with the stray keys of each primary.
+    /// Returns a full survey with the stray keys of each node.
     pub(super) async fn survey_keys(&self, topology: &Topology) -> Survey {
         let mut survey = self.survey_cluster(topology, Depth::Full).await;
         let mut slots = list_foreign_slots(topology, &survey);
         let mut counts = self.count_all(&survey, &slots).await;
         if counts.values().flatten().any(|keys| *keys > 0) {
             delay(RECOUNT_DELAY).await;
-            let later = list_foreign_slots(topology, &self.survey_cluster(topology, Depth::Views).await);
+            let latest = self.survey_cluster(topology, Depth::Views).await;
+            let later = list_foreign_slots(topology, &latest);
+            // A replica has the stray keys of its primary, and those whose deletion it has yet to receive.
+            for shard in &topology.shards {
+                let has_own = counts.get(&shard.primary.id).is_some_and(|keys| *keys != Some(0));
+                let offset = survey.report(&shard.primary.id).map_or(u64::MAX, |report| report.facts.offset);
+                for (id, report) in shard.replicas.iter().filter_map(|node| Some((&node.id, latest.report(&node.id)?)))
+                {
+                    if report.facts.link_up.is_some() && (has_own || report.facts.offset < offset) {
+                        slots.remove(id);
+                    }
+                }
+            }
             slots.retain(|node, foreign| later.get(node) == Some(foreign));
             counts = self.count_all(&survey, &slots).await;
         }
