@@ -91,11 +91,11 @@ test-repair: servers $(if $(BINARY),,build) ## Break and repair clusters (as tes
 	  --repair $(TOOL) --logs target/repair/$(TOOL) $(if $(FAULTS),--faults $(FAULTS)) \
 	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/debug/slotkeeper)" $(ONLY)
 
-# .ci/run runs the same targets, except for test-matrix, and only a few seeds of test-field.
+# .ci/run runs the same targets, except for test-matrix, and only a few seeds of test-field and test-repair.
 .PHONY: test-full
 test-full: export SLOTKEEPER_TEST_FULL := 1
 test-full: test test-redis test-matrix test-python test-generated-clients test-console test-monitoring test-fuzz
-test-full: test-field
+test-full: test-field test-repair
 test-full: ## The entire suite, with 300 simulation seeds and all property cases
 
 .PHONY: dist

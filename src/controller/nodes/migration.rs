@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ActionKind, ActionState, CheckName, DriftKind, PlanBody, Rejection, Rollback, RolloutState, Route, RouteError,
-    ShardId, Slot, SlotSet,
+    ActionKind, ActionState, CheckName, Condition, DriftKind, NodeRepair, PlanBody, Rejection, Rollback, RolloutState,
+    Route, RouteError, ShardId, Slot, SlotSet,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_planner::Facts;
@@ -90,6 +90,19 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
         }
     }
     probe_repairs(nodes, cluster, &repairs, facts).await;
+    // A primary that lacks replicas refuses the probe.
+    let waiting = facts.nodes.iter().filter(|(_, node)| {
+        node.min_replicas > 0
+            && node.diagnosis.as_ref().is_some_and(|found| found.condition == Condition::RefusingWrites)
+    });
+    let waiting: Vec<_> = waiting.filter(|(id, _)| cluster.is_primary(id) && !facts.repair_errors.is_empty()).collect();
+    let reattached = body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::Reattach);
+    let restored: Vec<_> = reattached.map(|(_, node)| cluster.shards.containing(node)).collect();
+    if let Some((_, node)) = waiting.iter().find(|(id, _)| !restored.contains(&cluster.shards.containing(id))) {
+        facts.repair_errors.push(format!("give {} a replica, or lower its min-replicas-to-write", node.address));
+    } else if !waiting.is_empty() {
+        facts.repair_errors.clear();
+    }
 }
 
 /// Tries the path from each source of an approved plan to its targets. Returns one message per failure.

@@ -33,7 +33,7 @@ pub async fn show_drift(
     let current = app.controller.cluster(&cluster)?;
     let rollout = current.active_plan().and_then(|record| record.rollout.as_ref());
     let drift = report.drift.into_iter().map(|drift| DriftItem {
-        kind: drift.kind,
+        kind: DriftItem::encode_kind(drift.kind),
         condition: match drift.kind {
             DriftKind::Unreachable | DriftKind::OtherNode | DriftKind::UnhealthyNode => {
                 let condition = drift.node.as_ref().and_then(|node| report.conditions.get(node).copied());

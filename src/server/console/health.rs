@@ -16,7 +16,9 @@ use super::Rest;
 const REFRESH_AGE: Duration = Duration::from_secs(5);
 /// A cached result that is older than this is no longer shown.
 const MAX_AGE: Duration = Duration::from_secs(30);
-/// How long a page request waits for the running check if there is no cached result to show.
+/// A result of this age shows that no open page has been refreshing it, so a request waits for the new one.
+const WAIT_AGE: Duration = Duration::from_secs(8);
+/// How long a page request waits for the running check.
 const WAIT: Duration = Duration::from_secs(1);
 
 /// A cluster's latest drift check result and when it was obtained. The check's task holds the sender, so an open
@@ -42,7 +44,7 @@ impl HealthCache {
             return Health::Unmonitored;
         }
         let mut entry = self.entry(rest, cluster);
-        if recent(&entry, MAX_AGE).is_none() {
+        if recent(&entry, WAIT_AGE).is_none() {
             let _ = tokio::time::timeout(WAIT, entry.changed()).await;
         }
         recent(&entry, MAX_AGE).unwrap_or_else(|| Health::Unknown("the nodes are still being checked".to_owned()))

@@ -6,7 +6,7 @@ use super::RemedyView;
 use super::plan::CheckView;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Advice, Condition, DriftKind, NodeId, ShardId, SlotRange};
+use crate::domain::{Advice, Condition, DriftKind, NodeId, Remedy, ShardId, SlotRange};
 
 /// The result of comparing the data nodes with the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct DriftView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DriftItem {
-    /// Kind of difference.
+    /// Kind of difference. Stray keys are an `unhealthy-node` with the remedy `collect-keys`.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::drift_kind))]
     pub kind: DriftKind,
     /// The node's condition, for the kinds `unreachable`, `other-node` and `unhealthy-node`.
@@ -56,6 +56,15 @@ pub struct DriftItem {
 }
 
 impl DriftItem {
+    /// Returns the value of the field `kind` for `kind`. Clients of release 0.1.0 reject later kinds.
+    #[must_use]
+    pub const fn encode_kind(kind: DriftKind) -> DriftKind {
+        match kind {
+            DriftKind::StrayKeys => DriftKind::UnhealthyNode,
+            kind => kind,
+        }
+    }
+
     /// Returns what the operator can do: the advice of the remedy, or else the text of the hint.
     #[must_use]
     pub fn advice(&self) -> Option<Advice> {
@@ -66,6 +75,9 @@ impl DriftItem {
     /// Returns the most specific name of the problem: the node's condition if there is one, or else the kind.
     #[must_use]
     pub fn label(&self) -> &'static str {
+        if self.remedy.as_ref().is_some_and(|remedy| remedy.kind == Remedy::CollectKeys.name()) {
+            return DriftKind::StrayKeys.as_str();
+        }
         self.condition.map_or(self.kind.as_str(), Condition::as_str)
     }
 }

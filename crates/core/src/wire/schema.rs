@@ -5,7 +5,7 @@ use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
 use crate::domain::{Condition, DriftKind, Exposure, NodeRepair, PlanState, Role, RolloutState};
 
-fn one_of<const N: usize>(names: [&'static str; N]) -> Object {
+fn one_of(names: impl IntoIterator<Item = &'static str>) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
 }
 
@@ -31,16 +31,18 @@ pub fn plan_state() -> Object {
     )
 }
 
-/// The schema that lists the serialized values of [`NodeRepair`].
+/// The schema that lists the values of [`NodeRepair`] that the field `repair` can have.
 #[must_use]
 pub fn node_repair() -> Object {
-    one_of(NodeRepair::ALL.map(NodeRepair::as_str))
+    one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
 }
 
 /// The schema that lists the serialized values of [`DriftKind`].
 #[must_use]
 pub fn drift_kind() -> Object {
-    one_of(DriftKind::ALL.map(DriftKind::as_str))
+    one_of(
+        DriftKind::ALL.into_iter().filter(|kind| super::DriftItem::encode_kind(*kind) == *kind).map(DriftKind::as_str),
+    )
 }
 
 /// The schema that lists the serialized values of [`Condition`].

@@ -193,6 +193,10 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                 (DriftKind::OtherNode, format!("{} reports node ID {}, expected {id}", node.address, me.id))
             }
             Ok(None) => (DriftKind::OtherNode, format!("{} does not report its node ID", node.address)),
+            Err(_) if node.address.is_placeholder() => (
+                DriftKind::Unreachable,
+                format!("{} stands for a node whose address another server has taken", node.address),
+            ),
             Err(reason) => (DriftKind::Unreachable, name_node(&node.address, &reason.to_string())),
         };
         if index.is_lost(id) {

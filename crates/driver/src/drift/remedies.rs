@@ -54,11 +54,13 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
         |drift: &&Drift| drift.kind.affects_ownership() || drift.kind == DriftKind::ReplicaElsewhere && lacks_primary;
     let import = found.iter().filter(misplaces_data).find(|drift| matches!(drift.remedy, Remedy::Import(_)));
     let import = import.map(|drift| drift.remedy.clone());
+    let have_others_moved = found.iter().any(|drift| drift.kind == DriftKind::StaleAddress);
     for Drift { remedy, .. } in found {
         if remedy.is_repair() && lacks_primary {
             *remedy = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: false };
         }
-        if let Remedy::GiveUp { nodes, .. } = remedy {
+        if let Remedy::GiveUp { nodes, may_have_moved } = remedy {
+            *may_have_moved |= have_others_moved;
             nodes.clone_from(&addresses);
         }
         if let Some(import) = import.as_ref().filter(|_| remedy.is_repair() || matches!(remedy, Remedy::GiveUp { .. }))

@@ -15,10 +15,9 @@ pub(super) fn added_exposure(review: &ReviewInput<'_>, exposure: Exposure) -> Op
         return None;
     }
     let classify = |nodes: Vec<&NodeId>| Exposure::of(nodes.into_iter().map(|id| review.nodes.get(id)?.zone.as_ref()));
-    let is_lost = |id: &NodeId| review.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
     // A shard without a replica is in one zone too.
     let was_exposed = |shard: &Shard| {
-        let before = classify(shard.nodes().filter(|id| !is_lost(id)).collect());
+        let before = classify(shard.nodes().filter(|id| has_copy(review, id)).collect());
         before == Some(exposure) || before == Some(Exposure::NoReplica)
     };
     let is_usual = changes(review).filter(|(change, _)| change.before > 0).all(|(_, shard)| was_exposed(shard));
@@ -28,20 +27,30 @@ pub(super) fn added_exposure(review: &ReviewInput<'_>, exposure: Exposure) -> Op
         let is_known = if change.before == 0 { ignores_new } else { was_exposed(shard) };
         change.after > 0 && !is_known && classify(active(review, shard)) == Some(exposure)
     });
-    let check = describe(exposure, &exposed.map(|(_, shard)| shard.id.as_str()).collect::<Vec<_>>())?;
-    Some(Check { needs_ack: needs_ack(review), ..check })
+    let names: Vec<&str> = exposed.map(|(_, shard)| shard.id.as_str()).collect();
+    let check = describe(exposure, &names)?;
+    // In a cluster without replicas, a shard has one only while its node is replaced.
+    let others = changes(review).filter(|(change, shard)| change.before > 0 && !names.contains(&shard.id.as_str()));
+    let is_like_others = others.map(|(_, shard)| was_exposed(shard)).reduce(|all, one| all && one) == Some(true);
+    Some(Check { needs_ack: needs_ack(review) && !is_like_others, ..check })
+}
+
+/// Returns whether the node can serve its shard's keys before the plan runs.
+fn has_copy(review: &ReviewInput<'_>, id: &NodeId) -> bool {
+    let is_lost = review.nodes.get(id).is_some_and(|node| node.state == NodeState::Lost);
+    let Some(facts) = review.facts else { return !is_lost };
+    let is_down = facts.nodes.get(id).is_some_and(|node| node.outage().is_some());
+    let mut kinds = review.body.actions.iter().map(|action| &action.kind);
+    let joins = kinds.any(|kind| matches!(kind, ActionKind::Join { node, .. } if node == id));
+    !is_lost && !is_down && (!joins || facts.returning.contains(id))
 }
 
 /// Like [`added_exposure`], for the shards whose replicas end up on their primary's host.
 pub(super) fn added_host_exposure(review: &ReviewInput<'_>) -> Option<Check> {
-    let facts = review.facts?;
+    review.facts?;
     let find_node = |id: &NodeId| review.nodes.get(id).copied().filter(|node| node.state != NodeState::Lost);
-    let joins = |id: &NodeId| {
-        let mut kinds = review.body.actions.iter().map(|action| &action.kind);
-        !facts.returning.contains(id) && kinds.any(|kind| matches!(kind, ActionKind::Join { node, .. } if node == id))
-    };
     let exposed = changes(review).filter(|(change, shard)| {
-        let before = shard.nodes().filter(|id| !joins(id)).filter_map(find_node);
+        let before = shard.nodes().filter(|id| has_copy(review, id)).filter_map(find_node);
         let after: Vec<&Node> = active(review, shard).into_iter().filter_map(find_node).collect();
         change.after > 0 && after.len() > 1 && has_one_host(after) && (change.before == 0 || !has_one_host(before))
     });

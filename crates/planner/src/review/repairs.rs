@@ -1,12 +1,14 @@
 //! The acknowledgements for what a repair does with keys that clients cannot read.
 
-use slotkeeper_core::domain::{Check, CheckName, NodeRepair, PlanBody, Risk, plural};
+use slotkeeper_core::domain::{ActionKind, Check, CheckName, Condition, NodeRepair, PlanBody, Risk, plural};
 
 use super::facts::Facts;
 use super::format_list;
 
 pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Check> {
-    [new_identities(facts), stray_keys(body, facts)].into_iter().flatten()
+    [new_identities(facts), stray_keys(body, facts), unwritable_holders(body, facts), empty_heirs(body, facts)]
+        .into_iter()
+        .flatten()
 }
 
 fn new_identities(facts: &Facts) -> Option<Check> {
@@ -28,8 +30,13 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
         holders.iter().map(|(.., node)| format!("{} on {}", plural(node.stray_keys, "key"), node.address)).collect();
     let names = format_list(names.iter().map(String::as_str));
     if holders.first()?.0 == NodeRepair::DiscardKeys {
-        let text = format!("the plan deletes {names}, which clients cannot read and which may be the only copies");
-        let risks = holders.iter().map(|(_, id, node)| Risk::DiscardedKeys((*id).clone(), node.foreign_slots.ranges()));
+        let exception =
+            if body.moved_slots().is_empty() { "" } else { "; a node keeps those in the slots that it receives" };
+        let text =
+            format!("the plan deletes {names}, which clients cannot read and which may be the only copies{exception}");
+        let risks = holders
+            .iter()
+            .map(|(_, id, node)| Risk::DiscardedKeys((*id).clone(), node.foreign_slots.ranges(), node.stray_keys));
         return Some(Check::ack(CheckName::DiscardKeys, text).with_risks(risks));
     }
     let text = format!(
@@ -38,4 +45,35 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
     );
     let risks = holders.iter().map(|(_, id, _)| Risk::CollectedKeys((*id).clone()));
     Some(Check::ack(CheckName::StrayKeys, text).with_risks(risks))
+}
+
+/// Fails if a node that should be a replica cannot give up its stray keys, because as a primary it demands replicas.
+fn unwritable_holders(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let holders = body.node_repairs().filter(|(repair, _)| repair.clears_keys()).map(|(_, id)| id);
+    let holders = holders.filter(|id| body.node_repairs().any(|other| other == (NodeRepair::Reattach, id)));
+    let node = holders.filter_map(|id| facts.nodes.get(id)).find(|node| {
+        node.min_replicas > 0
+            && node.diagnosis.as_ref().is_some_and(|found| found.condition == Condition::RefusingWrites)
+    })?;
+    let text = format!(
+        "{} cannot give up its stray keys without a replica of its own: set min-replicas-to-write to 0 on it until the \
+         repair has ended",
+        node.address
+    );
+    Some(Check::fail(CheckName::Writable, text))
+}
+
+/// Requires the acknowledgement of data loss if an empty server that is no replica takes the slots of a lost primary.
+fn empty_heirs(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let heirs = body.actions.iter().filter_map(|action| {
+        let ActionKind::Promote { shard, from, to } = &action.kind else { return None };
+        let has_slots = body.shards.iter().any(|change| change.id == *shard && change.before > 0);
+        let heir =
+            facts.nodes.get(to).filter(|node| node.outage().is_none() && node.link_up.is_none() && node.keys == 0)?;
+        (has_slots && facts.nodes.get(from)?.lost).then_some(heir.address.as_str())
+    });
+    let names: Vec<&str> = heirs.collect();
+    let text =
+        format!("all keys are lost in the slots that go to {}, which is empty", format_list(names.iter().copied()));
+    (!names.is_empty()).then(|| Check::ack(CheckName::DataLoss, text))
 }

@@ -316,8 +316,8 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
         ActionKindView::Promote { from, to, .. } => {
             format!("promote {} in place of {}", labels.node(to, max_width), labels.node(from, max_width))
         }
-        ActionKindView::RepairNode { node, repair } => {
-            format!("{} node {}", repair.describe(), labels.node(node, max_width))
+        ActionKindView::RepairNode { node, repair, key_repair } => {
+            format!("{} node {}", key_repair.unwrap_or(*repair).describe(), labels.node(node, max_width))
         }
         ActionKindView::SetReplicaOf { node, shard } => {
             format!("make {} a replica of {}", labels.node(node, max_width), labels.shard(shard, max_width))
@@ -402,6 +402,9 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     }
     if let Some(scope) = plan.intent.scope.as_ref().filter(|scope| words.is_empty() && !scope.is_empty()) {
         return format!("resize {}", list(scope.iter().map(slotkeeper_core::domain::ShardId::as_str).collect()));
+    }
+    if words.is_empty() && !plan.moves.is_empty() && plan.moves.iter().all(|entry| entry.from.is_none()) {
+        return format!("assign {}", plural(u64::from(plan.summary.slots), "slot"));
     }
     if words.is_empty() { "rebalance".to_owned() } else { words.join("; ") }
 }

@@ -254,7 +254,12 @@ async fn collect_observations(
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Send these queries concurrently, because each may wait for unreachable nodes.
-    let surveyed = survey(inspector, &topology, &expected_changes, if repairs { Depth::Keys } else { Depth::Full });
+    let surveyed = survey(
+        inspector,
+        &topology,
+        &expected_changes,
+        if repairs || !slots.is_empty() { Depth::Keys } else { Depth::Full },
+    );
     let ((survey, drift), sample, other_migrations) =
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;

@@ -110,7 +110,10 @@ impl Servers {
             let is_connected = line.contains(&format!(" {ip}:{port}@")) && views[host].count_nodes() > 1;
             *host != entry && !is_connected && !self.running[host].is_drained
         };
-        let dropped = self.hosts().into_iter().filter(has_dropped_out).collect();
+        let mut dropped: BTreeSet<_> = self.hosts().into_iter().filter(has_dropped_out).collect();
+        if !dropped.is_empty() && self.running[&entry].former_host.is_some() {
+            dropped.insert(entry);
+        }
         views.retain(|_, view| view.knows(&entry_view.own.id) || entry_view.knows(&view.own.id));
         Ok(Membership { entry, members: views, dropped })
     }

@@ -199,7 +199,7 @@ async fn repair_reconnects_nodes_after_all_addresses_change(flavor: Flavor) {
 fn move_all_servers(fixture: &mut Fixture) {
     restart_at(fixture, &[0, 1, 2].map(|index| (index, new_address(index))));
     let check = String::from_utf8(fixture.member.cli(&["check"]).stdout).unwrap();
-    assert!(check.contains("--host HOST --port PORT"), "{check}");
+    assert!(check.contains("--repair --add HOST:PORT"), "{check}");
     for server in &fixture.cluster.servers {
         let (host, port) = (server.ip.to_string(), server.port.to_string());
         fixture.member.cli_ok(&["node", "set", &server.id(), "--host", &host, "--port", &port]);

@@ -27,18 +27,17 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     }
     std::fs::remove_file(&hold).unwrap();
 
-    let (claimant, source) =
-        (fixture.cluster.servers[third].address().to_string(), fixture.cluster.servers[0].address());
+    let claimant = fixture.cluster.servers[third].address().to_string();
     let drift = fixture.wait_for_drift(&["foreign-claim"]).await;
     let number: u64 = slot.parse().unwrap();
     assert_eq!(drift[0]["ranges"], json!([[number, number]]));
-    let fix_command =
-        format!("run `redis-cli --cluster call {source} CLUSTER SETSLOT {slot} NODE {} --cluster-only-masters", ids[0]);
-    assert!(drift[0]["hint"].as_str().unwrap().starts_with(&fix_command), "{drift:?}");
+    let way_out = "run `rollout abort`, then run `plan create --repair`";
+    let printed = way_out.replace("run `", &format!("run `slotkeeper --endpoint {} ", fixture.member.url));
+    assert!(drift[0]["hint"].as_str().unwrap().ends_with(way_out), "{drift:?}");
     let result = fixture.member.cli(&["check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
-    assert!(output.contains(&claimant) && output.contains(&format!("hint: {fix_command}")), "{output}");
+    assert!(output.contains(&claimant) && output.contains(&printed), "{output}");
     let blocked = eventually("blocked", || async {
         let rollout = fixture.member.get(&path).await.expect(200);
         (rollout["state"] == "blocked").then_some(rollout)
@@ -49,9 +48,9 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
         cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns the slot")),
         "{blocked}"
     );
-    assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(&fix_command), "{blocked}");
+    assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(way_out), "{blocked}");
     let shown = fixture.member.cli_ok(&["rollout", "show"]);
-    assert!(shown.contains(&format!("\n      hint: {fix_command}")), "{shown}");
+    assert!(shown.contains(&format!("\n      hint: {printed}")), "{shown}");
 
     fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     let ended = eventually("aborted", || async {

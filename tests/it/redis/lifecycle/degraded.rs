@@ -43,11 +43,13 @@ fn check_output(member: &Member) -> String {
     String::from_utf8(member.cli(&["check"]).stdout).unwrap()
 }
 
-/// Runs the first command in a hint or `Next:` line of `output`, and returns its output.
+/// Runs the first complete command in a hint or `Next:` line of `output`, and returns its output.
 fn run_printed(member: &Member, output: &str) -> Option<String> {
     let output = output.replace("\\\n", "");
-    let mut lines = output.lines().map(str::trim).filter(|line| line.starts_with("hint:") || line.starts_with("Next:"));
-    let command = lines.find_map(|line| line.split_once("slotkeeper ")?.1.split(['`', '#']).next())?;
+    let lines = output.lines().map(str::trim).filter(|line| line.starts_with("hint:") || line.starts_with("Next:"));
+    let commands = lines.flat_map(|line| line.split("slotkeeper ").skip(1));
+    let command =
+        commands.filter_map(|rest| rest.split(['`', '#']).next()).find(|command| !command.contains("HOST:PORT"))?;
     let command = command.replace(&format!("--endpoint {}", member.url), "");
     let result = member.cli(&command.split_whitespace().chain(["--yes"]).collect::<Vec<_>>());
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
@@ -191,8 +193,8 @@ async fn reshard_whose_source_failed_over_is_repaired(flavor: Flavor) {
     let rebalance = member.post(&format!("{CLUSTER}/plans"), json!({})).await.expect(200);
     assert!(rebalance["plan"].is_null(), "the former primary is not a new shard: {rebalance}");
     let output = run_printed(member, &output).unwrap();
-    assert!(output.contains("is marked as lost"), "{output}");
-    follow(member, check_output(member));
+    assert!(output.contains(&format!("mark node {} as lost", servers[0].address())), "{output}");
+    follow(member, output);
     assert_eq!(["{hello}moved", "{hello}left"].map(|key| servers[3].query(&["GET", key]).text()), ["1", "2"]);
     fixture.wait_for_drift(&[]).await;
 }
@@ -218,7 +220,7 @@ async fn owner_without_address_is_adopted_and_replaced(flavor: Flavor) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disputed_slot_is_refused_until_the_operator_decides() {
+async fn disputed_slot_is_imported_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), Flavor::Redis7, 2, 0).await;
     fixture.cluster.skip_final_check("the cluster bus is partitioned");
@@ -230,18 +232,8 @@ async fn disputed_slot_is_refused_until_the_operator_decides() {
         server.restart();
     }
     servers[1].query(&["CLUSTER", "SETSLOT", "7", "NODE", &servers[1].id()]);
-    let seed = json!({"seed": servers[0].address().to_string()});
-    let refused = fixture.member.post(&format!("{CLUSTER}/import"), seed).await.expect(409);
-    let reason = refused["detail"].as_str().unwrap();
-    for expected in ["may own slots 7;", &servers[0].id(), &servers[1].id()] {
-        assert!(reason.contains(expected), "{expected}: {reason}");
-    }
-    for command in reason.split('`').skip(1).step_by(2) {
-        let command = command.replace(" SLOT", " 7").replace("OWNER-ID", &servers[0].id());
-        servers[1].query(&command.split(' ').collect::<Vec<_>>());
-    }
     let output = import(&fixture.member, &servers[0]);
-    assert!(output.contains("open-slot: slot 7"), "{output}");
+    assert!(output.contains("two-owners: slot 7"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -328,7 +320,6 @@ async fn repair_keeps_the_keys_of_a_detached_replica() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = start(dir.path(), Flavor::Redis7, 1, 1).await;
     fixture.import(0).await;
-    fixture.cluster.skip_final_check("the replica stays detached");
     let (member, primary, replica) = (&fixture.member, &fixture.cluster.servers[0], &fixture.cluster.servers[1]);
     replica.query(&["CLUSTER", "RESET"]);
     replica.query(&["CLUSTER", "MEET", "127.0.0.1", &primary.port.to_string(), &primary.bus_port.to_string()]);
@@ -340,9 +331,9 @@ async fn repair_keeps_the_keys_of_a_detached_replica() {
     replica.query(&["CLUSTER", "SETSLOT", "866", "STABLE"]);
     let plan = fixture.propose(json!({"repair": true})).await;
     fixture.approve(&plan).await;
-    let output = member.cli(&["plan", "start", plan["id"].as_str().unwrap(), "--yes", "--watch"]);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("owns no slots but holds keys"), "{output:?}");
-    assert_eq!(replica.query(&["DBSIZE"]).number(), 1);
+    member.cli_ok(&["plan", "start", plan["id"].as_str().unwrap(), "--yes", "--watch"]);
+    assert_eq!(primary.query(&["GET", "hello"]).text(), "world");
+    fixture.wait_for_drift(&[]).await;
 }
 
 test_on!(one_plan_creates_a_cluster_with_replicas: redis7; matrix: redis8, valkey);

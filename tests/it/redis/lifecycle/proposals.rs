@@ -25,6 +25,8 @@ const PROBES: [&str; 3] = [
     r##""eval" "#!lua flags=allow-oom\nreturn 0" "0""##,
     r#""cluster" "migration" "status" "all""#,
 ];
+/// The start of the script that counts stray keys. `MONITOR` lists the commands of a script too.
+const COUNT_SCRIPT: &str = r#""eval" "local keys = tonumber("#;
 /// Marks the end of a recording.
 const LAST_COMMAND: &str = r#""ping" "last""#;
 
@@ -62,7 +64,10 @@ impl<'a> Recorder<'a> {
         let is_read = |name: &str| READS.split_whitespace().any(|read| read == name);
         let monitored = text.lines().filter_map(|line| Some(line.split_once("] ")?.1)).filter(|command| {
             let words: Vec<&str> = command.split(' ').take(2).map(|word| word.trim_matches('"')).collect();
-            !is_read(words[0]) && !is_read(&words.join("|")) && !PROBES.contains(command)
+            !is_read(words[0])
+                && !is_read(&words.join("|"))
+                && !PROBES.contains(command)
+                && !command.starts_with(COUNT_SCRIPT)
         });
         let counted = statistics.lines().filter_map(|line| Some(line.strip_prefix("cmdstat_")?.split_once(':')?.0));
         let counted = counted.filter(|name| !is_read(name) && !["migrate", "eval", "cluster|migration"].contains(name));

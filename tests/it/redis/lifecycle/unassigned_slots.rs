@@ -80,7 +80,7 @@ async fn plan_assigns_uncovered_slots_while_cluster_is_down() {
     let fixture = start_with_unassigned_slots(dir.path()).await;
     let drift = fixture.wait_for_drift(&["cluster-down"]).await;
     assert_eq!(drift[0]["ranges"], json!([[0, 9]]), "{drift:?}");
-    assert_eq!(drift[0]["remedy"]["kind"], "give-up", "{drift:?}");
+    assert_eq!(drift[0]["remedy"]["kind"], "cover", "{drift:?}");
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
@@ -105,7 +105,7 @@ async fn lost_node_is_drained_despite_new_server_at_its_address() {
     .await;
     fixture.member.cli_ok(&["node", "drain", &lost, "--lost", "--reason", "its disk is gone", "--yes"]);
     let drift = fixture.wait_for_drift(&["unreachable"]).await;
-    assert!(drift[0]["hint"].as_str().unwrap().starts_with("run `plan create"), "{drift:?}");
+    assert_eq!(drift[0]["remedy"]["kind"], "give-up", "{drift:?}");
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;

@@ -53,6 +53,7 @@ impl Apply<'_> {
             return Ok(false);
         }
         let is_apart = drift.iter().any(|item| item.kind == DriftKind::StaleAddress);
+        self.outcome.borrow_mut().has_connected_nodes = is_apart;
         let cause = if is_apart { "the nodes are not connected" } else { "an earlier change was interrupted" };
         self.print_notes(vec![format!("{cause}: a repair comes first, and the request is planned after it")])?;
         Ok(self.apply(&repair)?.is_none())

@@ -54,6 +54,9 @@ struct Outcome {
     /// The servers that the last plan removes, so that the next one can add them in another place.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rejoining: Vec<Address>,
+    /// Whether the command has found servers that do not know each other, and introduces them.
+    #[serde(skip)]
+    has_connected_nodes: bool,
 }
 
 pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(), CliError> {

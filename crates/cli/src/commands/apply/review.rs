@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, Address, Advice, NextStep, PlanState};
+use slotkeeper_core::domain::{Ack, Address, Advice, CheckName, NextStep, PlanState};
 use slotkeeper_core::wire::{ApprovalRequest, PlanRequest, PlanResponse, PlanView};
 use slotkeeper_render::screen::{Screen, fails_node_check, plan_title};
 
@@ -179,7 +179,10 @@ impl Apply<'_> {
             return Ok(());
         }
         let acks: Vec<Ack> = required_acks(plan).collect();
-        let missing: Vec<&Ack> = acks.iter().filter(|ack| !args.ack.contains(ack)).collect();
+        // Servers that start from backups claim only the slots in which they have keys. The file lists all of them.
+        let is_formed = args.file.is_some() && self.outcome.borrow().has_connected_nodes;
+        let is_given = |ack: &Ack| args.ack.contains(ack) || is_formed && *ack == CheckName::UnknownOwner.into();
+        let missing: Vec<&Ack> = acks.iter().filter(|ack| !is_given(ack)).collect();
         if settings.yes && !missing.is_empty() {
             let flags: Vec<String> = missing.iter().map(|ack| format!("--ack {ack}")).collect();
             let message =

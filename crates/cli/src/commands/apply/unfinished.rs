@@ -1,7 +1,7 @@
 //! Deals with the rollout that an earlier run has left, before anything new is planned.
 
 use slotkeeper_client::{PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeState, PlanId, RolloutState, SlotSet};
+use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeRepair, NodeState, PlanId, RolloutState, SlotSet};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, SteerRequest};
 
@@ -61,7 +61,7 @@ impl Apply<'_> {
             let change = escape(&api.name_servers(settings).describe(&change.message));
             settings.output.note(&format!("The cluster has changed since: {change}."));
         }
-        if !changes.is_empty() || may_replace && self.args.repair && before.state == RolloutState::Blocked {
+        if !changes.is_empty() || may_replace && self.args.repair && self.needs_new_repair(&handle, before.state)? {
             settings.output.note("A new plan replaces the rest of this rollout.");
             let rollout = self.carry_out(Decision::Abort, &handle)?;
             if rollout.state != RolloutState::Aborted {
@@ -79,6 +79,16 @@ impl Apply<'_> {
             self.require_success(&self.carry_out(decision, &handle)?)?;
         }
         self.read_cluster_again(&local.seed().address)
+    }
+
+    /// Returns whether the rollout is stuck, or treats stray keys differently than this repair is to.
+    fn needs_new_repair(&self, handle: &PlanHandle, state: RolloutState) -> Result<bool, CliError> {
+        let unwanted = if self.args.discard_stray_keys { NodeRepair::CollectKeys } else { NodeRepair::DiscardKeys };
+        let mut kinds = self.api.call(handle.show())?.actions.into_iter().map(|action| action.kind);
+        Ok(state == RolloutState::Blocked
+            || kinds.any(
+                |kind| matches!(kind, ActionKindView::RepairNode { key_repair, .. } if key_repair == Some(unwanted)),
+            ))
     }
 
     /// Refuses to continue a rollout that adds or drains a server, if the request asks for another change.

@@ -16,7 +16,7 @@ use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, Plan
 use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
 use crate::api::{self, Api, CONTROLLER_WAIT, PLANNING, select_cluster};
 use crate::commands::rollout;
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::args::{limits_patch, parse_reason};
 use crate::shared::node_spec::{parse_spec, parse_weight};
@@ -77,6 +77,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let added: Vec<_> = body.add.iter().map(|node| (node.host.clone(), node.port.get())).collect();
+    let mut unknown_primary = None;
     for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
         let shard = match &*primary {
             // Keep an ID that the controller cannot resolve, because it may name a shard that this plan adds.
@@ -84,7 +85,10 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
             ShardRef::Address(address) if added.contains(&(address.host.clone(), address.port)) => continue,
             ShardRef::Address(address) => match api.shard(&address.to_string()) {
                 Ok(shard) => shard,
-                Err(_) => continue,
+                Err(error) => {
+                    unknown_primary = Some(error.context("--add"));
+                    continue;
+                }
             },
         };
         *primary = ShardRef::Id(shard);
@@ -100,7 +104,11 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     }
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    propose(&api, &body, args, settings)
+    let only_adds = body.drain.is_empty() && body.drain_shards.is_empty();
+    propose(&api, &body, args, settings).map_err(|error| match error {
+        CliError::Exit(Exit::NotFound, _) if only_adds => unknown_primary.unwrap_or(error),
+        error => error,
+    })
 }
 
 /// Proposes a plan and shows it as `args` asks.

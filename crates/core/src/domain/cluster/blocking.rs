@@ -25,6 +25,8 @@ pub struct PlanEffects<'a> {
     assigned: SlotSet,
     /// The nodes that are introduced to their peers.
     met: BTreeSet<&'a NodeId>,
+    /// The nodes whose stray keys are collected or deleted.
+    cleared: BTreeSet<&'a NodeId>,
     /// The primaries to which keys migrate.
     targets: BTreeSet<&'a NodeId>,
     /// The primaries that receive slots, and the replicas to promote.
@@ -56,6 +58,7 @@ impl<'a> PlanEffects<'a> {
                     effects.receivers.insert(to);
                 }
                 ActionKind::RepairNode { node, repair: NodeRepair::Meet } => _ = effects.met.insert(node),
+                ActionKind::RepairNode { node, repair } if repair.clears_keys() => _ = effects.cleared.insert(node),
                 _ => {}
             }
         }
@@ -80,8 +83,10 @@ impl Drift {
         let is_covered = || self.slots.iter().all(|slot| plan.repaired.contains(slot) || plan.assigned.contains(slot));
         let reconnects = !plan.met.is_empty();
         match self.kind {
-            // The checks `reachable` and `stray-keys` know which nodes matter.
-            DriftKind::Unreachable | DriftKind::UnknownNode | DriftKind::UnhealthyNode | DriftKind::StrayKeys => false,
+            // The check `reachable` knows which nodes matter.
+            DriftKind::Unreachable | DriftKind::UnknownNode | DriftKind::UnhealthyNode => false,
+            // A classic migration would show the keys to clients, and an atomic one deletes them.
+            DriftKind::StrayKeys => is_among(&plan.targets) && !is_among(&plan.cleared),
             DriftKind::Failover => true,
             // The leader reconnects all nodes during the rollout, including those that move after the planning.
             DriftKind::StaleAddress => !plan.has_repairs,

@@ -116,9 +116,6 @@ pub enum NodeRepair {
 }
 
 impl NodeRepair {
-    /// Every kind.
-    pub const ALL: [Self; 5] = [Self::Meet, Self::CollectKeys, Self::DiscardKeys, Self::Reattach, Self::Forget];
-
     /// Returns whether the repair takes stray keys off its node.
     #[must_use]
     pub const fn clears_keys(self) -> bool {

@@ -307,8 +307,7 @@ mod tests {
 
     #[test]
     fn unknown_names_are_refused() {
-        let expected =
-            "acknowledgement: \"bigkey\" is unknown; expected the name of a check, keys-lost-N or lost-node:ID";
+        let expected = "acknowledgement: \"bigkey\" is unknown; expected the name of a check, keys-lost-N, discard-values:ID or lost-node:ID";
         assert_eq!("bigkey".parse::<Ack>().unwrap_err().to_string(), expected);
         for text in ["", "keys-lost-", "keys-lost-x", "lost-node:", "lost-node:a b"] {
             assert!(text.parse::<Ack>().is_err(), "{text}");

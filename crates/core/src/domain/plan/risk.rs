@@ -37,8 +37,8 @@ pub enum Risk {
     NewIdentity(NodeId),
     /// The stray keys of this node become visible, including those that clients have deleted.
     CollectedKeys(NodeId),
-    /// The keys of this node in these slots are deleted.
-    DiscardedKeys(NodeId, Vec<SlotRange>),
+    /// The keys of this node in these slots, at most this many at the start, are deleted.
+    DiscardedKeys(NodeId, Vec<SlotRange>, u64),
 }
 
 impl Risk {
@@ -50,7 +50,7 @@ impl Risk {
             // A plan of command version 1 lists no risks. A sample can miss big keys, so a reviewer may accept them
             // although the check has passed.
             let covers_all = check.risks.is_empty() && (check.needs_ack || name == CheckName::BigKey);
-            covers_all && !self.selects_steps() || check.risks.contains(self)
+            covers_all && !self.selects_steps() || check.risks.iter().any(|risk| risk.includes(self))
         };
         acks.contains(&name.into()) && reviewed.iter().filter(|check| check.name == name).any(covers)
     }
@@ -62,6 +62,15 @@ impl Risk {
             self,
             Self::DetachedReplica(_) | Self::NewIdentity(_) | Self::CollectedKeys(_) | Self::DiscardedKeys(..)
         )
+    }
+
+    fn includes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::DiscardedKeys(node, slots, keys), Self::DiscardedKeys(other_node, other_slots, other_keys)) => {
+                node == other_node && slots == other_slots && keys >= other_keys
+            }
+            _ => self == other,
+        }
     }
 
     const fn check_name(&self) -> CheckName {
@@ -97,7 +106,7 @@ impl fmt::Display for Risk {
             Self::DetachedReplica(node) => write!(f, "detached-replica:{node}"),
             Self::NewIdentity(node) => write!(f, "new-identity:{node}"),
             Self::CollectedKeys(node) => write!(f, "collected-keys:{node}"),
-            Self::DiscardedKeys(node, _) => write!(f, "discarded-keys:{node}"),
+            Self::DiscardedKeys(node, _, keys) => write!(f, "discarded-keys:{node}:{keys}"),
         }
     }
 }

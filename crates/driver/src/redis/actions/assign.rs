@@ -21,7 +21,7 @@ use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::send_all;
 use crate::redis::hints;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
-use crate::redis::keys::listing::{Listings, key_size_limit};
+use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::keys::migrate::KeyMigrator;
 use crate::redis::migration_state::MigrationState;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
@@ -69,11 +69,55 @@ pub(crate) enum AssignmentKind<'a> {
 impl SlotAssignment<'_> {
     /// Runs the action. If a repair fails, makes the owner redirect clients to a node that still has keys of the slot.
     pub(crate) async fn run(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
+        if let AssignmentKind::Repair(slot) = kind {
+            self.finish_migration(slot).await?;
+        }
         let result = self.retry_until_done(kind).await;
         if let (Err(_), AssignmentKind::Repair(slot)) = (&result, kind) {
             self.redirect_to_remaining_keys(slot).await;
         }
         result
+    }
+
+    /// Completes a migration that still redirects clients, so that the slot can then return by an ordinary one. Its owner
+    /// accepts keys only after it has stopped redirecting, and clients would miss them until they are back.
+    async fn finish_migration(&self, slot: Slot) -> Result<(), DriverError> {
+        let Ok(survey) = self.survey_slot(slot).await else { return Ok(()) };
+        let Some(receiver) = survey.find_receiver().filter(|receiver| !self.discards(receiver, slot)) else {
+            return Ok(());
+        };
+        let Some(to) = self.shards().find(|shard| member_ids(shard).contains(&receiver.id)) else { return Ok(()) };
+        // The replicas of a primary that loses its last slot can leave it.
+        let keeps_slots = receiver.owned().next().is_some() && survey.target.owned().nth(1).is_some();
+        if !keeps_slots || self.job.is_ending() || self.has_big_key(slot, [&survey.target, receiver]).await {
+            return Ok(());
+        }
+        let detour = SlotAssignment {
+            to,
+            limiter: Arc::clone(&self.limiter),
+            propagation_started: OnceLock::new(),
+            sent: AtomicU64::new(0),
+            loss_check: Arc::clone(&self.loss_check),
+            ..*self
+        };
+        match detour.retry_until_done(AssignmentKind::Repair(slot)).await {
+            // The receiver may be full, which is often why the migration has stopped.
+            Err(DriverError::Incomplete(_)) => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn has_big_key(&self, slot: Slot, holders: [&NodeProbe; 2]) -> bool {
+        let Some(limit) = key_size_limit(self.pool, self.job, false) else { return false };
+        for holder in holders {
+            let Ok(conn) = self.pool.shared(&self.job.cluster, &holder.node).await else { continue };
+            let listings =
+                list_keys(&conn, &[slot], self.pool.settings().max_block_time, true).await.unwrap_or_default();
+            if listings.values().any(|listing| find_big_key(listing, limit).is_some()) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Runs one step of the action at a time until it is done. A step returns a transient error if more steps are
@@ -544,6 +588,15 @@ impl SlotSurvey {
         self.others.iter().find(|other| other.slot_state(self.slot).keys > 0)
     }
 
+    /// Returns the node to which the target, as the only owner, redirects clients for keys that have moved there.
+    fn find_receiver(&self) -> Option<&NodeProbe> {
+        let slot = self.slot;
+        let Some(Flag::Migrating(id)) = self.target.view.flag(slot) else { return None };
+        let receiver = self.others.iter().find(|other| other.id == *id && other.slot_state(slot).keys > 0)?;
+        let is_only_owner = self.target.owns(slot) && !self.others.iter().any(|other| other.owns(slot));
+        (is_only_owner && matches!(receiver.view.flag(slot), Some(Flag::Importing(_)))).then_some(receiver)
+    }
+
     fn next_step(&self) -> RepairStep<'_> {
         let slot = self.slot;
         let target = &self.target;
@@ -813,6 +866,13 @@ impl SlotAssignment<'_> {
         } else if target.flag.is_some() {
             // An interrupted move in the other direction may have left copies of keys that clients have deleted since.
             resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, to, from, &[slot]).await?;
+            if target.flag == Some(Flag::Migrating(from.id.clone())) {
+                self.job.warn(&format!(
+                    "clients could not reach the keys that had moved to {} while they returned, so any that they \
+                     deleted in that moment are back",
+                    from.node
+                ));
+            }
             self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
         }
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, from, to, &[slot]).await?;

@@ -34,7 +34,7 @@ const OPEN_SLOTS_MAX: usize = 256;
 pub(super) fn list_discarded_slots(job: &Job, node: &NodeId) -> SlotSet {
     let risks = job.checks.iter().flat_map(|check| &check.risks);
     let ranges = risks.filter_map(|risk| match risk {
-        Risk::DiscardedKeys(holder, ranges) if holder == node && job.accepts(risk) => Some(ranges),
+        Risk::DiscardedKeys(holder, ranges, _) if holder == node && job.accepts(risk) => Some(ranges),
         _ => None,
     });
     ranges.flatten().flat_map(|range| range.slots()).collect()

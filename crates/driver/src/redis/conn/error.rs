@@ -32,6 +32,8 @@ impl ErrorReply {
             || self.condition() == Condition::RefusingConnections
             // `CLUSTER FAILOVER` also gives this reply while a replica reconnects to a healthy primary.
             || self.text.starts_with("ERR Master is down or failed")
+// A script reports `CLUSTERDOWN` in these words.
+|| self.text.contains("while the cluster is down")
     }
 
     /// Returns the condition of a server that sends this reply.

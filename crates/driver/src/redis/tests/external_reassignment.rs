@@ -56,14 +56,7 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
         reason.contains(&format!("slot {SLOT}: ")) && reason.contains(&format!("{} owns the slot", address(1))),
         "{reason}"
     );
-    let restore_command = format!(
-        "run `redis-cli --cluster call {} CLUSTER SETSLOT {SLOT} NODE {source} --cluster-only-masters",
-        address(0)
-    );
-    assert!(
-        hint.starts_with(&restore_command) && hint.ends_with("run `rollout abort`, then run `plan create --repair`"),
-        "{hint}"
-    );
+    assert_eq!(hint, "run `rollout abort`, then run `plan create --repair`");
 
     // After an abort both slots are closed. The third node keeps `SLOT` and the source keeps `OTHER`.
     let ending = Job { ending: true, ..job };
@@ -115,7 +108,7 @@ async fn external_migration_is_left_open_without_stable_hint() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hinted_command_recovers_imported_keys_of_reassigned_slot() {
+async fn hinted_repair_recovers_imported_keys_of_reassigned_slot() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let job = Job { ending: true, ..cluster.job(&topology, 0, 3, &[(SLOT, SLOT)]) };
@@ -132,15 +125,10 @@ async fn hinted_command_recovers_imported_keys_of_reassigned_slot() {
     }
     let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
-    let hint = reason.hint.to_string();
-    let args: Vec<&str> = hint.split('`').nth(1).unwrap().split_whitespace().collect();
-    let output = std::process::Command::new(args[0]).args(&args[1..]).output().unwrap();
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
-    let result = cluster.execute(&job).await;
-    assert!(result.is_ok() || matches!(result, Err(DriverError::Failed(_))), "{result:?}");
-    let owner = if cluster.servers[3].keys_in(SLOT) == 1 { 3 } else { 0 };
-    assert_eq!(owner == 3, result.is_ok(), "the result must match the key's location");
-    cluster.assert_owned(SLOT, owner);
+    assert!(reason.hint.to_string().ends_with("run `plan create --repair`"), "{reason}");
+    let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
+    cluster.execute(&cluster.job_for(&topology, repair)).await.unwrap();
+    cluster.assert_owned(SLOT, 0);
     let value: String = cluster.on_owner(&key_in(SLOT, 1), cmd("GET").arg(key_in(SLOT, 1)));
     assert_eq!(value, "kept");
 }
@@ -156,14 +144,17 @@ async fn repair_takes_no_slot_from_unknown_node() {
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
     let result = cluster.execute(&cluster.job_for(&topology, repair)).await;
     let Err(DriverError::Pause(reason)) = result else { panic!("{result:?}") };
-    assert!(reason.contains("is not in the topology") && reason.contains("reshard"), "{reason}");
+    assert!(reason.contains("is not in the topology") && reason.contains("its keys would be lost"), "{reason}");
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
     // The repair also refuses a slot that is migrating to the node outside the topology.
     cluster.servers[0].call(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "MIGRATING", cluster.servers[3].id().as_str()]);
     let repair = ActionKind::RepairSlot { slot: Slot::new(OTHER).unwrap(), owner: cluster.shard(0) };
     let result = cluster.execute(&cluster.job_for(&topology, repair)).await;
-    assert!(matches!(&result, Err(DriverError::Pause(reason)) if reason.contains("--cluster fix")), "{result:?}");
+    assert!(
+        matches!(&result, Err(DriverError::Pause(reason)) if reason.contains("its keys would be lost")),
+        "{result:?}"
+    );
     cluster.servers[0].call(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "STABLE"]);
 }
 
@@ -188,7 +179,7 @@ async fn repair_takes_no_slot_from_unreachable_unknown_node() {
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
     let Err(DriverError::Pause(reason)) = result else { panic!("{result:?}") };
     assert!(
-        reason.contains("is not in the topology and is down") && reason.contains("unreachable-masters"),
+        reason.contains("is not in the topology and is down") && reason.contains("its keys would be lost"),
         "{reason}"
     );
 }

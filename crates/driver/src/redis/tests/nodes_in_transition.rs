@@ -112,7 +112,7 @@ async fn replica_from_earlier_attempt_is_not_added_as_primary() {
     (shard.primary.id, shard.primary.port) = (candidate.id.clone(), new_node.port);
     planned.shards.push(shard);
     let result = driver.servers.join(&lease_guard, &topology, &planned, &candidate.id, None).await;
-    assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("CLUSTER RESET")), "{result:?}");
+    assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("empty directory")), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -302,7 +302,7 @@ async fn repair_consolidates_slot_on_one_owner(flavor: Flavor) {
     cmd("SET").arg(key_in(800, 2)).arg("theirs").exec(&mut connection).unwrap();
     let driver = driver(Settings::default());
     let result = driver.verify(&topology).await;
-    assert!(matches!(&result, Err(DriverError::Retry(reason)) if reason.contains("slot 800 open")), "{result:?}");
+    assert!(matches!(&result, Err(DriverError::Retry(reason)) if reason.contains("slot 800: ")), "{result:?}");
     for owner in [1, 0, 2] {
         let repair = ActionKind::RepairSlot { slot: slot(800), owner: cluster.shard(owner) };
         driver.execute(&cluster.job_for(&topology, repair)).await.unwrap();

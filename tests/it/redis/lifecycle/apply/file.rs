@@ -35,7 +35,9 @@ fn exported_file_describes_the_cluster_whatever_its_roles() {
     user.write_file(&file);
     let markdown = user.run("apply -f cluster.toml --dry-run -q -o markdown", 0);
     assert!(markdown.contains("\n| Shard | Weight |") && markdown.contains("only --prune"), "{markdown}");
-    assert_contains(&user.run(apply, 10), &format!("the file does not list {}", user.address(3)));
+    assert_contains(&user.run(apply, 8), "--ack single-node-shard");
+    let output = user.run(&format!("{apply} --ack single-node-shard"), 10);
+    assert_contains(&output, &format!("the file does not list {}", user.address(3)));
     user.cluster.wait_for_agreement();
     assert_eq!(user.layout(0), [(4096, 0), (4096, 2), (8192, 2)]);
 

@@ -274,7 +274,7 @@ fn create_grow_shrink_and_repair(options: &Options, flavor: Flavor) -> User {
         user.cluster.servers[index].query(&["CLUSTER", "DELSLOTS", &uncovered]);
     }
     assert_contains(&user.run(&format!("check --seed {}", nodes[0]), 3), "open-slot");
-    user.run(&format!("apply --seed {} --repair --yes", nodes[0]), 0);
+    user.run(&format!("apply --seed {} --repair --yes --ack unknown-owner --ack stray-keys", nodes[0]), 0);
     user.assert_intact();
     let report = user.run(&format!("check --seed {}", nodes[5]), 0);
     assert_eq!(report.matches(" healthy ").count(), 6, "{report}");

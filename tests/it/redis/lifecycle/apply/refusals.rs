@@ -43,7 +43,7 @@ fn repair_assigns_the_slots_of_a_forgotten_node() {
     let id = user.cluster.servers[2].id();
     user.cluster.servers[2].kill_9();
     user.cluster.servers[..2].iter().for_each(|server| drop(server.query(&["CLUSTER", "FORGET", &id])));
-    user.run(&format!("apply --seed {} --repair --yes", user.address(0)), 0);
+    user.run(&format!("apply --seed {} --repair --yes --ack unknown-owner", user.address(0)), 0);
     assert_eq!(user.layout(0), [(8192, 0); 2]);
 }
 

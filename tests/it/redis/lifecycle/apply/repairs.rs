@@ -53,6 +53,8 @@ async fn stray_keys_return_or_are_deleted_only_on_request(flavor: Flavor) {
     let user = User::with_cluster(3, 0, &options(flavor));
     user.strand_keys(20, &[0, 1]);
     assert_contains(&user.check_seed(3), &format!("stray-keys: {} holds 20 keys", user.address(1)));
+    let drain = format!("apply --seed {0} --drain {0} --yes", user.address(0));
+    assert_contains(&user.run(&drain, 3), "holds 20 keys");
     user.repair("", 8);
     user.repair("--ack stray-keys", 0);
     user.assert_intact();
@@ -153,4 +155,51 @@ fn repair_does_not_take_in_another_cluster() {
     assert_contains(&user.repair(&format!("--add {other}"), 3), "serves or knows another cluster");
     assert_eq!(user.layout(3), [(16384, 0)]);
     user.cluster.servers[3].kill_9();
+}
+
+#[test]
+fn client_finds_every_key_of_a_half_moved_slot_during_its_repair() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let (source, target) = (&user.cluster.servers[0], &user.cluster.servers[1]);
+    // The tag `b` has slot 3300.
+    target.query(&["CLUSTER", "SETSLOT", "3300", "IMPORTING", &source.id()]);
+    source.query(&["CLUSTER", "SETSLOT", "3300", "MIGRATING", &target.id()]);
+    let keys: Vec<String> = (0..3000).map(|number| format!("{{b}}{number}")).collect();
+    let mut client = user.client();
+    for key in &keys {
+        client.read(key.as_bytes(), &["SET", key, "1"]);
+    }
+    let mut run = user.start(&format!("apply --seed {} --repair --yes", user.address(0)));
+    for key in keys.iter().cycle().take_while(|_| run.child.try_wait().unwrap().is_none()) {
+        assert_eq!(client.read(key.as_bytes(), &["EXISTS", key]).number(), 1, "{key}");
+    }
+    run.finish(0);
+    assert_eq!(source.query(&["KEYS", "{b}*"]).array().len(), keys.len());
+}
+
+#[test]
+fn interrupted_collection_does_not_continue_as_a_discard() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let stranded = user.strand_keys(50, &[0, 1]);
+    user.run_until_killed(&format!("apply --seed {} --repair --yes --ack stray-keys", user.address(0)), "in-drain:1");
+    let unwanted = &stranded - &user.list_keys_of(0);
+    assert!(!unwanted.is_empty());
+    let expected = &user.list_stored_keys() - &unwanted;
+    user.repair("--discard-stray-keys --ack discard-keys", 0);
+    user.assert_serves(&expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn discard_does_not_start_with_more_keys_than_were_approved() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+    user.strand_keys(1, &[0, 1]);
+    let drift = member.get(&format!("{CLUSTER}/drift")).await.expect(200);
+    let plan = member.propose(CLUSTER, drift["drift"][0]["remedy"]["choices"][1]["requests"][0]["body"].clone()).await;
+    user.strand_keys(1, &[0, 1]);
+    let fixture = Fixture { member, cluster: user.cluster };
+    fixture.approve(&plan).await;
+    let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
+    assert_contains(&fixture.member.post(&path, json!({})).await.expect(409).to_string(), "deletes 2 keys");
 }

@@ -68,7 +68,7 @@ fn retry_does_not_forget_a_failed_node_that_nobody_named() {
     user.run(&format!("{apply} --add {spare},weight=0"), 0);
     let id = user.cluster.servers[6].id();
     user.kill_and_wait_for_failure(6);
-    let drain = format!("{apply} --drain {}", user.address(5));
+    let drain = format!("{apply} --drain {} --ack single-node-shard", user.address(5));
     user.kill_and_lose_state(&drain, "before-forget:2");
     user.wait_for_reset_to_show(5);
     user.run(&drain, 0);

@@ -21,7 +21,7 @@ fn start_and_interfere(user: &mut User, line: &str, failpoint: &str, interfere: 
 fn added_replica_that_ends_in_another_shard_fails_the_command() {
     let mut user = User::with_cluster(3, 1, &options(Flavor::Redis7));
     let (seed, old, new) = (user.address(0), user.address(4), user.add_server());
-    let line = format!("apply --seed {seed} --add {new},replica-of={seed} --drain {old} --yes");
+    let line = format!("apply --seed {seed} --add {new},replica-of={seed} --drain {old} --yes --ack single-node-shard");
     let run = start_and_interfere(&mut user, &line, "before-reset", |user| {
         user.cluster.servers[6].query(&["CLUSTER", "REPLICATE", &user.cluster.servers[1].id()]);
     });

@@ -27,7 +27,7 @@ async fn one_plan_replaces_and_removes_every_primary(flavor: Flavor) {
     let user = User::with_cluster(3, 1, &options(flavor));
     let counters = Counters::start(&user.cluster);
     let primaries = [0, 1, 2].map(|index| user.address(index)).join(" ");
-    user.run(&format!("apply --seed {} --drain {primaries} --yes", user.address(3)), 0);
+    user.run(&format!("apply --seed {} --drain {primaries} --yes --ack single-node-shard", user.address(3)), 0);
     assert_eq!(counters.stop().lost, 0);
     user.assert_no_failed_election();
     user.cluster.servers[..3].iter().for_each(assert_removed);
