@@ -311,7 +311,8 @@ async fn repair_consolidates_slot_on_one_owner(flavor: Flavor) {
         assert_eq!(cluster.servers.iter().map(|server| server.keys_in(800)).sum::<i64>(), 2);
     }
     let result = driver.verify(&topology).await;
-    assert!(matches!(&result, Err(DriverError::Retry(reason)) if reason.contains("owns slot 800")), "{result:?}");
+    let finding = format!("slot 800: owned by 127.0.0.1:{}; recorded owner", third.port);
+    assert!(matches!(&result, Err(DriverError::Retry(reason)) if reason.contains(&finding)), "{result:?}");
 }
 test_on!(repair_consolidates_slot_on_one_owner: redis7, redis8, valkey);
 
