@@ -110,7 +110,14 @@ mod tests {
             (Remedy::Cover, 1),
             (Remedy::CollectKeys, 2),
             (Remedy::Forget, 1),
-            (Remedy::GiveUp { nodes: vec![address("h:2"), address("n.invalid:1")], may_have_moved: true }, 1),
+            (
+                Remedy::GiveUp {
+                    nodes: vec![address("h:2"), address("n.invalid:1")],
+                    may_have_moved: true,
+                    may_have_successor: true,
+                },
+                1,
+            ),
             (Remedy::Import(address("h:2")), 1),
             (Remedy::Remove(vec![address("h:2"), address("h:3")]), 1),
             (Remedy::Outside(Chore::Treat(Condition::WrongIdentity)), 0),

@@ -378,6 +378,11 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
                     format!("{name} is a replica in shard {}, but its peers take it for a primary", shard.id)
                 }
                 Role::ReplicaOf(other)
+                    if *other == shard.primary.id && repairs::can_reattach(index, shard, &node.id) =>
+                {
+                    format!("{name} tries to replicate {} at an old address", index.name(other))
+                }
+                Role::ReplicaOf(other)
                     if !expected_changes.roles.contains(other) && repairs::can_reattach(index, shard, &node.id) =>
                 {
                     format!("{name} replicates {}, which is not the primary of shard {}", index.name(other), shard.id)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{Drift, DriftKind, NodeId, ShardId, Slot, SlotSet};
 
 use super::index::SurveyIndex;
-use super::{ExpectedChanges, format_slots, new_drift, remedies};
+use super::{COVERED_MAX, ExpectedChanges, format_slots, new_drift, remedies};
 
 /// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
 /// recorded owner are reported as one item.
@@ -59,7 +59,11 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
             || claimants.iter().all(|node| index.role(node).is_none()),
             |owner| index.foreign_replication(owner).is_some(),
         );
-        let remedy = if is_out_of_reach {
+        // A repair returns slots one by one. An import, and a rebalance if it is wanted, are far quicker.
+        let is_reshard = kind == DriftKind::ForeignClaim
+            && slots.len() > COVERED_MAX
+            && claimants.iter().all(|node| index.shard_of(node) != owner);
+        let remedy = if is_out_of_reach || is_reshard {
             remedies::import(index)
         } else {
             remedies::choose_for_slots(index, &unrepairable, &slots)

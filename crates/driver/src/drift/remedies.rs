@@ -2,8 +2,8 @@
 
 use slotkeeper_core::domain::{Address, Chore, Condition, Drift, DriftKind, NodeId, Remedy, SlotSet, Until};
 
-use super::ExpectedChanges;
 use super::index::SurveyIndex;
+use super::{ExpectedChanges, find_replaced_nodes};
 
 /// Returns the remedy for a kind of drift if nothing else is known.
 pub(super) const fn choose_default(kind: DriftKind) -> Remedy {
@@ -38,7 +38,7 @@ pub(super) fn choose_for_slots(index: &SurveyIndex<'_>, unrepairable: &SlotSet, 
 
 /// Returns the remedy for a node that is down. [`order`] adds the other such nodes.
 pub(super) fn give_up(address: &Address, may_have_moved: bool) -> Remedy {
-    Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved }
+    Remedy::GiveUp { nodes: vec![address.clone()], may_have_moved, may_have_successor: false }
 }
 
 /// Replaces each remedy that cannot succeed yet with the one that must come first. The topology must show where the
@@ -55,11 +55,14 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
     let import = found.iter().filter(misplaces_data).find(|drift| matches!(drift.remedy, Remedy::Import(_)));
     let import = import.map(|drift| drift.remedy.clone());
     let have_others_moved = found.iter().any(|drift| drift.kind == DriftKind::StaleAddress);
+    let has_replaced_node = addresses.iter().any(Address::is_placeholder)
+        || find_replaced_nodes(index.survey).iter().any(|node| index.shard_of(node).is_none());
     for Drift { remedy, .. } in found {
         if remedy.is_repair() && lacks_primary {
-            *remedy = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: false };
+            *remedy = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: false, may_have_successor: false };
         }
-        if let Remedy::GiveUp { nodes, may_have_moved } = remedy {
+        if let Remedy::GiveUp { nodes, may_have_moved, may_have_successor } = remedy {
+            *may_have_successor = has_replaced_node;
             *may_have_moved |= have_others_moved;
             nodes.clone_from(&addresses);
         }

@@ -81,6 +81,16 @@ pub(crate) fn is_taken_for_primary(survey: &Survey, node: &NodeId) -> bool {
     })
 }
 
+/// Whether the replica `node` has learned a new address of its primary, and still tries to replicate from the old one.
+/// Redis does so if the address arrives in the gossip of a third node. See `clusterProcessGossipSection` in Redis 8.
+fn dials_old_address(survey: &Survey, node: &NodeId, primary: &NodeId) -> bool {
+    let (Some(report), Some(upstream)) = (survey.report(node), survey.report(primary)) else { return false };
+    let (Some(dialed), Some(entry)) = (&report.facts.upstream, report.view.node(primary)) else { return false };
+    let mut hosts = entry.host.iter().chain(upstream.facts.endpoints.iter().flat_map(|endpoints| &endpoints.hosts));
+    let is_current = dialed.port == entry.port && hosts.any(|host| *host == dialed.host);
+    report.facts.link_up == Some(false) && entry.connected && !is_current
+}
+
 /// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
 /// replica of `shard`, while it is actually a primary without slots or a replica of another node.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
@@ -89,7 +99,9 @@ pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node:
         index.views.iter().filter(|(id, _)| matches!(index.role(id), Some(Role::ReplicaOf(id)) if id == of)).count()
     };
     let is_detached = || match index.role(node) {
-        Some(Role::ReplicaOf(other)) if other == primary => is_taken_for_primary(index.survey, node),
+        Some(Role::ReplicaOf(other)) if other == primary => {
+            is_taken_for_primary(index.survey, node) || dials_old_address(index.survey, node, primary)
+        }
         Some(Role::ReplicaOf(other)) if index.shard_of(other) == Some(&shard.id) => !index.claims.has(other),
         // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
         // automatic replica migration. The node cannot take over from its recorded primary either.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use slotkeeper_core::domain::Durability;
+use slotkeeper_core::domain::{Address, Durability, Host};
 
 use super::conn::reply::field;
 
@@ -28,6 +28,11 @@ impl<'a> Info<'a> {
 
     pub fn number(&self, name: &str) -> Option<u64> {
         self.get(name)?.parse().ok()
+    }
+
+    /// Returns the address from which a replica replicates, or tries to.
+    pub fn upstream(&self) -> Option<Address> {
+        Some(Address { host: Host::new(self.get("master_host")?).ok()?, port: self.get("master_port")?.parse().ok()? })
     }
 
     /// Returns the values of the fields whose name is `prefix` and a number, such as `db0`, in any order.

@@ -82,6 +82,8 @@ pub struct Healer<'a> {
     shell: &'a Shell,
     /// How often each command has had each result.
     results: HashMap<(Words, String), usize>,
+    /// The commands whose last run has failed.
+    failed: BTreeSet<Words>,
     acks: BTreeSet<String>,
     /// The number of commands, without those that only read.
     pub commands: usize,
@@ -89,7 +91,7 @@ pub struct Healer<'a> {
 
 impl<'a> Healer<'a> {
     pub fn new(servers: &'a Servers, shell: &'a Shell) -> Self {
-        Self { servers, shell, results: HashMap::new(), acks: BTreeSet::new(), commands: 0 }
+        Self { servers, shell, results: HashMap::new(), failed: BTreeSet::new(), acks: BTreeSet::new(), commands: 0 }
     }
 
     pub fn may_revive_keys(&self) -> bool {
@@ -173,6 +175,11 @@ impl<'a> Healer<'a> {
         let command = words.join(" ");
         let is_reading = has(words, "watch") || has(words, "show");
         self.commands += usize::from(!is_reading);
+        if run.status.success() || run.status.code() == Some(EXIT_UNCONFIRMED) {
+            self.failed.remove(words);
+        } else {
+            self.failed.insert(words.to_vec());
+        }
         self.acks.extend(list_values(words, "--ack").into_iter().map(str::to_owned));
         ensure!(!run.has_timed_out(), "`slotkeeper {command}` did not end within {COMMAND_TIMEOUT:?}");
         let error = run.text.lines().find(|line| line.starts_with("error")).unwrap_or_default();
@@ -186,16 +193,19 @@ impl<'a> Healer<'a> {
         Ok(run)
     }
 
-    /// Chooses the first applicable advice. Within a hint, bringing servers back comes first.
+    /// Chooses the first applicable advice. Within a hint, bringing servers back comes first, unless it has failed.
     fn choose(&self, run: &Run) -> Result<Choice> {
         let dropped = self.servers.read_membership()?.dropped;
         let addresses: Vec<_> = dropped.into_iter().map(|host| self.servers.deployment.address(host)).collect();
         let mut has_refused = false;
         for mut alternatives in list_advice(&run.text) {
             alternatives.sort_by_key(|sequence| !sequence.concat().iter().any(|word| word.starts_with(PLACEHOLDER)));
-            for sequence in alternatives {
-                let filled: Option<Sequence> = sequence.iter().map(|words| fill(words, &addresses)).collect();
-                let Some(sequence) = filled else { continue };
+            let fill_all = |sequence: &Sequence| sequence.iter().map(|words| fill(words, &addresses)).collect();
+            let mut filled: Vec<Sequence> = alternatives.iter().filter_map(fill_all).collect();
+            filled.sort_by_key(|sequence| {
+                sequence.iter().any(|words| has(words, "--add") && self.failed.contains(words))
+            });
+            for sequence in filled {
                 if !self.gives_up_running(&sequence.join(&"--".to_owned()))? {
                     return Ok(Choice::Run(sequence));
                 }

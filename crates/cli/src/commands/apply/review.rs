@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Ack, Address, Advice, CheckName, NextStep, PlanState};
-use slotkeeper_core::wire::{ApprovalRequest, PlanRequest, PlanResponse, PlanView};
+use slotkeeper_core::wire::{ApprovalRequest, DriftItem, PlanRequest, PlanResponse, PlanView};
 use slotkeeper_render::screen::{Screen, fails_node_check, plan_title};
 
 use super::Apply;
@@ -132,8 +132,7 @@ impl Apply<'_> {
         if plan.has_failures() {
             let mut message = format!("the plan cannot run, because a check fails; {}", self.describe_effect());
             if fails_node_check(&plan) {
-                let hint = Advice::from("\n  hint: ").and(NextStep::Check).and(", which shows how to fix the nodes");
-                message += &hints::render(hint, settings);
+                message += &hints::render(Advice::from("\n  hint: ").and(self.advise_on_nodes()), settings);
             }
             return Err(CliError::conflict(message));
         }
@@ -143,6 +142,33 @@ impl Apply<'_> {
         let is_local = self.session.local.is_some();
         confirm(settings, if is_local { "Apply this plan?" } else { "Propose this plan, and run it once approved?" })?;
         Ok(plan)
+    }
+
+    /// Returns the next step after a node has failed a check.
+    fn advise_on_nodes(&self) -> Advice {
+        match self.list_nodes_left_behind() {
+            Some(lost) => Advice::from("start the unreachable nodes; if they are permanently lost, ")
+                .and(NextStep::TakeBack { lost })
+                .and(" with the same new addresses"),
+            None => Advice::from(NextStep::Check).and(", which shows how to fix the nodes"),
+        }
+    }
+
+    /// Returns the nodes that are down although a repair has named new addresses. `check --seed` lacks those addresses,
+    /// so it could not tell these nodes from the ones that have moved.
+    fn list_nodes_left_behind(&self) -> Option<Vec<Address>> {
+        if !self.args.repair || self.session.local.is_none() || self.session.named.is_empty() {
+            return None;
+        }
+        let drift = self.api.call(self.api.cluster.drift()).ok()?.drift;
+        let advice = Advice::join(drift.iter().filter_map(DriftItem::advice), "")?;
+        let mut lost = advice.steps().find_map(|step| match step {
+            NextStep::GiveUp { lost } => Some([&lost[..], &self.session.lost].concat()),
+            _ => None,
+        })?;
+        lost.sort();
+        lost.dedup();
+        Some(lost)
     }
 
     /// Says what a command that stops before its next plan has done.

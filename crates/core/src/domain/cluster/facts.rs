@@ -76,6 +76,8 @@ pub struct NodeFacts {
     pub syncing_replicas: usize,
     /// Whether the replication link is up. `None` for a primary.
     pub link_up: Option<bool>,
+    /// The address from which a replica replicates, or tries to.
+    pub upstream: Option<Address>,
     /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
     /// it was never up.
     pub link_lost_ms: Option<u64>,

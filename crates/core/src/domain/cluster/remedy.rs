@@ -21,6 +21,8 @@ pub enum Remedy {
         nodes: Vec<Address>,
         /// Whether the nodes may have new addresses instead, which no peer could have learned.
         may_have_moved: bool,
+        /// Whether a server with a new node ID may hold their keys, because it has taken the address of a member.
+        may_have_successor: bool,
     },
     /// The servers hold data in places that the topology lacks, so it must be imported again from this seed.
     Import(Address),
@@ -118,10 +120,10 @@ impl Remedy {
                 .and(NextStep::TakeBack { lost: Vec::new() })
                 .and("; if it is permanently lost, ")
                 .and(NextStep::Repair),
-            Self::GiveUp { nodes, may_have_moved } => {
+            Self::GiveUp { nodes, may_have_moved, may_have_successor } => {
                 let (subject, pronoun) = if nodes.len() == 1 { ("node", "it is") } else { ("nodes", "they are") };
                 let mut advice = start(&format!("unreachable {subject}"));
-                if nodes.iter().any(Address::is_placeholder) {
+                if *may_have_successor {
                     let step = NextStep::TakeBack { lost: nodes.clone() };
                     advice = advice.and("if a server is running with a new node ID, ").and(step).and("; ");
                 }

@@ -35,7 +35,7 @@ fn at(port: u16) -> Address {
 }
 
 fn give_up(port: u16) -> Remedy {
-    Remedy::GiveUp { nodes: vec![at(port)], may_have_moved: false }
+    Remedy::GiveUp { nodes: vec![at(port)], may_have_moved: false, may_have_successor: false }
 }
 
 fn id(text: &str) -> NodeId {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use slotkeeper_cluster_nodes::{NodeEntry, Role};
-use slotkeeper_core::domain::{Node, NodeId, NodeState, TopologyShard};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, TopologyShard};
 use tokio::time::Instant;
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, text};
-use crate::redis::info::link_lost_ms;
+use crate::redis::info::{Info, link_lost_ms};
 use crate::redis::probe::{NodeError, NodeProbe, has_keys, members, probe_primary};
 use crate::redis::replication::serves_full_sync;
 use crate::redis::setslot::{SetSlot, set_slot};
@@ -43,6 +43,7 @@ pub(super) struct Replication {
     pub is_replica: bool,
     pub link_up: bool,
     in_progress: bool,
+    upstream: Option<Address>,
     pub offset: u64,
     pub link_lost_ms: Option<u64>,
     /// The current replication id, followed by the one from before a promotion.
@@ -60,6 +61,7 @@ pub(super) async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -
         link_up: field(info, "master_link_status") == Some("up"),
         in_progress: field(info, "master_sync_in_progress") == Some("1"),
         offset: offset.and_then(|text| text.parse().ok()).ok_or_else(|| conn.unexpected("replication offset"))?,
+        upstream: Info::parse(info).upstream(),
         link_lost_ms: link_lost_ms(info),
         ids: ids.map(str::to_owned).collect(),
     })
@@ -79,6 +81,8 @@ pub(crate) async fn set_replica_of(
     };
     let mut timer = PollTimer::start(POLL_INTERVAL);
     let mut sync_started = None::<Instant>;
+    // The loop below reports any failure that lasts.
+    drop(redial_primary(pool, job, node, shard).await);
     loop {
         job.lease.held().await;
         let reason = match advance_replication(pool, job, node, shard).await {
@@ -117,6 +121,21 @@ pub(crate) async fn set_replica_of(
         }
         timer.pause().await;
     }
+}
+
+/// Makes a replica of `shard` whose link is down use the address that it has learned for its primary.
+async fn redial_primary(pool: &ConnectionPool, job: &Job, node: &Node, shard: &TopologyShard) -> Result<(), NodeError> {
+    let conn = pool.shared(&job.cluster, node).await?;
+    let current = NodeProbe::fetch(&conn, node, &[]).await?;
+    let primary = primary_of(&current).filter(|id| **id == shard.primary.id).and_then(|id| current.view.node(id));
+    let Some(primary) = primary else { return Ok(()) };
+    let known = primary.host.clone().map(|host| Address { host, port: primary.port });
+    let state = replication(pool, job, node).await?;
+    if !state.link_up && !state.in_progress && state.upstream != known {
+        job.lease.held().await;
+        conn.call(&command(&["CLUSTER", "REPLICATE", primary.id.as_str()])).await?;
+    }
+    Ok(())
 }
 
 /// Abandons a replica move by making the node replicate its original shard again. Returns `Failed`, which ends the
