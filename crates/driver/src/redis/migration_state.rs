@@ -17,6 +17,7 @@ pub(crate) struct MigrationState {
     pub(crate) in_doubt: InDoubtSlots,
     pub(crate) batch_sizes: BatchSizes,
     pub(crate) repair_locks: RepairLocks,
+    repair_batch_locks: Mutex<BTreeMap<ClusterName, Arc<tokio::sync::Mutex<()>>>>,
     windows: Mutex<BTreeMap<NodeId, Arc<Window>>>,
     claim_locks: Mutex<BTreeMap<NodeId, Arc<ClaimLock>>>,
 }
@@ -31,8 +32,13 @@ impl MigrationState {
         locked(&self.in_doubt.slots).clear();
         locked(&self.batch_sizes.0).clear();
         locked(&self.repair_locks.0).clear();
+        locked(&self.repair_batch_locks).clear();
         locked(&self.windows).clear();
         locked(&self.claim_locks).clear();
+    }
+
+    pub(crate) fn repair_batch_lock(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(locked(&self.repair_batch_locks).entry(cluster.clone()).or_default())
     }
 
     pub(crate) fn claim_lock(&self, target: &NodeId) -> Arc<ClaimLock> {

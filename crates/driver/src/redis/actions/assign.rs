@@ -899,7 +899,7 @@ impl SlotAssignment<'_> {
         let window = self.migrations.window(&to.id);
         let migrator = KeyMigrator {
             pool: self.pool,
-            in_doubt: &self.migrations.in_doubt,
+            migrations: self.migrations,
             window: &window,
             transit: &self.loss_check.transit,
             job: self.job,

@@ -967,7 +967,7 @@ impl<'a> ClassicMigration<'a> {
         let window = self.migrations.window(&target.id);
         let migrator = KeyMigrator {
             pool: self.pool,
-            in_doubt: &self.migrations.in_doubt,
+            migrations: self.migrations,
             window: &window,
             transit: &self.loss_check.transit,
             job: self.job,

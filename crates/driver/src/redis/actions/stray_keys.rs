@@ -158,7 +158,7 @@ impl KeyCollection<'_> {
         transit.follow(job, target, []);
         let migrator = KeyMigrator {
             pool,
-            in_doubt: &self.migrations.in_doubt,
+            migrations: self.migrations,
             window: &self.migrations.window(&target.id),
             transit,
             job,

@@ -22,7 +22,7 @@ use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, format_key, number, text};
 use crate::redis::hints;
-use crate::redis::migration_state::InDoubtSlots;
+use crate::redis::migration_state::MigrationState;
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
 use crate::redis::wait::delay;
@@ -62,7 +62,7 @@ impl SlotOutcome {
 /// Migrates keys from one node to another.
 pub(crate) struct KeyMigrator<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
-    pub(crate) in_doubt: &'a InDoubtSlots,
+    pub(crate) migrations: &'a MigrationState,
     pub(crate) window: &'a Window,
     pub(crate) transit: &'a Transit,
     pub(crate) job: &'a Job,
@@ -216,7 +216,8 @@ impl KeyMigrator<'_> {
                 }
             }
             in_doubt::warn_of_stale_copies(self.job, self.target, &unguarded);
-            in_doubt::resume(self.pool, self.in_doubt, self.job, self.source, self.target, &rejected).await?;
+            in_doubt::resume(self.pool, &self.migrations.in_doubt, self.job, self.source, self.target, &rejected)
+                .await?;
             if let Some(reason) = unresponsive {
                 defer_all(&mut batches, outcomes, &reason);
             }
@@ -237,12 +238,13 @@ impl KeyMigrator<'_> {
         let wait_ms: u64 = group.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
         self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
         let reservation = self.reserve(group).await?;
+        let exclusive = self.exclude_other_repairs().await;
         self.job.lease.held().await;
         let commands = group.iter().map(|batch| self.migrate(target, batch, node_timeout_ms, false)).collect();
         let started = Instant::now();
         let rtt = conn.rtt();
         let replies = self.transfer(conn, group, commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
-        drop(reservation);
+        drop((reservation, exclusive));
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;
@@ -308,6 +310,15 @@ impl KeyMigrator<'_> {
         Ok(reservation)
     }
 
+    /// Lets one repair per cluster send a batch. Unlike moves, repairs send keys in any direction, and two servers that
+    /// run `MIGRATE` to each other block until both time out.
+    async fn exclude_other_repairs(&self) -> Option<tokio::sync::OwnedMutexGuard<()>> {
+        if !matches!(self.job.action.kind, ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. }) {
+            return None;
+        }
+        Some(self.migrations.repair_batch_lock(&self.job.cluster).lock_owned().await)
+    }
+
     fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
         if text(reply) != Some("NOKEY") {
             self.sent.fetch_add(1, Ordering::Relaxed);
@@ -324,7 +335,14 @@ impl KeyMigrator<'_> {
     }
 
     fn guard(&self) -> MigrateGuard<'_> {
-        MigrateGuard::new(self.in_doubt, self.job, self.source, self.target, self.returns_keys, self.trusted)
+        MigrateGuard::new(
+            &self.migrations.in_doubt,
+            self.job,
+            self.source,
+            self.target,
+            self.returns_keys,
+            self.trusted,
+        )
     }
 
     fn describe_error(&self, batch: &KeyBatch, error_reply: &ErrorReply) -> Reason {
@@ -479,11 +497,12 @@ impl KeyMigrator<'_> {
             return Ok(None);
         }
         let reservation = self.reserve(std::slice::from_ref(batch)).await?;
+        let exclusive = self.exclude_other_repairs().await;
         self.job.lease.held().await;
         let replace = self.migrate(target, batch, node_timeout_ms, true);
         let wait = conn.timeout() + Duration::from_millis(4 * migrate_timeout_ms(batch.bytes(), node_timeout_ms));
         let reply = self.transfer(conn, std::slice::from_ref(batch), vec![replace], wait).await?.remove(0);
-        drop(reservation);
+        drop((reservation, exclusive));
         Ok(match reply {
             Ok(reply) => {
                 self.record_progress(batch, &reply);
@@ -492,7 +511,8 @@ impl KeyMigrator<'_> {
             Err(error_reply) => {
                 if self.guard().record_error(batch.slot, batch.names(), &error_reply) == GuardOutcome::Rejected {
                     let slot = BTreeSet::from([batch.slot]);
-                    in_doubt::resume(self.pool, self.in_doubt, self.job, self.source, self.target, &slot).await?;
+                    in_doubt::resume(self.pool, &self.migrations.in_doubt, self.job, self.source, self.target, &slot)
+                        .await?;
                 }
                 Some(SlotOutcome::Retry(self.describe_error(batch, &error_reply)))
             }

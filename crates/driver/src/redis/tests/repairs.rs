@@ -129,3 +129,26 @@ async fn repair_finds_leftover_keys_in_closed_slot(flavor: Flavor) {
     assert_slot_intact(&cluster, OTHER, 0, 10);
 }
 test_on!(repair_finds_leftover_keys_in_closed_slot: redis7, redis8);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repairs_in_opposite_directions_do_not_block_each_other() {
+    const KEYS: usize = 3000;
+    let cluster = Cluster::start(2, 0, 0, &[]);
+    let topology = Arc::new(cluster.topology());
+    let moves = [(SLOT, 0, 1), (16_000, 1, 0)];
+    for (slot, from, _) in moves {
+        let mut set = cmd("MSET");
+        for (number, name) in names(slot, 0..KEYS).into_iter().enumerate() {
+            set.arg(name).arg(number);
+        }
+        set.exec(&mut cluster.servers[from].connect().unwrap()).unwrap();
+    }
+    let driver = driver(Settings::default());
+    let [there, back] = moves.map(|(slot, _, to)| repair(&cluster, &topology, slot, to));
+    futures::try_join!(driver.execute(&there), driver.execute(&back)).unwrap();
+    for (slot, _, to) in moves {
+        assert_slot_intact(&cluster, slot, to, KEYS);
+        let errors = cluster.servers[to].text(&["INFO", "errorstats"]);
+        assert!(!errors.contains("IOERR"), "{errors}");
+    }
+}
