@@ -108,7 +108,8 @@ impl Servers {
             let (ip, port) = self.deployment.peer_endpoint(*host);
             let line = entry_view.find_line(&views[host].own.id).unwrap_or_default();
             let is_connected = line.contains(&format!(" {ip}:{port}@")) && views[host].count_nodes() > 1;
-            *host != entry && !is_connected && !self.running[host].is_drained
+            let is_moved_member = self.running[host].former_host.is_some() && !line.is_empty();
+            *host != entry && !is_connected && (is_moved_member || !self.running[host].is_drained)
         };
         let mut dropped: BTreeSet<_> = self.hosts().into_iter().filter(has_dropped_out).collect();
         if !dropped.is_empty() && self.running[&entry].former_host.is_some() {

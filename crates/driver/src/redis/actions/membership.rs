@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use super::clients::{self, Clients};
 use super::replica_migration::recall_replicas;
 use super::roles;
-use crate::nodes::{LeaseGuard, NodesError};
+use crate::drift::runs;
+use crate::nodes::{Depth, LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
 use crate::redis::nodes::{Servers, Standing};
@@ -144,8 +145,16 @@ pub(in crate::redis) async fn remove(
         None => Clients::Gone,
     };
     recall_replicas(pool, job, node).await?;
-    for warning in servers.forget(&guard(job), &topology, node).await? {
-        job.warn(&warning);
+    match servers.forget(&guard(job), &topology, node).await {
+        Ok(warnings) => {
+            for warning in warnings {
+                job.warn(&warning);
+            }
+        }
+        Err(NodesError::Unavailable(reason)) => {
+            return Err(DriverError::Retry(Reason::new(reason, advise_on_dead_node(servers, &topology).await)));
+        }
+        Err(error) => return Err(error.into()),
     }
     if let (Some(server), Clients::Remaining) = (running, clients)
         && let Err(error) = clients::imitate_outage(pool, job, server).await
@@ -157,6 +166,18 @@ pub(in crate::redis) async fn remove(
         job.warn(&format!("a replica has migrated to another shard: {error}; check the cluster"));
     }
     Ok(())
+}
+
+/// Returns how to continue if a node is down. No removal succeeds until that node is back or given up.
+async fn advise_on_dead_node(servers: &Servers, topology: &Topology) -> Hint {
+    let survey = servers.survey_cluster(topology, Depth::Views).await;
+    let runs = runs(topology, &survey);
+    let Some(dead) = topology.nodes().find(|node| node.state != NodeState::Lost && !runs(&node.id)) else {
+        return Hint::default();
+    };
+    let give_up = NextStep::Resume { ack: Some(Ack::LostNode(dead.id.clone())) };
+    let advice = Advice::from(format!("if {dead} is permanently lost, ")).and(give_up);
+    Hint::alternative(advice.and("; otherwise start it, and ").and(NextStep::RESUME))
 }
 
 /// Marks the nodes that an operator has declared lost during the rollout, so that a removal does not wait for them.

@@ -92,7 +92,7 @@ impl Servers {
         NodeClient::new(&self.links, address)
     }
 
-    async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
+    pub(super) async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
         let previous = self.previous.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
         let previous = previous.unwrap_or_default();
         let connects = match depth {
