@@ -34,9 +34,9 @@ const COMMIT_FAILURES_MAX: u32 = 8;
 /// Initial retry delay of the final verification. It is short because nodes that disagree with the slot table just
 /// after the last move are usually only waiting for gossip.
 const VERIFY_RETRY_MS: u64 = 5;
-/// Number of verification retries before the rollout is blocked. They take about 25 s in total, because peers keep a
-/// restarted primary marked as failed for a while.
-const VERIFICATIONS_MAX: u32 = 13;
+/// Number of verification retries before the rollout is blocked. They take about 45 s in total, because peers keep a
+/// restarted primary marked as failed for twice the default node timeout of 15 s, and then until its next pong.
+const VERIFICATIONS_MAX: u32 = 17;
 /// A failure to fence former leaders is reported only after both this time and this many attempts. Retries continue
 /// after the report.
 const FENCE_REPORT_AFTER: Duration = Duration::from_secs(2);

@@ -35,6 +35,17 @@ impl<'a> Info<'a> {
         Some(Address { host: Host::new(self.get("master_host")?).ok()?, port: self.get("master_port")?.parse().ok()? })
     }
 
+    /// Returns the sorted addresses of the connected replicas. A backup tool reports port 0, and is left out.
+    pub fn downstream(&self) -> Vec<Address> {
+        let parse = |replica: &str| {
+            let find = |prefix: &str| replica.split(',').find_map(|part| part.strip_prefix(prefix));
+            Some(Address { host: Host::new(find("ip=")?).ok()?, port: find("port=")?.parse().ok()? })
+        };
+        let mut addresses: Vec<_> = self.numbered("slave").filter_map(parse).filter(|at| at.port > 0).collect();
+        addresses.sort();
+        addresses
+    }
+
     /// Returns the values of the fields whose name is `prefix` and a number, such as `db0`, in any order.
     pub fn numbered(&self, prefix: &str) -> impl Iterator<Item = &'a str> {
         let is_numbered = move |name: &str| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());

@@ -74,6 +74,8 @@ pub struct NodeFacts {
     pub lag_bytes: Option<u64>,
     /// The number of replicas that wait for or receive a full copy from this server.
     pub syncing_replicas: usize,
+    /// The addresses that this server's connected replicas have given it.
+    pub downstream: Vec<Address>,
     /// Whether the replication link is up. `None` for a primary.
     pub link_up: Option<bool>,
     /// The address from which a replica replicates, or tries to.

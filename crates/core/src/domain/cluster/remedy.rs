@@ -95,41 +95,35 @@ impl Remedy {
             Some(RolloutState::Aborting) => "wait for the abort, then ".into(),
             Some(_) => Advice::from("wait for the rollout, or ").and(NextStep::Abort).and(", then "),
         };
-        // The rollout may be waiting for the node, so starting it comes first.
-        let start = |nodes: &str| {
-            let separator = if rollout.is_some() { "; otherwise " } else { "; " };
-            Advice::from(format!("start the {nodes}{separator}")).and(first.clone())
-        };
+        // The operator follows only one alternative, so each is complete.
+        let propose = |step: NextStep| first.clone().and(step);
         match self {
             Self::Wait(Until::Gossip) => "wait twice the cluster-node-timeout; if this lasts, check that the nodes \
                 can reach each other's cluster bus ports"
                 .into(),
             Self::Wait(Until::Recorded) => "no action needed: the leader records the failover".into(),
             Self::Repair => first.and(NextStep::Repair),
-            Self::Cover => first
-                .and("if a server outside the cluster has the keys of these slots, ")
-                .and(NextStep::TakeBack { lost: Vec::new() })
+            Self::Cover => Advice::from("if a server outside the cluster has the keys of these slots, ")
+                .and(propose(NextStep::TakeBack { lost: Vec::new() }))
                 .and("; if not, ")
-                .and(NextStep::Repair),
-            Self::CollectKeys => first
-                .and(NextStep::Repair)
+                .and(propose(NextStep::Repair)),
+            Self::CollectKeys => propose(NextStep::Repair)
                 .and(", which moves the keys to the owners of their slots; or ")
-                .and(NextStep::DiscardStrayKeys),
-            Self::Forget => start("node")
-                .and("if it is running with a new node ID, ")
-                .and(NextStep::TakeBack { lost: Vec::new() })
+                .and(propose(NextStep::DiscardStrayKeys)),
+            Self::Forget => Advice::from("start the node; if it is running with a new node ID, ")
+                .and(propose(NextStep::TakeBack { lost: Vec::new() }))
                 .and("; if it is permanently lost, ")
-                .and(NextStep::Repair),
+                .and(propose(NextStep::Repair)),
             Self::GiveUp { nodes, may_have_moved, may_have_successor } => {
                 let (subject, pronoun) = if nodes.len() == 1 { ("node", "it is") } else { ("nodes", "they are") };
-                let mut advice = start(&format!("unreachable {subject}"));
+                let mut advice = Advice::from(format!("start the unreachable {subject}; "));
                 if *may_have_successor {
-                    let step = NextStep::TakeBack { lost: nodes.clone() };
-                    advice = advice.and("if a server is running with a new node ID, ").and(step).and("; ");
+                    let take_back = propose(NextStep::TakeBack { lost: nodes.clone() });
+                    advice = advice.and("if a server is running with a new node ID, ").and(take_back).and("; ");
                 }
                 advice
                     .and(format!("if {pronoun} permanently lost, "))
-                    .and(NextStep::GiveUp { lost: nodes.clone() })
+                    .and(propose(NextStep::GiveUp { lost: nodes.clone() }))
                     .and(", which promotes a replica or else abandons the data")
                     .and(may_have_moved.then(|| describe_move(first.clone())).unwrap_or_default())
             }
@@ -179,4 +173,20 @@ fn describe_move(first: Advice) -> Advice {
         .and(first)
         .and(NextStep::TakeBack { lost: Vec::new() })
         .and(" with each new address")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_alternative_ends_the_rollout_first() {
+        let give_up = Remedy::GiveUp { nodes: Vec::new(), may_have_moved: true, may_have_successor: true };
+        for (remedy, alternatives) in [(Remedy::Cover, 2), (Remedy::CollectKeys, 2), (Remedy::Forget, 2), (give_up, 3)]
+        {
+            let advice = remedy.advice(Some(RolloutState::Running));
+            let aborts: Vec<bool> = advice.steps().map(|step| *step == NextStep::Abort).collect();
+            assert_eq!(aborts, [true, false].repeat(alternatives), "{remedy:?}");
+        }
+    }
 }

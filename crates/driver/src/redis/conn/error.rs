@@ -32,8 +32,10 @@ impl ErrorReply {
             || self.condition() == Condition::RefusingConnections
             // `CLUSTER FAILOVER` also gives this reply while a replica reconnects to a healthy primary.
             || self.text.starts_with("ERR Master is down or failed")
-// A script reports `CLUSTERDOWN` in these words.
-|| self.text.contains("while the cluster is down")
+            // The replica has won an election since it was probed.
+            || self.text.starts_with("ERR You should send CLUSTER FAILOVER to a replica")
+            // A script reports `CLUSTERDOWN` in these words.
+            || self.text.contains("while the cluster is down")
     }
 
     /// Returns the condition of a server that sends this reply.

@@ -73,7 +73,16 @@ impl<'a> NodeClient<'a> {
         args: &[&str],
         failpoint: &'static str,
     ) -> Result<Value, NodesError> {
-        self.execute_command(guard, &command(args), args, failpoint).await
+        self.check_reply(Ok(self.send(guard, &command(args), failpoint).await?), args)
+    }
+
+    /// Makes the server forget a node. Succeeds if it does not know the node.
+    pub async fn forget(&self, guard: &LeaseGuard, id: &NodeId) -> Result<(), NodesError> {
+        let args = ["CLUSTER", "FORGET", id.as_str()];
+        match self.send(guard, &command(&args), "before-forget").await? {
+            Err(refusal) if refusal.text().contains("Unknown node") => Ok(()),
+            reply => self.check_reply(Ok(reply), &args).map(drop),
+        }
     }
 
     /// Returns the `FUNCTION DUMP` payload, or `None` if the server has no function libraries.
@@ -109,11 +118,13 @@ impl<'a> NodeClient<'a> {
         let args = ["FUNCTION", "RESTORE"];
         let mut restore = command(&args);
         restore.arg(dump).arg("REPLACE");
-        match self.execute_command(guard, &restore, &args, "before-functions").await {
-            Err(NodesError::Refused(reason)) if reason.contains("NOREPLICAS") => Err(NodesError::Refused(format!(
-                "{reason}; run CONFIG SET min-replicas-to-write 0 on that node until it has replicas"
+        match self.send(guard, &restore, "before-functions").await? {
+            Err(refusal) if refusal.code() == "NOREPLICAS" => Err(NodesError::Refused(format!(
+                "{} rejected {}: {refusal}; run CONFIG SET min-replicas-to-write 0 on that node until it has replicas",
+                self.address,
+                command_name(&args)
             ))),
-            result => result.map(drop),
+            reply => self.check_reply(Ok(reply), &args).map(drop),
         }
     }
 
@@ -150,13 +161,7 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    async fn execute_command(
-        &self,
-        guard: &LeaseGuard,
-        command: &Cmd,
-        args: &[&str],
-        failpoint: &'static str,
-    ) -> Result<Value, NodesError> {
+    async fn send(&self, guard: &LeaseGuard, command: &Cmd, failpoint: &'static str) -> Result<Reply, NodesError> {
         let mut may_retry = true;
         loop {
             let link = self.links.shared_at(Some(&guard.cluster), &self.address.host, self.address.port).await;
@@ -167,7 +172,7 @@ impl<'a> NodeClient<'a> {
                 // Retry once on a new connection, because the server may have restarted since this one was last used.
                 // The commands sent here are idempotent.
                 Err(ConnectionError::Lost { .. }) if std::mem::take(&mut may_retry) => {}
-                reply => return self.check_reply(reply, args),
+                reply => return reply.map_err(|error| to_nodes_error(&error)),
             }
         }
     }

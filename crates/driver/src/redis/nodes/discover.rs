@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Located, Role, View};
 use slotkeeper_core::domain::{
@@ -115,6 +116,11 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
         located.push(Located { address: node.at.clone(), text });
         statuses.extend(Some(node).filter(|node| node.id() != Some(&me.id)));
     }
+    let reached: Vec<_> = statuses.iter().map(|node| (&node.view, &node.facts)).chain([(&view, &facts)]).collect();
+    for (text, node) in find_forgotten_replicas(servers, &reached).await {
+        located.push(Located { address: node.at.clone(), text });
+        statuses.push(node);
+    }
     let others: Vec<&View> = statuses.iter().map(|node| &node.view).collect();
     let adopted = cluster_nodes::adopt_running(&text, Some(&seed.host), &others, &located);
     statuses.insert(0, NodeStatus { at: seed.clone(), view, facts });
@@ -130,6 +136,28 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
         Discovery { imported, keys: statuses.iter().map(|node| node.facts.keys).sum(), running, displaced }
     });
     Ok(Reading { discovery, primaries: statuses.into_iter().map(|node| node.at).collect(), is_complete })
+}
+
+/// Finds the replicas that still replicate one of the `reached` nodes, although none of those lists them. Returns each
+/// with its `CLUSTER NODES` output.
+async fn find_forgotten_replicas(servers: &Servers, reached: &[(&View, &NodeFacts)]) -> Vec<(Vec<u8>, NodeStatus)> {
+    let mut found: Vec<(Vec<u8>, NodeStatus)> = Vec::new();
+    for (view, facts) in reached {
+        let Some(role) = view.myself().map(|me| Role::ReplicaOf(me.id.clone())) else { continue };
+        let known = view.nodes.iter().filter(|node| node.role == role && node.health == Health::Good);
+        if facts.downstream.len() <= known.count() {
+            continue;
+        }
+        let queries: Vec<_> = facts.downstream.iter().map(|address| read_status(servers, address.clone())).collect();
+        for (text, node) in join_all(queries).await.into_iter().flatten() {
+            let Some(me) = node.view.myself().filter(|me| me.role == role) else { continue };
+            let is_listed = reached.iter().any(|(view, _)| view.node(&me.id).is_some());
+            if !is_listed && found.iter().all(|(_, other)| other.id() != Some(&me.id)) {
+                found.push((text, node));
+            }
+        }
+    }
+    found
 }
 
 /// Asks `addresses` for what the seed's `view` has not led to: its nodes that are not among those `reached`, slot

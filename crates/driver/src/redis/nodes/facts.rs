@@ -81,6 +81,7 @@ pub(super) fn of(fields: &Info<'_>, settings: &BTreeMap<&'static str, String>) -
         syncing_replicas: fields.numbered("slave").filter(|replica| !replica.contains("state=online")).count(),
         link_up: is_replica.then(|| fields.get("master_link_status") == Some("up")),
         upstream: fields.upstream(),
+        downstream: fields.downstream(),
         link_lost_ms: fields.get("master_link_down_since_seconds").and_then(|_| link_lost_ms(info)),
         durability: durability(flag("aof_enabled"), setting("appendfsync"), setting("save")),
         replica_migration: settings.get("cluster-allow-replica-migration").map(|value| value == "yes"),

@@ -175,9 +175,9 @@ async fn forget_everywhere(
         let mut others = others.map(|(_, other)| other).collect::<Vec<Address>>().into_iter();
         // Try one node first, so that an error stops the removal early.
         if let Some(first) = others.next() {
-            send_forget(servers, guard, &first, id).await?;
+            servers.client(&first).forget(guard, id).await?;
         }
-        let results = others.map(|other| async move { send_forget(servers, guard, &other, id).await });
+        let results = others.map(|other| async move { servers.client(&other).forget(guard, id).await });
         let results: Vec<_> = stream::iter(results).buffer_unordered(CONCURRENCY).collect().await;
         results.into_iter().collect::<Result<(), _>>()?;
         let latest = servers.survey_cluster(topology, Depth::Views).await;
@@ -285,12 +285,4 @@ pub(super) fn check_after(
         }
     }
     Ok(())
-}
-
-async fn send_forget(servers: &Servers, guard: &LeaseGuard, other: &Address, id: &NodeId) -> Result<(), NodesError> {
-    match servers.client(other).execute(guard, &["CLUSTER", "FORGET", id.as_str()], "before-forget").await {
-        Ok(_) => Ok(()),
-        Err(NodesError::Refused(reason)) if reason.contains("Unknown node") => Ok(()),
-        Err(error) => Err(error),
-    }
 }

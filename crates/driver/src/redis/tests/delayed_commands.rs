@@ -23,7 +23,8 @@ fn epoch(cluster: &Cluster, index: usize) -> u64 {
 /// Starts a cluster and picks a target that would win a config epoch collision with its replica (the smaller id wins).
 fn cluster_and_target() -> (Cluster, usize) {
     loop {
-        let cluster = Cluster::start(4, 0, 1, &[]);
+        // Without this default of the servers, a former primary does not follow a successor that has gained a slot.
+        let cluster = Cluster::start(4, 0, 1, &["--cluster-allow-replica-migration", "yes"]);
         let wins = |index: &usize| cluster.servers[*index].id() < cluster.servers[4 + index].id();
         if let Some(target) = (1..4).find(wins) {
             return (cluster, target);

@@ -148,6 +148,21 @@ fn forgotten_primary_keeps_its_slots() {
 }
 
 #[test]
+fn replica_that_all_peers_have_forgotten_is_found_through_its_primary() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    user.cluster.wait_for_replication(2);
+    let forgotten = user.cluster.servers[5].id();
+    for server in &user.cluster.servers[..5] {
+        server.query(&["CLUSTER", "FORGET", &forgotten]);
+    }
+    let report = user.run(&format!("check --seed {}", user.address(0)), 3);
+    assert_contains(&report, &format!("does not know {}", user.address(5)));
+    user.repair("", 0);
+    assert!((0..6).all(|index| user.cluster.view(index).len() == 6));
+    user.assert_intact();
+}
+
+#[test]
 fn repair_does_not_take_in_another_cluster() {
     let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
     let other = user.add_server();
