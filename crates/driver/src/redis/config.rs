@@ -186,7 +186,7 @@ impl Default for Settings {
             networks: Networks::default(),
             migration_method: MethodSetting::Auto,
             big_key_bytes: 64 << 20,
-            max_block_time: Duration::from_micros(500),
+            max_block_time: Duration::from_millis(2),
             reply_bytes: 32 << 20,
             connect_timeout: Duration::from_secs(2),
             call_timeout: Duration::from_secs(5),

@@ -7,14 +7,14 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, stream};
 use redis::Value;
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role};
 use slotkeeper_core::domain::{Ack, Advice, Checkpoint, NextStep, Node, NodeState, Risk, Slot};
-use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
+use tokio::time::Instant;
 
 use super::conn::error::ConnectionError;
 use super::conn::pool::ConnectionPool;
@@ -22,79 +22,20 @@ use super::conn::reply::{bytes, command, field, list, text};
 use super::ownership::{find_node, is_loss_acknowledged};
 use super::probe::{NodeError, NodeProbe, members};
 use super::replication::{ELECTION_SETTINGS, can_be_elected, serves_full_sync};
-use super::wait::{Interval, PollTimer};
+use super::wait::{Interval, PollTimer, delay};
 use crate::{Hint, Job, Reason};
 
-/// The most unconfirmed keys and bytes per target. A single key may be larger.
-pub(crate) const WINDOW_KEYS: u64 = 200;
-const WINDOW_BYTES: u64 = 1 << 20;
 /// How long one confirmation waits for a node. The caller then probes the source and the target again.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A healthy replica needs about one round trip, so the first polls follow each other without a delay.
 const IMMEDIATE_POLLS: u32 = 8;
 const POLL_INTERVAL: Interval =
     Interval::Growing { divisor: 8, min: Duration::from_millis(1), max: Duration::from_millis(50) };
 
-/// Returns how much of the window a batch takes, from 0 to [`WINDOW_KEYS`].
-pub(crate) fn window_share(keys: usize, bytes: u64) -> u64 {
-    (keys as u64).max(bytes.saturating_mul(WINDOW_KEYS).div_ceil(WINDOW_BYTES)).min(WINDOW_KEYS)
-}
-
-/// Limits the unconfirmed keys of one target, across all actions.
-#[derive(Debug, Default)]
-pub(crate) struct Window {
-    state: Mutex<WindowState>,
-    /// Shared by the batches in flight. A confirmation waits for them, so that its offset covers them.
-    sending: RwLock<()>,
-}
-
-#[derive(Debug, Default)]
-struct WindowState {
-    /// The latest confirmation. Before the first, the window counts as full, because a former leader may have filled
-    /// it.
-    confirmed: Option<Arc<Checkpoint>>,
-    /// The sum of the shares of the batches since then.
-    used: u64,
-}
-
-/// The permission to send one batch. Drop it when the replies have arrived.
-pub(crate) struct Reservation<'a> {
-    /// Every batch that is not in the window precedes this checkpoint.
-    pub(crate) confirmed: Arc<Checkpoint>,
-    _sending: RwLockReadGuard<'a, ()>,
-}
-
-impl Window {
-    /// Waits until the window has room for `share`, a result of [`window_share`].
-    ///
-    /// # Errors
-    /// Fails if the window is full and the replicas do not catch up. The window then stays full.
-    pub(crate) async fn reserve(&self, replicas: &Replicas<'_>, share: u64) -> Result<Reservation<'_>, NodeError> {
-        let mut state = self.state.lock().await;
-        let is_usable = |confirmed: &Arc<Checkpoint>| replicas.primary.checkpoint.continues(confirmed);
-        let confirmed = match state.confirmed.clone().filter(is_usable) {
-            Some(confirmed) if state.used + share <= WINDOW_KEYS => confirmed,
-            _ => self.drain(&mut state, replicas).await?,
-        };
-        state.used += share;
-        Ok(Reservation { confirmed, _sending: self.sending.read().await })
-    }
-
-    /// Waits until the replicas have everything that the target has now, and returns that position.
-    ///
-    /// # Errors
-    /// Fails if the replicas do not catch up.
-    pub(crate) async fn confirm(&self, replicas: &Replicas<'_>) -> Result<Arc<Checkpoint>, NodeError> {
-        self.drain(&mut *self.state.lock().await, replicas).await
-    }
-
-    async fn drain(&self, state: &mut WindowState, replicas: &Replicas<'_>) -> Result<Arc<Checkpoint>, NodeError> {
-        let _idle = self.sending.write().await;
-        let confirmed = Arc::new(replicas.confirm_writes().await?);
-        *state = WindowState { confirmed: Some(Arc::clone(&confirmed)), used: 0 };
-        Ok(confirmed)
-    }
-}
+/// A distant controller first asks a replica this fraction of its round trip later than the primary. The replica then
+/// usually has the primary's offset, and a second round trip is saved.
+const HEAD_START_DIVISOR: u32 = 16;
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// The nodes that could replace a primary and must therefore confirm what it receives.
 pub(crate) struct Replicas<'a> {
@@ -129,6 +70,10 @@ impl<'a> Replicas<'a> {
         Self { pool, job, primary, nodes, needs_copy }
     }
 
+    pub(crate) const fn primary_checkpoint(&self) -> &Checkpoint {
+        &self.primary.checkpoint
+    }
+
     pub(crate) const fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
@@ -137,24 +82,43 @@ impl<'a> Replicas<'a> {
     /// position.
     pub(crate) async fn confirm_writes(&self) -> Result<Checkpoint, NodeError> {
         let mut checkpoint = self.primary.checkpoint.clone();
-        let info = self.read_replication(&self.primary.node).await?;
+        let asked_at = Instant::now();
+        let (info, positions) = futures::try_join!(self.read_replication(&self.primary.node), self.read_positions())?;
         let Some(offset) = parse_offset(&info, &checkpoint, "master_repl_offset") else {
             let reason = format!("{} has begun a new replication stream", self.primary.node);
             return Err(NodeError::Transient(reason.into()));
         };
         checkpoint.offset = offset;
-        let mut lacks_copy = self.needs_copy;
-        for (index, node) in self.nodes.iter().enumerate() {
-            let is_required = lacks_copy && index + 1 == self.nodes.len();
-            match self.wait_for_offset(node, &checkpoint, is_required).await {
-                Ok(Confirmation::Given) => lacks_copy = false,
-                Ok(Confirmation::NotNeeded) => {}
-                Err(Lag::Unlinked) if serves_full_sync(&info) => return Err(self.sync_error(node)),
-                Err(Lag::Synchronizing) => return Err(self.sync_error(node)),
-                Err(lag) => return Err(self.lag_error(node, "has not confirmed the writes of", &lag)),
-            }
+        let describe = |node: &Node, lag: Lag| match lag {
+            Lag::Unlinked if serves_full_sync(&info) => self.sync_error(node),
+            Lag::Synchronizing => self.sync_error(node),
+            lag => self.lag_error(node, "has not confirmed the writes of", &lag),
+        };
+        let mut waits = Vec::new();
+        for (node, position) in self.nodes.iter().zip(positions) {
+            let is_required = self.needs_copy && self.nodes.len() == 1;
+            let wait = self.wait_for_offset(node, (position, asked_at), &checkpoint, is_required);
+            waits.push(async move { wait.await.map_err(|lag| describe(node, lag)) });
+        }
+        let has_copy = try_join_all(waits).await?.contains(&Confirmation::Given);
+        if let Some(node) = self.nodes.last().filter(|_| self.needs_copy && !has_copy) {
+            let position = (self.read_replication(node).await, Instant::now());
+            self.wait_for_offset(node, position, &checkpoint, true).await.map_err(|lag| describe(node, lag))?;
         }
         Ok(checkpoint)
+    }
+
+    /// Asks all replicas for `INFO replication`.
+    async fn read_positions(&self) -> Result<Vec<Position>, ConnectionError> {
+        let head_start = self.pool.shared(&self.job.cluster, &self.primary.node).await?.rtt() / HEAD_START_DIVISOR;
+        if head_start >= TIMER_RESOLUTION {
+            delay(head_start).await;
+        }
+        let mut queries = Vec::new();
+        for node in &self.nodes {
+            queries.push(self.read_replication(node));
+        }
+        Ok(join_all(queries).await)
     }
 
     /// Polls `node` until it has `checkpoint`, for at most [`CONFIRM_TIMEOUT`]. Unless `is_required`, does not wait for
@@ -162,13 +126,14 @@ impl<'a> Replicas<'a> {
     async fn wait_for_offset(
         &self,
         node: &Node,
+        (mut position, asked_at): (Position, Instant),
         checkpoint: &Checkpoint,
         is_required: bool,
     ) -> Result<Confirmation, Lag> {
-        let mut timer = PollTimer::start(POLL_INTERVAL);
+        let mut timer = PollTimer::start_at(asked_at, POLL_INTERVAL);
         let mut polls = 0;
         loop {
-            let info = self.read_replication(node).await.map_err(Lag::Unknown);
+            let info = position.map_err(Lag::Unknown);
             let Err(lag) = info.and_then(|info| check_position(&info, checkpoint)) else {
                 return Ok(Confirmation::Given);
             };
@@ -186,6 +151,7 @@ impl<'a> Replicas<'a> {
             if polls >= IMMEDIATE_POLLS {
                 timer.pause().await;
             }
+            position = self.read_replication(node).await;
         }
     }
 
@@ -217,17 +183,18 @@ impl<'a> Replicas<'a> {
     /// # Errors
     /// Returns a transient error that names a node which does not.
     pub(crate) async fn confirm_ownership(&self, slots: &[Slot]) -> Result<(), NodeError> {
-        let replicas = async {
-            for node in &self.nodes {
+        let mut replicas = Vec::new();
+        for node in &self.nodes {
+            replicas.push(async move {
                 if let Err(lag) = self.check_view(node, slots).await
                     && self.is_electable(node).await != Ok(false)
                 {
                     return Err(self.lag_error(node, "has not confirmed the new slots of", &lag));
                 }
-            }
-            Ok(())
-        };
-        futures::try_join!(replicas, self.confirm_majority(slots)).map(drop)
+                Ok(())
+            });
+        }
+        futures::try_join!(try_join_all(replicas), self.confirm_majority(slots)).map(drop)
     }
 
     /// Asks the primaries that own slots, which are those that vote in a failover, until a majority has confirmed.
@@ -318,6 +285,10 @@ fn check_position(info: &str, checkpoint: &Checkpoint) -> Result<(), Lag> {
     })
 }
 
+/// A replica's reply to `INFO replication`.
+type Position = Result<String, ConnectionError>;
+
+#[derive(PartialEq, Eq)]
 enum Confirmation {
     Given,
     /// The replica lags, but cannot be elected.
@@ -336,16 +307,4 @@ enum Lag {
     /// The node could not be queried.
     #[error("{0}")]
     Unknown(ConnectionError),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn share_is_the_larger_of_keys_and_bytes() {
-        assert_eq!(window_share(7, 700), 7);
-        assert_eq!(window_share(2, 512 << 10), 100);
-        assert_eq!(window_share(1, 64 << 20), 200);
-    }
 }

@@ -1,14 +1,14 @@
 //! The leader's in-memory state that key-by-key migrations and repairs share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, NodeId, Slot};
+use slotkeeper_core::domain::{ClusterName, NodeId, ShardId, Slot};
 use tokio::time::Instant;
 
-use super::confirm::Window;
 use super::throttle::BatchSizer;
+use super::window::Window;
 use crate::Job;
 
 /// The state that actions share during one Raft leader term.
@@ -19,13 +19,31 @@ pub(crate) struct MigrationState {
     pub(crate) repair_locks: RepairLocks,
     windows: Mutex<BTreeMap<NodeId, Arc<Window>>>,
     claim_locks: Mutex<BTreeMap<NodeId, Arc<ClaimLock>>>,
+    exports: Mutex<BTreeMap<(ClusterName, ShardId), Weak<Export>>>,
 }
 
 /// Lets one action at a time claim slots on a node, because the broadcast of one claim would void the veto of another.
 /// Stores when the node was last made to announce its epoch.
 pub(crate) type ClaimLock = tokio::sync::Mutex<Option<Instant>>;
 
+/// Exists while an action moves slots away from a shard. The servers do not show that between two hand-overs.
+#[derive(Debug)]
+pub(crate) struct Export;
+
 impl MigrationState {
+    pub(crate) fn begin_export(&self, job: &Job, shard: &ShardId) -> Arc<Export> {
+        let key = (job.cluster.clone(), shard.clone());
+        let mut exports = locked(&self.exports);
+        let export = exports.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Export));
+        exports.insert(key, Arc::downgrade(&export));
+        export
+    }
+
+    pub(crate) fn is_exporting(&self, job: &Job, shard: &ShardId) -> bool {
+        let key = (job.cluster.clone(), shard.clone());
+        locked(&self.exports).get(&key).is_some_and(|export| export.strong_count() > 0)
+    }
+
     /// Forgets the state of the term that has ended.
     pub(crate) fn clear(&self) {
         locked(&self.in_doubt.slots).clear();
@@ -45,18 +63,18 @@ impl MigrationState {
     }
 }
 
-/// The adaptive `MIGRATE` batch size for each source node.
+/// The adaptive `MIGRATE` batch size for each source and target.
 #[derive(Debug, Default)]
-pub(crate) struct BatchSizes(Mutex<BTreeMap<NodeId, BatchSizer>>);
+pub(crate) struct BatchSizes(Mutex<BTreeMap<[NodeId; 2], BatchSizer>>);
 
 impl BatchSizes {
-    /// Returns the batch size learned from earlier migrations from `source`, or a small initial size.
-    pub(crate) fn get(&self, source: &NodeId, max_block_time: Duration) -> BatchSizer {
-        locked(&self.0).get(source).cloned().unwrap_or_else(|| BatchSizer::new(max_block_time))
+    /// Returns the batch size learned from earlier migrations on `route`, or a small initial size.
+    pub(crate) fn get(&self, route: &[NodeId; 2], max_block_time: Duration) -> BatchSizer {
+        locked(&self.0).get(route).cloned().unwrap_or_else(|| BatchSizer::new(max_block_time))
     }
 
-    pub(crate) fn insert(&self, source: &NodeId, sizer: BatchSizer) {
-        locked(&self.0).insert(source.clone(), sizer);
+    pub(crate) fn insert(&self, route: [NodeId; 2], sizer: BatchSizer) {
+        locked(&self.0).insert(route, sizer);
     }
 }
 

@@ -27,6 +27,7 @@ mod tasks;
 mod throttle;
 mod verify;
 mod wait;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;

@@ -1,35 +1,23 @@
 //! Throttles key migration. Batch sizes adapt to how long `MIGRATE` blocks the source, and a rate limiter enforces the
 //! plan's bytes per second.
 
+use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use redis::{Cmd, Value};
 use tokio::time::Instant;
 
-use super::conn::reply::{command, field, text};
 use super::wait::delay_until;
 
 /// Batch sizes are measured in *weight*, an estimate of migration cost. A key weighs 1, plus 1 for each multiple of
 /// this many bytes.
 const BYTES_PER_WEIGHT: u64 = 2048;
-/// A batch of at most this weight is so small that its duration measures the fixed overhead of any batch.
-const SMALL_WEIGHT: u64 = 2;
-/// The longest fixed overhead per batch that is attributed to disk syncs. A longer overhead does not raise the time
-/// limit of a batch above `max_block_time`.
-const FLOOR_MAX: Duration = Duration::from_millis(50);
-const WEIGHT_MAX: u64 = 1000;
-/// The maximum weight of a pipeline that has keys from several slots. A larger pipeline would save round trips but
-/// block the source for too long.
-const GROUP_WEIGHT_MAX: u64 = 12;
-/// The assumed time per key before any measurement.
-const INITIAL_KEY_COST: Duration = Duration::from_micros(100);
-/// The approximate minimum time of a batch.
-const BATCH_OVERHEAD: Duration = Duration::from_micros(50);
-/// The longest measurement window between two batch size adjustments, as a multiple of `max_block_time`.
-const WINDOW_MAX: u32 = 64;
-/// For this many initial batches, the batch size is adjusted after every batch instead of once per measurement window.
-const WARMUP_BATCHES: u32 = 16;
+/// The assumed time per unit of weight before any measurement.
+const INITIAL_WEIGHT_COST: Duration = Duration::from_micros(100);
+/// The number of recent batches from which the costs are derived.
+const SAMPLES_MAX: usize = 32;
+/// A batch weighs at most this many times as much as the heaviest one that was measured.
+const GROWTH_MAX: u64 = 4;
 
 /// Returns how many commands fit in `max_block_time` if each takes `cost`. The result is at least 1.
 pub(crate) fn pipeline_size(max_block_time: Duration, cost: Duration) -> usize {
@@ -41,112 +29,68 @@ pub(crate) const fn weight(bytes: u64) -> u64 {
     1 + bytes / BYTES_PER_WEIGHT
 }
 
-/// Adapts the batch size so that one batch blocks the source for about `max_block_time`.
+/// The measurement of one `MIGRATE`, or the mean of a pipeline of them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchSample {
+    pub(crate) keys: u64,
+    pub(crate) weight: u64,
+    /// The time until the reply, less the controller's round trip.
+    pub(crate) blocked: Duration,
+}
+
+/// Sizes the batches from one source to one target.
 ///
-/// With `appendfsync always`, every batch waits for disk syncs on the source and the target, which alone can take
-/// longer than `max_block_time`. Smaller batches would then only block clients more often, so the time limit of a batch
-/// is raised above the duration of the syncs.
+/// A `MIGRATE` has a fixed cost, for the round trip to the target and any disk syncs, and a cost per unit of weight.
+/// **A batch may block the source for `max_block_time`, or for twice as long as a single key does if that is longer.**
+/// Smaller batches would spend most of the blocked time on the fixed cost.
+///
+/// Noise only adds to a measured time. The costs therefore come from the line through the fastest recent batch and
+/// the cheapest heavy one.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchSizer {
     max_block_time: Duration,
-    /// The current maximum weight of a batch.
-    weight: u64,
-    /// The fixed overhead of a batch, measured as the duration of the smallest batches.
-    floor: Option<Duration>,
-    /// Estimates how long batches block the source. `None` before the first batch.
-    estimator: Option<BlockTimeEstimator>,
-    adjustments: u32,
+    samples: VecDeque<BatchSample>,
 }
 
 impl BatchSizer {
-    /// Starts with a conservative batch size.
-    pub(crate) fn new(max_block_time: Duration) -> Self {
-        Self {
-            max_block_time,
-            weight: pipeline_size(max_block_time, INITIAL_KEY_COST) as u64,
-            floor: None,
-            estimator: None,
-            adjustments: 0,
-        }
+    pub(crate) const fn new(max_block_time: Duration) -> Self {
+        Self { max_block_time, samples: VecDeque::new() }
     }
 
-    pub(crate) const fn weight_max(&self) -> u64 {
-        self.weight
+    pub(crate) fn record(&mut self, sample: BatchSample) {
+        self.samples.push_front(sample);
+        self.samples.truncate(SAMPLES_MAX);
     }
 
-    /// Returns the maximum weight of a pipeline that spans several slots.
-    pub(crate) fn group_weight_max(&self) -> u64 {
-        if self.limit() > self.max_block_time { self.weight } else { self.weight.min(GROUP_WEIGHT_MAX) }
-    }
-
-    /// Returns the time limit of a batch, allowing for disk syncs.
-    fn limit(&self) -> Duration {
-        let disk_wait = self.floor.filter(|floor| *floor > self.max_block_time && *floor <= FLOOR_MAX);
-        disk_wait.map_or(self.max_block_time, |floor| floor + floor.min(20 * self.max_block_time))
-    }
-
-    pub(crate) const fn is_new(&self) -> bool {
-        self.estimator.is_none()
-    }
-
-    /// Sets the server's `MIGRATE` statistics from before the first batch. Pass `None` if they are unavailable or
-    /// understate how long the server blocks.
-    pub(crate) fn begin(&mut self, stats: Option<MigrateStats>) {
-        self.estimator = Some(BlockTimeEstimator::new(stats));
-    }
-
-    /// Returns whether the next call to [`Self::record`] needs the server's statistics.
-    pub(crate) fn needs_stats(&self) -> bool {
-        self.estimator.as_ref().is_some_and(|estimator| estimator.has_stats() && estimator.is_due(self.window()))
-    }
-
-    /// Records a finished batch. If it completes a measurement window, adjusts the maximum weight of later batches.
-    pub(crate) fn record(&mut self, sent: BatchSample, reported: Option<MigrateStats>) {
-        let after = self.window();
-        if let Some((weight, elapsed)) = self.estimator.get_or_insert_default().record(sent, after, reported) {
-            self.adjust(weight, elapsed);
-        }
-    }
-
-    fn window(&self) -> Duration {
-        if self.adjustments < WARMUP_BATCHES {
-            Duration::ZERO
-        } else {
-            self.adjustments.min(WINDOW_MAX) * self.max_block_time
-        }
-    }
-
-    fn adjust(&mut self, weight: u64, elapsed: Duration) {
-        self.floor = match self.floor {
-            Some(floor) if weight <= SMALL_WEIGHT => Some((3 * floor + elapsed) / 4),
-            Some(floor) => Some(floor.min(elapsed)),
-            None => Some(elapsed).filter(|_| weight <= SMALL_WEIGHT),
+    /// Returns the most weight for a pipeline of this many `MIGRATE` commands. The result can be less than the weight
+    /// of any key; one key is sent regardless.
+    pub(crate) fn weight_max(&self, commands: u32) -> u64 {
+        let Some(fastest) = self.samples.iter().min_by_key(|sample| sample.blocked) else {
+            return pipeline_size(self.max_block_time, INITIAL_WEIGHT_COST * commands) as u64;
         };
-        let limit = self.limit();
-        let is_disk_bound = limit > self.max_block_time;
-        if elapsed > limit * 5 / 4 {
-            // Reduce the batch size sharply, because every slow batch delays clients.
-            let percent = (limit.as_nanos() * 100 / elapsed.as_nanos()).clamp(25, 75);
-            self.weight =
-                weight.min(self.weight) * u64::try_from(percent).expect("`percent` is clamped to at most 75") / 100;
+        let limit = if self.samples.iter().any(|sample| sample.keys == 1) {
+            self.max_block_time.max(2 * fastest.blocked)
+        } else if fastest.blocked > self.max_block_time / 2 {
+            // The time of a single key could raise the limit, so measure it.
+            return 0;
         } else {
-            let overhead = BATCH_OVERHEAD.min(elapsed / 2).min(limit / 2);
-            let limit = limit.saturating_sub(overhead);
-            let elapsed = elapsed.saturating_sub(overhead);
-            let fits = u128::from(weight) * limit.as_nanos() / elapsed.as_nanos().max(1);
-            let fits = u64::try_from(fits).unwrap_or(u64::MAX).min(2 * weight.min(self.weight));
-            // A batch below the maximum weight is no reason to lower the maximum. After a full batch, raise the maximum
-            // by at least one key, or by a quarter if disk syncs dominate the time.
-            let increased = match (weight >= self.weight, is_disk_bound) {
-                (false, _) => self.weight,
-                (true, false) => self.weight + 1,
-                (true, true) => self.weight * 5 / 4 + 1,
-            };
-            self.weight = if elapsed > limit { fits } else { fits.max(increased) };
-        }
-        self.weight = self.weight.clamp(1, WEIGHT_MAX);
-        self.adjustments = self.adjustments.saturating_add(1);
+            self.max_block_time
+        };
+        let Some(spare) = limit.checked_sub(fastest.blocked * commands) else { return 0 };
+        let heaviest = self.samples.iter().map(|sample| sample.weight).fold(1, u64::max);
+        let heavy = self.samples.iter().filter(|sample| 2 * sample.weight >= heaviest.max(3 * fastest.weight));
+        let extrapolate = |sample: &BatchSample| {
+            scale(sample.weight - fastest.weight, spare, sample.blocked.saturating_sub(fastest.blocked))
+        };
+        let added = heavy.map(extrapolate).max().unwrap_or_else(|| scale(fastest.weight, spare, fastest.blocked));
+        let commands = u64::from(commands);
+        (commands * fastest.weight).saturating_add(added).min(commands * GROWTH_MAX * heaviest)
     }
+}
+
+/// Returns the weight that takes `available` if `weight` takes `cost`.
+fn scale(weight: u64, available: Duration, cost: Duration) -> u64 {
+    u64::try_from(u128::from(weight) * available.as_nanos().max(1) / cost.as_nanos().max(1)).unwrap_or(u64::MAX)
 }
 
 /// Limits the bytes per second of all jobs of a plan.
@@ -181,248 +125,57 @@ impl ByteRateLimiter {
     }
 }
 
-/// A server's cumulative `MIGRATE` statistics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct MigrateStats {
-    pub(crate) calls: u64,
-    pub(crate) busy: Duration,
-}
-
-impl MigrateStats {
-    /// Returns the command that reads the statistics. It costs about as much as migrating a few keys.
-    pub(crate) fn query() -> Cmd {
-        command(&["INFO", "commandstats"])
-    }
-
-    /// Returns `None` if the server reports no command statistics, and zeros if it has never run `MIGRATE`.
-    pub(crate) fn parse(reply: &Value) -> Option<Self> {
-        let stats = text(reply)?;
-        let Some(line) = field(stats, "cmdstat_migrate") else {
-            return stats.contains("cmdstat_").then(Self::default);
-        };
-        let stat = |name: &str| {
-            let mut pairs = line.split(',').filter_map(|stat| stat.split_once('='));
-            pairs.find(|(key, _)| *key == name)?.1.parse().ok()
-        };
-        Some(Self { calls: stat("calls")?, busy: Duration::from_micros(stat("usec")?) })
-    }
-}
-
-/// The measurement of one pipeline of `MIGRATE` commands.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BatchSample {
-    pub(crate) commands: u32,
-    /// The total weight of the keys that moved.
-    pub(crate) weight: u64,
-    /// The time observed by the controller, including `rtt`.
-    pub(crate) elapsed: Duration,
-    pub(crate) rtt: Duration,
-}
-
-/// Estimates how long `MIGRATE` blocks the source, over a window of batches.
-///
-/// It prefers the server's statistics, because the controller's timings include network and scheduling delays.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct BlockTimeEstimator {
-    /// The statistics at the start of the window, if they are available and complete.
-    last: Option<MigrateStats>,
-    commands: u32,
-    /// The number of `MIGRATE` commands in this window, counting only batches that moved keys.
-    effective_commands: u32,
-    batches: u32,
-    weight: u64,
-    elapsed: Duration,
-    /// The elapsed time of batches that moved keys, excluding round trips.
-    observed: Duration,
-    /// The weight and duration of this window's fastest batch, measured as time per unit of weight.
-    best: Option<(u64, Duration)>,
-}
-
-impl BlockTimeEstimator {
-    pub(crate) fn new(stats: Option<MigrateStats>) -> Self {
-        Self { last: stats, ..Self::default() }
-    }
-
-    /// Returns whether the measurement window has lasted at least `after`, so that the next batch completes it.
-    pub(crate) fn is_due(&self, after: Duration) -> bool {
-        self.elapsed >= after
-    }
-
-    pub(crate) const fn has_stats(&self) -> bool {
-        self.last.is_some()
-    }
-
-    fn add(&mut self, batch: (u64, Duration)) {
-        if self.best.is_none_or(|best| is_faster(batch, best)) {
-            self.best = Some(batch);
-        }
-    }
-
-    /// Records a batch. If it completes a measurement window of length `after`, returns a batch weight and the
-    /// estimated time for which a batch of that weight blocks the source.
-    ///
-    /// CPU contention delays most batches regardless of their size. The estimate is therefore the time of the fastest
-    /// batch or the mean time that the server reports, whichever is lower. It is never below half of the mean, because
-    /// slow batches delay clients whatever the cause.
-    pub(crate) fn record(
-        &mut self,
-        sent: BatchSample,
-        after: Duration,
-        stats: Option<MigrateStats>,
-    ) -> Option<(u64, Duration)> {
-        let is_last = self.is_due(after);
-        self.commands += sent.commands;
-        self.elapsed += sent.elapsed;
-        // A batch that moved no keys is not representative.
-        if sent.weight > 0 {
-            let observed = sent.elapsed.saturating_sub(sent.rtt);
-            self.effective_commands += sent.commands;
-            self.batches += 1;
-            self.weight += sent.weight;
-            self.observed += observed;
-            self.add((sent.weight, observed));
-        }
-        if !is_last || self.batches == 0 {
-            return None;
-        }
-        let weight = self.weight / u64::from(self.batches);
-        let server_time = self.last.zip(stats).and_then(|(before, now)| self.server_time(before, now));
-        if let Some(busy) = server_time {
-            self.add((weight, busy));
-        }
-        let half = (weight, server_time.unwrap_or(self.observed / self.batches) / 2);
-        let best = std::mem::replace(self, Self::new(stats)).best?;
-        Some(if is_faster(best, half) { half } else { best })
-    }
-
-    /// Returns the mean time per batch from the server's statistics. Returns `None` if they were reset or include other
-    /// clients' `MIGRATE` calls.
-    fn server_time(&self, before: MigrateStats, now: MigrateStats) -> Option<Duration> {
-        now.calls.checked_sub(before.calls).filter(|calls| *calls == u64::from(self.commands))?;
-        Some(now.busy.checked_sub(before.busy)? * self.effective_commands / self.commands.max(1) / self.batches)
-    }
-}
-
-/// Returns whether the first batch took less time per weight than the second.
-fn is_faster((weight, elapsed): (u64, Duration), (other, other_elapsed): (u64, Duration)) -> bool {
-    elapsed.as_nanos() * u128::from(other) < other_elapsed.as_nanos() * u128::from(weight)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the final batch size for a server with the given costs per batch and per key.
-    fn converge(sizer: &mut BatchSizer, batch_us: u64, key_us: u64) -> u64 {
-        for _ in 0..100 {
-            let weight = sizer.weight_max();
-            sizer.adjust(weight, Duration::from_micros(batch_us + key_us * weight));
-        }
-        sizer.weight_max()
-    }
-
-    #[test]
-    fn batch_size_converges_to_block_time_limit() {
-        let mut sizer = BatchSizer::new(Duration::from_micros(500));
-        assert_eq!(sizer.weight_max(), 5);
-        // At 200 µs per batch plus 5 µs per key, 60 keys fit in the limit of 500 µs.
-        assert!((42..=76).contains(&converge(&mut sizer, 200, 5)), "{}", sizer.weight_max());
-        assert!((15..=31).contains(&converge(&mut sizer, 0, 20)), "{}", sizer.weight_max());
-        // Send whole slots of 12 keys, at 190 µs per slot. The batch size must grow to two slots, which fit in 500 µs.
-        let mut sizer = BatchSizer::new(Duration::from_micros(500));
-        for _ in 0..20 {
-            let slots = (sizer.weight_max() / 12).max(1);
-            sizer.adjust(12 * slots, Duration::from_micros(190 * slots));
-        }
-        assert!((24..=35).contains(&sizer.weight_max()), "{}", sizer.weight_max());
-        // One slow batch shrinks the size to a quarter. Repeated ones shrink it to a single key.
-        let before = sizer.weight_max();
-        sizer.adjust(before, Duration::from_millis(100));
-        assert_eq!(sizer.weight_max(), before / 4);
-        assert_eq!(converge(&mut sizer, 0, 60_000_000), 1, "lower bound");
-        assert_eq!(converge(&mut sizer, 0, 0), 1000, "upper bound");
-        assert_eq!(BatchSizer::new(Duration::from_micros(50)).weight_max(), 1, "lower bound");
-        // The first batch includes connecting to the target. Later ones take 300 µs plus 5 µs per key.
-        let mut sizer = BatchSizer::new(Duration::from_micros(500));
-        sizer.adjust(5, Duration::from_millis(3));
-        assert_eq!(sizer.weight_max(), 1);
-        assert!((32..=41).contains(&converge(&mut sizer, 300, 5)), "{}", sizer.weight_max());
-    }
-
-    /// Returns the final batch size for a server that takes 45 µs per batch and 8 µs per key. `server_delay` affects
-    /// three of four batches, and `controller_delay` all of them.
-    fn converge_with_delays(
-        rtt: Duration,
-        (server_delay, controller_delay): (Duration, Duration),
-        has_stats: bool,
-    ) -> u64 {
-        let mut sizer = BatchSizer::new(Duration::from_micros(500));
-        let mut stats = MigrateStats { calls: 7, busy: Duration::from_secs(3) };
-        sizer.begin(Some(stats).filter(|_| has_stats));
-        for batch in 0..400 {
-            let weight = sizer.weight_max();
-            let delay = if batch % 4 == 0 { Duration::ZERO } else { server_delay };
-            let busy = Duration::from_micros(45 + 8 * weight) + delay;
-            stats = MigrateStats { calls: stats.calls + 1, busy: stats.busy + busy };
-            let reported = sizer.needs_stats().then_some(stats);
-            assert!(has_stats || reported.is_none());
-            sizer.record(BatchSample { commands: 1, weight, elapsed: rtt + controller_delay + busy, rtt }, reported);
-        }
-        sizer.weight_max()
-    }
-
-    #[test]
-    fn controller_delays_do_not_shrink_batches() {
-        let (us, ms) = (Duration::from_micros, Duration::from_millis);
-        for (rtt, delay, has_stats) in [
-            (us(50), (us(0), us(0)), true),
-            (us(50), (us(0), us(600)), true),
-            (us(50), (us(500), us(0)), true),
-            (ms(50), (us(0), us(600)), true),
-            (ms(300), (us(0), ms(5)), true),
-            (us(50), (us(0), us(0)), false),
-            (us(50), (us(500), us(0)), false),
-            (ms(50), (us(0), us(0)), false),
-        ] {
-            let weight = converge_with_delays(rtt, delay, has_stats);
-            assert!((50..=60).contains(&weight), "{weight} at {rtt:?} and {delay:?}, {has_stats}");
-        }
-    }
-
-    /// With 12 ms of disk syncs per batch, single-key batches would move only 80 keys per second.
-    #[test]
-    fn slow_disks_do_not_force_single_key_batches() {
-        for disks in [2, 12, 30, 45] {
-            let mut sizer = BatchSizer::new(Duration::from_micros(500));
-            let weight = converge(&mut sizer, disks * 1000, 20);
-            assert!(weight >= 80, "{weight} with {disks} ms");
-        }
-    }
-
-    #[test]
-    fn fixed_overhead_does_not_shrink_batches() {
-        let ms = Duration::from_millis;
-        let mut sizer = BatchSizer::new(ms(1));
-        // Each batch takes two disk syncs of 3 ms each, plus 20 µs per key.
-        let duration = |weight: u64| ms(6) + Duration::from_micros(20 * weight);
-        let mut longest = Duration::ZERO;
-        for _ in 0..100 {
-            let weight = sizer.weight_max();
-            longest = longest.max(duration(weight));
-            sizer.adjust(weight, duration(weight));
-        }
-        assert!(sizer.weight_max() >= 200, "{}", sizer.weight_max());
-        assert!(longest <= ms(14), "{longest:?}: about twice what the smallest takes");
-        // Disk syncs become very slow, and then fast.
-        for _ in 0..100 {
-            sizer.adjust(sizer.weight_max(), ms(200));
-        }
-        assert_eq!(sizer.weight_max(), 1, "200 ms is not attributed to disk syncs");
+    /// Sends 200 batches of up to 100 keys, and returns the median number of keys in the second half.
+    fn converge(sizer: &mut BatchSizer, key_weight: u64, mut blocked_us: impl FnMut(u64) -> u64) -> u64 {
+        let mut sizes = Vec::new();
         for _ in 0..200 {
-            let weight = sizer.weight_max();
-            sizer.adjust(weight, Duration::from_micros(100 + 50 * weight));
+            let keys = (sizer.weight_max(1) / key_weight).clamp(1, 100);
+            let blocked = Duration::from_micros(blocked_us(keys));
+            sizer.record(BatchSample { keys, weight: keys * key_weight, blocked });
+            sizes.push(keys);
         }
-        assert!((10..=25).contains(&sizer.weight_max()), "{}", sizer.weight_max());
+        sizes[100..].sort_unstable();
+        sizes[150]
+    }
+
+    #[test]
+    fn batch_takes_the_block_time_or_twice_the_time_of_one_key() {
+        // One sizer serves all rows, so it must also follow a change.
+        let mut sizer = BatchSizer::new(Duration::from_micros(500));
+        for (fixed_us, key_us, key_weight, expected) in [
+            (200, 5, 1, 60),
+            (0, 20, 1, 25),
+            (1000, 20, 1, 52),
+            (12_000, 20, 1, 100),
+            (100, 50, 1, 8),
+            (5000, 500, 30, 12),
+            (0, 3000, 50, 2),
+            (0, 0, 1, 100),
+        ] {
+            let keys = converge(&mut sizer, key_weight, |keys| fixed_us + key_us * keys);
+            assert_eq!(keys, expected, "{fixed_us} us and {key_us} us per key");
+        }
+    }
+
+    #[test]
+    fn jitter_does_not_shrink_batches() {
+        for jitter_us in [500, 5000, 20_000] {
+            let mut delays = (0..).map(|batch: u64| batch * 37 % 100 * jitter_us / 100);
+            let mut sizer = BatchSizer::new(Duration::from_millis(2));
+            let keys = converge(&mut sizer, 1, |keys| 400 + 20 * keys + delays.next().unwrap());
+            assert!(keys >= 60, "{keys} instead of 80 keys with {jitter_us} us of jitter");
+        }
+    }
+
+    #[test]
+    fn each_command_of_a_pipeline_pays_the_fixed_cost() {
+        let mut sizer = BatchSizer::new(Duration::from_micros(500));
+        converge(&mut sizer, 1, |keys| 200 + 5 * keys);
+        assert_eq!([1, 2, 3].map(|commands| sizer.weight_max(commands)), [60, 20, 0]);
     }
 
     #[test]
@@ -441,55 +194,5 @@ mod tests {
         assert_eq!(start.elapsed().as_millis(), 1000, "the first is immediate, then one per 100 ms");
         limiter.take(1 << 40, None).await;
         assert_eq!(start.elapsed().as_millis(), 1000);
-    }
-
-    const US: Duration = Duration::from_micros(1);
-
-    fn stats(calls: u64, usec: u32) -> Option<MigrateStats> {
-        let text = format!(
-            "# Commandstats\r\ncmdstat_info:calls=7,usec=9,usec_per_call=1.00\r\n\
-             cmdstat_migrate:calls={calls},usec={usec},usec_per_call=1.00,rejected_calls=0,failed_calls=0\r\n"
-        );
-        MigrateStats::parse(&Value::BulkString(text.into_bytes()))
-    }
-
-    fn sent(weight: u64, elapsed: u32) -> BatchSample {
-        BatchSample { commands: 2, weight, elapsed: (elapsed + 200) * US, rtt: 200 * US }
-    }
-
-    #[test]
-    fn server_time_is_used_when_below_observed_time() {
-        let mut estimator = BlockTimeEstimator::new(stats(98, 4700));
-        let after = 2000 * US;
-        assert_eq!(estimator.record(sent(10, 1000), after, None), None);
-        assert_eq!(estimator.record(sent(30, 1000), after, None), None);
-        assert!(estimator.is_due(after));
-        assert_eq!(estimator.record(sent(20, 1000), after, stats(104, 5300)), Some((20, 200 * US)), "mean of three");
-        // One unusually fast batch cannot lower the estimate below half of the mean time that the server reports.
-        assert_eq!(estimator.record(sent(20, 2000), after, None), None);
-        assert_eq!(estimator.record(sent(20, 150), US, stats(108, 9000)), Some((20, 925 * US)));
-        // Another client runs `MIGRATE`, then the statistics are reset, then they are usable again.
-        assert_eq!(estimator.record(sent(20, 1000), Duration::ZERO, stats(111, 9300)), Some((20, 1000 * US)));
-        assert_eq!(estimator.record(sent(20, 1000), Duration::ZERO, stats(2, 100)), Some((20, 1000 * US)));
-        assert_eq!(estimator.record(sent(20, 1000), Duration::ZERO, stats(4, 400)), Some((20, 300 * US)));
-        // A batch whose keys were already deleted is ignored.
-        assert_eq!(estimator.record(sent(0, 10), Duration::ZERO, stats(6, 410)), None);
-        assert_eq!(estimator.record(sent(20, 1000), Duration::ZERO, stats(8, 1000)), Some((20, 300 * US)));
-    }
-
-    #[test]
-    fn missing_statistics_are_not_queried_again() {
-        let unused = Value::BulkString(b"cmdstat_info:calls=7,usec=9\r\n".to_vec());
-        assert_eq!(MigrateStats::parse(&unused), Some(MigrateStats::default()));
-        let invalid = ["", "# Commandstats\r\n", "cmdstat_migrate:calls=1", "cmdstat_migrate:calls=x,usec=1"];
-        for text in invalid.map(|text| Value::BulkString(text.into())).into_iter().chain([Value::Nil]) {
-            assert_eq!(MigrateStats::parse(&text), None, "{text:?}");
-            let mut estimator = BlockTimeEstimator::new(stats(1, 1));
-            assert_eq!(
-                estimator.record(sent(10, 1000), Duration::ZERO, MigrateStats::parse(&text)),
-                Some((10, 1000 * US))
-            );
-            assert!(!estimator.has_stats());
-        }
     }
 }

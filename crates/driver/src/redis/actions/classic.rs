@@ -18,7 +18,7 @@ use tracing::debug;
 use super::loss_check::LossCheck;
 use super::step_history::StepHistory;
 use super::veto::{Unready, Veto};
-use super::{claims, membership};
+use super::{claims, membership, turns};
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -34,6 +34,7 @@ use crate::redis::protocol::{self, Mode, Obstacle, SlotPair, SlotState, Step};
 use crate::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
 use crate::redis::throttle::{ByteRateLimiter, pipeline_size};
 use crate::redis::wait::{Interval, PollTimer};
+use crate::redis::window::window_share;
 use crate::redis::{deadline, hints};
 use crate::{DriverError, Hint, Job, Reason};
 
@@ -138,6 +139,8 @@ pub(crate) struct ClassicMigration<'a> {
     arrived: bool,
     /// Slots that are redirected to a third node because a `MIGRATE` had an unknown outcome. See the `in_doubt` module.
     redirected: BTreeSet<Slot>,
+    /// Slots that the source serves as usual until it is their turn. See [`turns`].
+    waiting: BTreeSet<Slot>,
     /// The number of key batches migrated so far. An increase counts as progress.
     sent: AtomicU64,
 }
@@ -176,6 +179,7 @@ impl<'a> ClassicMigration<'a> {
             foreign: BTreeSet::new(),
             arrived: false,
             redirected: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             sent: AtomicU64::new(0),
         }
     }
@@ -186,6 +190,7 @@ impl<'a> ClassicMigration<'a> {
         self.unclean = slots.iter().copied().collect();
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.retry_state.rollback_reason.is_none() {
+            let _export = self.migrations.begin_export(self.job, &self.from.id);
             let Err(stall) = self.drive(slots, Destination::Target).await else { return Ok(()) };
             let is_ending = self.job.ending || self.job.is_ending();
             // An action that waits for a replica stays in flight, so that it continues when the replica is back.
@@ -239,7 +244,7 @@ impl<'a> ClassicMigration<'a> {
         let mut history = StepHistory::default();
         loop {
             remaining.retain(|slot| !self.blocked.contains_key(slot));
-            if remaining.is_empty() {
+            if remaining.iter().all(|slot| self.is_doomed() && self.waiting.contains(slot)) {
                 break;
             }
             self.job.lease.held().await;
@@ -289,6 +294,11 @@ impl<'a> ClassicMigration<'a> {
         if self.blocked.is_empty() { Ok(()) } else { Err(self.stall(&[], None, &obstacles)) }
     }
 
+    /// Returns whether the move cannot succeed. Further turns would only disturb clients and lengthen a rollback.
+    fn is_doomed(&self) -> bool {
+        !self.blocked.is_empty() && self.retry_state.rollback_reason.is_none()
+    }
+
     /// Records that `slots` may now be `IMPORTING` or `MIGRATING`. The next probe of both nodes shows their real state.
     fn mark_opened(&mut self, slots: &[Slot]) {
         self.opened |= !slots.is_empty();
@@ -307,6 +317,7 @@ impl<'a> ClassicMigration<'a> {
         let to = member_ids(self.to);
         let address_of = |id: &NodeId| find_address(&self.job.topology, id);
         let mut steps = StepGroups::new();
+        self.waiting.clear();
         remaining.retain(|slot| {
             let mut source = pair.source.slot_state(*slot);
             let mut target = pair.target.slot_state(*slot);
@@ -345,6 +356,12 @@ impl<'a> ClassicMigration<'a> {
                 }
                 Ok(step) => {
                     obstacles.remove(slot);
+                    let (owner, other) = if mode == Mode::Reverse { (&target, &source) } else { (&source, &target) };
+                    let is_whole =
+                        owner.is_stable_owner() && other.keys == 0 && other.owner.as_ref() != Some(&other.me);
+                    if is_whole && matches!(step, Step::Import | Step::Migrate) && !self.redirected.contains(slot) {
+                        self.waiting.insert(*slot);
+                    }
                     steps.entry((mode, step)).or_default().push(*slot);
                 }
                 Err(obstacle) => {
@@ -380,7 +397,10 @@ impl<'a> ClassicMigration<'a> {
         const REASONS_MAX: usize = 3;
         let clean = self.unclean.is_empty();
         let no_progress = Reason::from("no progress");
-        let pending = remaining.iter().filter(|slot| !self.blocked.contains_key(slot)).map(|slot| {
+        // A slot that only waits for its turn is not the cause.
+        let has_cause = remaining.iter().any(|slot| !self.waiting.contains(slot)) && last_error.is_none();
+        let is_pending = |slot: &&Slot| !(self.blocked.contains_key(slot) || has_cause && self.waiting.contains(slot));
+        let pending = remaining.iter().filter(is_pending).map(|slot| {
             let obstacle = obstacles.get(slot).map(|entry| &entry.reason);
             (slot, last_error.map(NodeError::reason).or(obstacle).or(self.rejections.get(slot)).unwrap_or(&no_progress))
         });
@@ -721,32 +741,10 @@ impl<'a> ClassicMigration<'a> {
                 own.truncate(1);
             }
             claimed |= !own.is_empty();
-            if !own.is_empty() {
-                let recorded = if self.retry_state.rollback_reason.is_none() { &own[..] } else { &[] };
-                let (confirmed, committed) =
-                    futures::join!(self.confirm_keys(target), claims::record(self.job, self.to, target, recorded));
-                confirmed.and(committed)?;
-            }
-            let release = slots_at(Step::Release);
-            authorize_claim(self.pool, self.job, target, &[source], &[&own[..], &release].concat()).await?;
-            let owned = self.claim(source, target, &own).await?;
-            let mut unannounced = Vec::new();
-            if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
-                // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
-                // epoch, or other nodes would still see the source as the owner.
-                self.bump_epoch(target).await?;
-                unannounced.clone_from(&release);
-            }
-            let release = [release, owned].concat();
-            if !target.broadcasts_claims {
-                unannounced.clone_from(&release);
-            }
-            if !release.is_empty() {
-                let announcements = self.announce(&unannounced, pair, &target.id);
-                let (released, ()) =
-                    futures::join!(self.send(source, &release, SetSlot::Node(&target.id), "release"), announcements);
-                self.record_rejections(&release, released)?;
-            }
+            let listing = self.list_next_turn(source, slots_at(Step::Migrate), !own.is_empty());
+            let handing_over = self.hand_over(pair, (source, target), &own, slots_at(Step::Release));
+            let (owned, listings) = futures::try_join!(handing_over, async { Ok(listing.await) })?;
+            self.listings.extend(listings.into_iter().flatten());
             if mode != Mode::ReturnKeys {
                 resolve_in_doubt(
                     self.pool,
@@ -761,6 +759,8 @@ impl<'a> ClassicMigration<'a> {
             }
             self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, "close-target").await?;
 
+            // Such a target shows the keys of an earlier attempt only in a probe that follows the import.
+            let may_hide_keys = !self.is_first_attempt() && target.hides_unowned_keys();
             let imported = self.import(source, target, slots_at(Step::Import)).await?;
             if mode == Mode::ReturnKeys {
                 // The source still owns these slots, so the keys move from the target to the source.
@@ -770,7 +770,10 @@ impl<'a> ClassicMigration<'a> {
                 self.move_keys(target, source, &[returning, closed].concat(), mode).await?;
                 continue;
             }
-            let migrating = [imported, slots_at(Step::Migrate)].concat();
+            let is_counted = imported.is_empty() || !may_hide_keys;
+            let is_idle = slots_at(Step::MoveKeys).is_empty() && owned == slots_at(Step::Own).len();
+            let migrating =
+                self.choose_migrating(source, [imported, slots_at(Step::Migrate)].concat(), is_idle && is_counted);
             self.mark_opened(&migrating);
             resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &migrating).await?;
             let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
@@ -780,6 +783,75 @@ impl<'a> ClassicMigration<'a> {
             self.move_keys(source, target, &[non_empty, slots_at(Step::MoveKeys)].concat(), mode).await?;
         }
         Ok(())
+    }
+
+    /// Makes the target claim `own`, and the source release those slots and `release`. Returns how many were claimed.
+    async fn hand_over(
+        &mut self,
+        pair: &ProbePair,
+        (source, target): (&NodeProbe, &NodeProbe),
+        own: &[Slot],
+        release: Vec<Slot>,
+    ) -> Result<usize, NodeError> {
+        if !own.is_empty() {
+            let recorded = if self.retry_state.rollback_reason.is_none() { own } else { &[] };
+            let (confirmed, committed) =
+                futures::join!(self.confirm_keys(target), claims::record(self.job, self.to, target, recorded));
+            confirmed.and(committed)?;
+        }
+        authorize_claim(self.pool, self.job, target, &[source], &[own, &release].concat()).await?;
+        let owned = self.claim(source, target, own).await?;
+        let mut unannounced = Vec::new();
+        if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
+            // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
+            // epoch, or other nodes would still see the source as the owner.
+            self.bump_epoch(target).await?;
+            unannounced.clone_from(&release);
+        }
+        let release = [&release[..], &owned].concat();
+        if !target.broadcasts_claims {
+            unannounced.clone_from(&release);
+        }
+        if !release.is_empty() {
+            let announcements = self.announce(&unannounced, pair, &target.id);
+            let (released, ()) =
+                futures::join!(self.send(source, &release, SetSlot::Node(&target.id), "release"), announcements);
+            self.record_rejections(&release, released)?;
+        }
+        Ok(owned.len())
+    }
+
+    /// Lists the first keys of the next turn if one `is_due`. After a failure, they are listed when they move.
+    fn list_next_turn<'p>(
+        &self,
+        source: &'p NodeProbe,
+        mut slots: Vec<Slot>,
+        is_due: bool,
+    ) -> impl Future<Output = Option<Listings>> + use<'a, 'p> {
+        let Self { pool, job, .. } = *self;
+        slots.retain(|slot| is_due && self.waiting.contains(slot));
+        let mut slots = turns::choose(&slots, |slot| window_share(source.slot_state(slot).keys, 0)).to_vec();
+        slots.retain(|slot| source.slot_state(*slot).keys > 0);
+        async move {
+            slots.first()?;
+            let conn = pool.exclusive(&job.cluster, &source.node).await.ok()?;
+            list_keys(&conn, &slots, pool.settings().max_block_time, false).await.ok()
+        }
+    }
+
+    /// Returns those of `slots` that become `MIGRATING` now. A partly moved slot cannot wait, because clients miss its
+    /// moved keys. The others wait until the previous turn has ended, which `is_idle` says.
+    fn choose_migrating(&mut self, source: &NodeProbe, slots: Vec<Slot>, is_idle: bool) -> Vec<Slot> {
+        let (waiting, urgent): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(|slot| self.waiting.contains(slot));
+        if !urgent.is_empty() || !is_idle || self.is_doomed() {
+            return urgent;
+        }
+        let turn = turns::choose(&waiting, |slot| {
+            let listed = self.listings.get(&slot).into_iter().flat_map(|listing| &listing.keys);
+            window_share(source.slot_state(slot).keys, listed.map(|key| key.bytes).sum())
+        });
+        self.waiting.retain(|slot| !turn.contains(slot));
+        turn.to_vec()
     }
 
     /// Makes the target the owner of `slots` under a veto, and returns those that it has taken.
@@ -921,7 +993,11 @@ impl<'a> ClassicMigration<'a> {
             let reason = format!("{} has slot {slot} open in the opposite direction", probe.node);
             Some(Reason::new(reason, hints::for_open_slot(job, slot)))
         };
-        let Some(reason) = find_opposite(source, true).or_else(|| find_opposite(target, false)) else { return slots };
+        let is_exporting = self.migrations.is_exporting(job, &self.from.id);
+        let export = is_exporting.then(|| format!("another action is moving slots away from {}", target.node).into());
+        let Some(reason) = find_opposite(source, true).or_else(|| find_opposite(target, false)).or(export) else {
+            return slots;
+        };
         self.postpone(&slots, &reason)
     }
 
@@ -963,7 +1039,8 @@ impl<'a> ClassicMigration<'a> {
         let failpoints = self.pool.settings().failpoints.clone();
         failpoints.reach("before-drain").await;
         let mut listings = std::mem::take(&mut self.listings);
-        let mut sizer = self.migrations.batch_sizes.get(&source.id, self.pool.settings().max_block_time);
+        let route = [source.id.clone(), target.id.clone()];
+        let mut sizer = self.migrations.batch_sizes.get(&route, self.pool.settings().max_block_time);
         let window = self.migrations.window(&target.id);
         let migrator = KeyMigrator {
             pool: self.pool,
@@ -980,7 +1057,7 @@ impl<'a> ClassicMigration<'a> {
             sent: &self.sent,
         };
         let outcomes = migrator.run(slots, &mut listings, &mut sizer).await;
-        self.migrations.batch_sizes.insert(&source.id, sizer);
+        self.migrations.batch_sizes.insert(route, sizer);
         self.record_outcomes(outcomes?);
         failpoints.reach("after-drain").await;
         Ok(())

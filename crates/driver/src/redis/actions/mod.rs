@@ -15,5 +15,6 @@ pub(super) mod promotion;
 pub(super) mod replica_migration;
 pub(super) mod roles;
 mod step_history;
+mod turns;
 pub(super) mod stray_keys;
 pub(super) mod veto;

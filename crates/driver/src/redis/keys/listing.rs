@@ -1,6 +1,6 @@
 //! Lists the keys of slots with their sizes and splits them into batches.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{self, CheckName, Slot};
@@ -55,8 +55,34 @@ pub(crate) async fn list_keys(
     max_block_time: Duration,
     asking: bool,
 ) -> Result<Listings, NodeError> {
-    let per_slot = (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT.0, KEYS_PER_SLOT.1);
-    list_first_keys(conn, slots, per_slot, max_block_time, asking).await
+    list_first_keys(conn, slots, count_per_slot(slots), max_block_time, asking).await
+}
+
+fn count_per_slot(slots: &[Slot]) -> usize {
+    (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT.0, KEYS_PER_SLOT.1)
+}
+
+/// Like [`list_keys`], for the keys that follow those of `moving`. The server always lists from the start of a slot, so
+/// it repeats those that have not left yet.
+pub(crate) async fn list_next_keys(
+    conn: &Connection,
+    moving: &[KeyBatch],
+    max_block_time: Duration,
+    asking: bool,
+) -> Result<Listings, NodeError> {
+    let slots: Vec<Slot> = moving.iter().map(|batch| batch.slot).collect();
+    let wanted = count_per_slot(&slots);
+    let repeated = moving.iter().map(|batch| batch.keys.len()).max().unwrap_or_default();
+    // One more key shows whether the slot ends here.
+    let mut listings = list_names(conn, &slots, repeated + wanted + 1, max_block_time).await?;
+    let known: HashSet<&[u8]> = moving.iter().flat_map(KeyBatch::names).collect();
+    for listing in listings.values_mut() {
+        listing.keys.retain(|key| !known.contains(key.name.as_slice()));
+        listing.complete &= listing.keys.len() <= wanted;
+        listing.keys.truncate(wanted);
+    }
+    measure(conn, &mut listings, max_block_time, asking).await?;
+    Ok(listings)
 }
 
 /// Like [`list_keys`], for at most `per_slot` keys of each slot.
@@ -66,6 +92,17 @@ pub(crate) async fn list_first_keys(
     per_slot: usize,
     max_block_time: Duration,
     asking: bool,
+) -> Result<Listings, NodeError> {
+    let mut listings = list_names(conn, slots, per_slot, max_block_time).await?;
+    measure(conn, &mut listings, max_block_time, asking).await?;
+    Ok(listings)
+}
+
+async fn list_names(
+    conn: &Connection,
+    slots: &[Slot],
+    per_slot: usize,
+    max_block_time: Duration,
 ) -> Result<Listings, NodeError> {
     let mut replies = Vec::with_capacity(slots.len());
     let cost = LIST_COST + LIST_COST_PER_KEY * u32::try_from(per_slot).expect("the per-slot key limit fits in u32");
@@ -96,13 +133,6 @@ pub(crate) async fn list_first_keys(
         let keys = names.into_iter().map(|name| Key { name: name.to_vec(), bytes: UNKNOWN_BYTES }).collect();
         listings.insert(*slot, Listing { keys, complete, max_safe_bytes: None });
     }
-    measure(conn, &mut listings, max_block_time, asking).await?;
-    if listings.values().flat_map(|listing| &listing.keys).any(|key| key.bytes > BYTES_MAX) {
-        let max_safe_bytes = safe_key_bytes(conn).await?;
-        for listing in listings.values_mut() {
-            listing.max_safe_bytes = Some(max_safe_bytes);
-        }
-    }
     Ok(listings)
 }
 
@@ -132,6 +162,12 @@ async fn measure(
             {
                 key.bytes = bytes;
             }
+        }
+    }
+    if listings.values().flat_map(|listing| &listing.keys).any(|key| key.bytes > BYTES_MAX) {
+        let max_safe_bytes = safe_key_bytes(conn).await?;
+        for listing in listings.values_mut() {
+            listing.max_safe_bytes = Some(max_safe_bytes);
         }
     }
     Ok(())

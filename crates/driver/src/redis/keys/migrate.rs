@@ -8,15 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::{StreamExt as _, stream};
 use redis::{Cmd, Value};
 use slotkeeper_core::domain::{Ack, ActionKind, MIGRATE_BYTES_PER_MS, Node, Slot, SlotSet};
+use tokio::sync::Notify;
 
 use super::compare::{Duplicates, find_duplicates};
 use super::destination::Destination;
 use super::in_doubt::{self, GuardOutcome, MigrateGuard};
-use super::listing::{BYTES_MAX, Key, KeyBatch, Listings, config_value, find_big_key, list_keys, node_timeout_ms};
+use super::listing::{
+    BYTES_MAX, Key, KeyBatch, Listings, config_value, find_big_key, list_keys, list_next_keys, node_timeout_ms,
+};
 use super::transit::Transit;
-use crate::redis::confirm::{Replicas, Reservation, WINDOW_KEYS, Window, window_share};
+use crate::redis::confirm::Replicas;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::{ConnectionError, ErrorReply, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -24,8 +28,9 @@ use crate::redis::conn::reply::{command, format_key, number, text};
 use crate::redis::hints;
 use crate::redis::migration_state::InDoubtSlots;
 use crate::redis::probe::{NodeError, NodeProbe};
-use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter, MigrateStats};
+use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter};
 use crate::redis::wait::delay;
+use crate::redis::window::{Reservation, WINDOW_KEYS, Window, window_share};
 use crate::{Direction, Job, Reason};
 
 /// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
@@ -91,6 +96,25 @@ impl KeyMigrator<'_> {
         listings: &mut Listings,
         sizer: &mut BatchSizer,
     ) -> Result<BTreeMap<Slot, SlotOutcome>, NodeError> {
+        let replicas = self.replicas();
+        let answered = Notify::new();
+        // Each batch is confirmed while the next one moves.
+        let answers = stream::repeat(()).then(|()| answered.notified());
+        let confirmations = answers.for_each_concurrent(None, |()| self.window.slide(&replicas));
+        tokio::select! {
+            biased;
+            outcomes = self.move_all(slots, listings, sizer, &answered) => outcomes,
+            () = confirmations => unreachable!("the stream of answers has no end"),
+        }
+    }
+
+    async fn move_all(
+        &self,
+        slots: &[Slot],
+        listings: &mut Listings,
+        sizer: &mut BatchSizer,
+        answered: &Notify,
+    ) -> Result<BTreeMap<Slot, SlotOutcome>, NodeError> {
         let (exclusive, shared);
         let conn: &Connection = match self.pool.exclusive(&self.job.cluster, &self.source.node).await {
             // The source rejects new logins, so use the shared connection. An established connection survives a
@@ -111,11 +135,6 @@ impl KeyMigrator<'_> {
             // Measure the network round-trip time with `PING`. Otherwise the duration of the first batch would be taken
             // as the round-trip time.
             drop(conn.request(&command(&["PING"]), conn.timeout()).await?);
-        }
-        if sizer.is_new() {
-            // Size batches from the server's `MIGRATE` statistics, except with `appendfsync always`. The statistics
-            // exclude the AOF sync, so they would then understate how long `MIGRATE` blocks the source.
-            sizer.begin(if syncs_every_write(conn).await? { None } else { migrate_stats(conn).await? });
         }
         let mut outcomes: BTreeMap<Slot, SlotOutcome> = BTreeMap::new();
         loop {
@@ -147,9 +166,22 @@ impl KeyMigrator<'_> {
             if batches.is_empty() {
                 return Ok(outcomes);
             }
-            self.send(conn, &target, batches, &mut outcomes, sizer).await?;
+            let unfinished = batches.iter().filter(|batch| !outcomes.contains_key(&batch.slot));
+            // A large key can block the source for longer than a listing may take.
+            let has_large_key = batches.iter().flat_map(|batch| &batch.keys).any(|key| key.bytes > BYTES_MAX);
+            let unfinished: Vec<KeyBatch> = unfinished.filter(|_| !has_large_key).cloned().collect();
+            let sending = self.send(conn, &target, batches, &mut outcomes, sizer, answered);
+            let ((), next) = futures::try_join!(sending, async { Ok(self.list_ahead(&unfinished).await) })?;
+            listings.extend(next.into_iter().flatten());
             self.pool.settings().failpoints.reach("in-drain").await;
         }
+    }
+
+    /// Lists the keys that follow `moving`. After a failure, the caller lists again and reports the error.
+    async fn list_ahead(&self, moving: &[KeyBatch]) -> Option<Listings> {
+        moving.first()?;
+        let conn = self.pool.shared(&self.job.cluster, &self.source.node).await.ok()?;
+        list_next_keys(&conn, moving, self.pool.settings().max_block_time, self.returns_keys).await.ok()
     }
 
     /// Sends all batches to `target` and handles error replies.
@@ -160,19 +192,22 @@ impl KeyMigrator<'_> {
         mut batches: VecDeque<KeyBatch>,
         outcomes: &mut BTreeMap<Slot, SlotOutcome>,
         sizer: &mut BatchSizer,
+        answered: &Notify,
     ) -> Result<(), NodeError> {
         let largest = batches.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).max();
         let node_timeout_ms = match largest {
             Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(conn).await?.unwrap_or(NODE_TIMEOUT_MS),
             _ => NODE_TIMEOUT_MS,
         };
-        let share_max = if self.replicas().is_empty() { u64::MAX } else { WINDOW_KEYS };
+        // One half of the window moves while the other is confirmed.
+        let share_max = if self.replicas().is_empty() { u64::MAX } else { WINDOW_KEYS / 2 };
         while !batches.is_empty() {
             let group = next_group(&mut batches, outcomes, sizer, share_max);
             if group.is_empty() {
                 break;
             }
             let replies = self.send_group(conn, target, &group, node_timeout_ms, sizer).await?;
+            answered.notify_one();
             let mut unresponsive = None;
             let mut rejected = BTreeSet::new();
             let mut unguarded = SlotSet::new();
@@ -246,15 +281,14 @@ impl KeyMigrator<'_> {
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;
-        let elapsed = started.elapsed();
-        // Read the statistics in a separate request, so that the `MIGRATE` pipeline does not block the server for
-        // longer. Ignore a failure, because the `MIGRATE` replies must still be handled.
-        let stats = if sizer.needs_stats() { migrate_stats(conn).await.unwrap_or_default() } else { None };
-        let has_moved =
-            |(_, reply): &(&KeyBatch, &Reply)| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"));
-        let weight = group.iter().zip(&replies).filter(has_moved).map(|(batch, _)| batch.weight()).sum();
-        let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
-        sizer.record(BatchSample { commands, weight, elapsed, rtt }, stats);
+        if replies.iter().all(|reply| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"))) {
+            let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
+            sizer.record(BatchSample {
+                keys: group.iter().map(|batch| batch.keys.len() as u64).sum::<u64>().div_ceil(commands.into()),
+                weight: group.iter().map(KeyBatch::weight).sum::<u64>().div_ceil(commands.into()),
+                blocked: started.elapsed().saturating_sub(rtt) / commands,
+            });
+        }
         Ok(replies)
     }
 
@@ -290,7 +324,7 @@ impl KeyMigrator<'_> {
         let step = if self.returns_keys { 2 } else { 1 };
         let ttls = ttls.iter().skip(step - 1).step_by(step).map(parse_ttl);
         let expiring = names.into_iter().zip(ttls).filter_map(|(name, ttl)| Some((name, sent_at.checked_add(ttl?)?)));
-        self.transit.record_expiry(self.job, self.target, &expiring.collect::<Vec<_>>());
+        self.transit.record_answer(self.job, self.target, &expiring.collect::<Vec<_>>());
         Ok(replies)
     }
 
@@ -301,7 +335,7 @@ impl KeyMigrator<'_> {
     /// Waits until the target's window has room for `batches`. A target without replicas needs no window.
     async fn reserve(&self, batches: &[KeyBatch]) -> Result<Option<Reservation<'_>>, NodeError> {
         let replicas = self.replicas();
-        let share = batches.iter().map(|batch| window_share(batch.keys.len(), batch.bytes())).sum();
+        let share = batches.iter().map(|batch| window_share(batch.keys.len() as u64, batch.bytes())).sum();
         let reservation = if replicas.is_empty() { None } else { Some(self.window.reserve(&replicas, share).await?) };
         let confirmed = reservation.as_ref().map(|reservation| &*reservation.confirmed);
         self.transit.record(self.job, self.target, confirmed, batches);
@@ -392,6 +426,7 @@ fn next_group(
     share_max: u64,
 ) -> Vec<KeyBatch> {
     let mut group = Vec::new();
+    let mut commands = 0;
     let mut group_weight = 0;
     let mut group_share = 0;
     while let Some(batch) = batches.front_mut() {
@@ -400,10 +435,11 @@ fn next_group(
             batches.pop_front();
             continue;
         }
-        let (count, weight) = batch.next_size(sizer.weight_max());
+        let (count, weight) = batch.next_size(sizer.weight_max(1));
+        commands += 1;
         group_weight += weight;
-        group_share += window_share(count, batch.keys[..count].iter().map(|key| key.bytes).sum());
-        if !group.is_empty() && (group_weight > sizer.group_weight_max() || group_share > share_max) {
+        group_share += window_share(count as u64, batch.keys[..count].iter().map(|key| key.bytes).sum());
+        if !group.is_empty() && (group_weight > sizer.weight_max(commands) || group_share > share_max) {
             break;
         }
         group.push(batch.take(count));
@@ -431,11 +467,6 @@ fn migrate_timeout_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
 async fn syncs_every_write(conn: &Connection) -> Result<bool, NodeError> {
     Ok(config_value(conn, "appendonly").await?.as_deref() == Some("yes")
         && config_value(conn, "appendfsync").await?.as_deref() == Some("always"))
-}
-
-async fn migrate_stats(conn: &Connection) -> Result<Option<MigrateStats>, NodeError> {
-    let reply = conn.request(&MigrateStats::query(), conn.timeout()).await?;
-    Ok(reply.ok().as_ref().and_then(MigrateStats::parse))
 }
 
 impl KeyMigrator<'_> {

@@ -16,6 +16,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::number;
 use crate::redis::migration_state::locked;
 use crate::redis::probe::{NodeError, NodeProbe, members};
+use crate::redis::window::Confirmed;
 use crate::{Job, Loss};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +25,8 @@ struct SentKey {
     name: Vec<u8>,
     /// From this time on, the key may be absent without a loss. `None` if it has no TTL or the TTL is unknown.
     expires: Option<Instant>,
+    /// When its `MIGRATE` ended, if it has.
+    answered_at: Option<tokio::time::Instant>,
 }
 
 /// What one action has sent to each shard. A rollback sends keys to the source too.
@@ -107,16 +110,17 @@ impl Transit {
 
     /// Records batches that are about to be sent to `primary`. `confirmed` is the latest confirmation of its window, or
     /// `None` if it has no replica that could take over.
-    pub(crate) fn record(&self, job: &Job, primary: &NodeProbe, confirmed: Option<&Checkpoint>, batches: &[KeyBatch]) {
+    pub(crate) fn record(&self, job: &Job, primary: &NodeProbe, confirmed: Option<&Confirmed>, batches: &[KeyBatch]) {
         self.update(job, primary, &primary.checkpoint, |sent| {
             for batch in batches {
                 sent.slots.insert(batch.slot);
             }
             match confirmed {
-                Some(confirmed)
-                    if confirmed.continues(&sent.checkpoint) && confirmed.offset > sent.checkpoint.offset =>
+                Some(Confirmed { checkpoint, began_at })
+                    if checkpoint.continues(&sent.checkpoint) && checkpoint.offset > sent.checkpoint.offset =>
                 {
-                    sent.advance(confirmed);
+                    sent.checkpoint.clone_from(checkpoint);
+                    sent.unconfirmed.retain(|key| key.answered_at.is_none_or(|at| at >= *began_at));
                 }
                 Some(_) => {}
                 None => {
@@ -126,16 +130,25 @@ impl Transit {
                 }
             }
             for batch in batches {
-                let keys = batch.names().map(|name| SentKey { slot: batch.slot, name: name.to_vec(), expires: None });
+                let keys = batch.names().map(|name| SentKey {
+                    slot: batch.slot,
+                    name: name.to_vec(),
+                    expires: None,
+                    answered_at: None,
+                });
                 sent.unconfirmed.extend(keys);
             }
         });
     }
 
-    /// Records when keys of the batches that were just sent to `primary` expire. An earlier attempt to send the same
-    /// key keeps its own record, because that attempt may have moved the key.
-    pub(crate) fn record_expiry(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
+    /// Records that the batches which were just sent to `primary` are answered, and when their keys expire. An earlier
+    /// attempt to send the same key keeps its own record, because that attempt may have moved the key.
+    pub(crate) fn record_answer(&self, job: &Job, primary: &NodeProbe, keys: &[(&[u8], Instant)]) {
+        let now = tokio::time::Instant::now();
         self.update(job, primary, &primary.checkpoint, |sent| {
+            for key in &mut sent.unconfirmed {
+                key.answered_at.get_or_insert(now);
+            }
             for (name, expires) in keys {
                 if let Some(key) = sent.unconfirmed.iter_mut().rfind(|key| key.name == *name) {
                     key.expires = Some(*expires);

@@ -1,0 +1,152 @@
+//! The sliding window of keys that a target has received and its replicas have not confirmed.
+//!
+//! A batch is *reserved* before it is sent, and *answered* when its `MIGRATE` has ended. A confirmation covers the
+//! batches that were answered before it began, so other batches can be in flight meanwhile.
+
+use std::sync::Arc;
+
+use slotkeeper_core::domain::Checkpoint;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout};
+
+use super::confirm::{CONFIRM_TIMEOUT, Replicas};
+use super::probe::NodeError;
+
+/// The most unconfirmed keys and bytes per target. A single key may be larger.
+pub(crate) const WINDOW_KEYS: u64 = 200;
+const WINDOW_BYTES: u64 = 1 << 20;
+
+/// Returns how much of the window a batch takes, from 0 to [`WINDOW_KEYS`].
+pub(crate) fn window_share(keys: u64, bytes: u64) -> u64 {
+    keys.max(bytes.saturating_mul(WINDOW_KEYS).div_ceil(WINDOW_BYTES)).min(WINDOW_KEYS)
+}
+
+/// A position that the replicas have reached.
+#[derive(Debug)]
+pub(crate) struct Confirmed {
+    pub(crate) checkpoint: Checkpoint,
+    /// The checkpoint covers the batches that were answered before this time.
+    pub(crate) began_at: Instant,
+}
+
+/// Limits the unconfirmed keys of one target, across all actions.
+#[derive(Debug, Default)]
+pub(crate) struct Window {
+    state: watch::Sender<State>,
+    /// Serves reservations in order, so that small batches cannot starve a large one.
+    queue: Mutex<()>,
+}
+
+/// `reserved`, `answered`, `asked` and `confirmed` are running sums of shares, in descending order.
+#[derive(Debug, Default)]
+struct State {
+    reserved: u64,
+    answered: u64,
+    /// What the confirmation that began last will cover.
+    asked: u64,
+    confirmed: u64,
+    /// Before the first confirmation, the window counts as full, because a former leader may have filled it.
+    latest: Option<Arc<Confirmed>>,
+    running_confirmations: usize,
+}
+
+impl State {
+    /// Returns the latest confirmation if it applies to `primary` and leaves room for `share`.
+    fn find_room(&self, primary: &Checkpoint, share: u64) -> Option<Arc<Confirmed>> {
+        let has_room = self.reserved - self.confirmed + share <= WINDOW_KEYS;
+        self.latest.clone().filter(|latest| has_room && primary.continues(&latest.checkpoint))
+    }
+
+    /// Returns whether it is useless to wait for a running confirmation or for a batch in flight.
+    const fn needs_confirmation(&self) -> bool {
+        self.running_confirmations == 0 && (self.answered > self.confirmed || self.answered == self.reserved)
+    }
+}
+
+/// The permission to send one batch. Drop it when the replies have arrived.
+pub(crate) struct Reservation<'a> {
+    /// Every batch that is not in the window precedes this confirmation.
+    pub(crate) confirmed: Arc<Confirmed>,
+    window: &'a Window,
+    share: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.window.state.send_modify(|state| state.answered += self.share);
+    }
+}
+
+/// Counts a confirmation until it ends or is cancelled.
+struct RunningConfirmation<'a>(&'a Window);
+
+impl Drop for RunningConfirmation<'_> {
+    fn drop(&mut self) {
+        self.0.state.send_modify(|state| state.running_confirmations -= 1);
+    }
+}
+
+impl Window {
+    /// Waits until the window has room for `share`, a result of [`window_share`].
+    ///
+    /// # Errors
+    /// Fails if the window is full and the replicas do not catch up. The window then stays full.
+    pub(crate) async fn reserve(&self, replicas: &Replicas<'_>, share: u64) -> Result<Reservation<'_>, NodeError> {
+        let _turn = self.queue.lock().await;
+        let mut changes = self.state.subscribe();
+        let find_room = |state: &State| state.find_room(replicas.primary_checkpoint(), share);
+        loop {
+            let can_act = changes.wait_for(|state| find_room(state).is_some() || state.needs_confirmation());
+            drop(timeout(CONFIRM_TIMEOUT, can_act).await);
+            let room = find_room(&self.state.borrow());
+            if let Some(confirmed) = room {
+                self.state.send_modify(|state| state.reserved += share);
+                return Ok(Reservation { confirmed, window: self, share });
+            }
+            self.confirm(replicas).await?;
+        }
+    }
+
+    /// Confirms the answered batches, unless that has begun. A failure is left for [`Self::reserve`] to report.
+    pub(crate) async fn slide(&self, replicas: &Replicas<'_>) {
+        let has_news = |state: &State| state.answered > state.asked;
+        if has_news(&self.state.borrow()) {
+            drop(self.confirm(replicas).await);
+        }
+    }
+
+    /// Waits until the replicas have everything that the target has now, and returns that position.
+    ///
+    /// # Errors
+    /// Fails if the replicas do not catch up.
+    pub(crate) async fn confirm(&self, replicas: &Replicas<'_>) -> Result<Checkpoint, NodeError> {
+        let mut covered = 0;
+        self.state.send_modify(|state| {
+            covered = state.answered;
+            state.asked = covered;
+            state.running_confirmations += 1;
+        });
+        let _running = RunningConfirmation(self);
+        let began_at = Instant::now();
+        let checkpoint = replicas.confirm_writes().await?;
+        self.state.send_modify(|state| {
+            if covered >= state.confirmed {
+                state.confirmed = covered;
+                state.latest = Some(Arc::new(Confirmed { checkpoint: checkpoint.clone(), began_at }));
+            }
+        });
+        Ok(checkpoint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn share_is_the_larger_of_keys_and_bytes() {
+        assert_eq!(window_share(7, 700), 7);
+        assert_eq!(window_share(2, 512 << 10), 100);
+        assert_eq!(window_share(1, 64 << 20), 200);
+    }
+}
