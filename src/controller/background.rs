@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 use super::nodes::takeover;
 use super::tokens::{self, Bearer, FIRST_TOKEN};
-use super::{Caller, ControlError, Controller, Op, clock, events, members};
+use super::{Caller, ControlError, Controller, Op, clock, eta, events, members};
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
@@ -58,6 +58,7 @@ impl Controller {
                 () = publish_loop(&controller) => {}
                 () = events::leader_drift_loop(controller.group(), &controller.inner.leader_drift) => {}
                 () = clock::sync_loop(&controller) => {}
+                () = eta::measure_loop(&controller) => {}
                 () = expiry_loop(&controller) => {}
                 () = super::request::start::start_loop(&controller) => {}
                 () = takeover::takeover_loop(&controller) => {}

@@ -6,6 +6,7 @@ mod change;
 mod clock;
 mod consensus;
 mod error;
+mod eta;
 mod events;
 mod health;
 mod ids;
@@ -78,6 +79,7 @@ struct Inner {
     prober: OnceLock<Arc<slotkeeper_driver::health::Prober>>,
     counters: Counters,
     observed: Observed,
+    meters: eta::Meters,
 }
 
 /// The identity and request metadata attached to every write.
@@ -282,6 +284,7 @@ impl Controller {
                 tokens,
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
+                meters: eta::Meters::default(),
                 prober: OnceLock::new(),
                 counters: Counters::default(),
                 observed: Observed::default(),

@@ -8,6 +8,27 @@ use super::backoff::{Violation, check_shard};
 use super::scheduler::{LocalProgress, MergeCandidates, Step, route_of};
 use crate::controller::{Cluster, PlanRecord};
 
+/// Returns the reasons why the automatic back-off delays the actions `ids`. It never delays a repair or a rollback.
+pub async fn check_load(
+    ids: &[ActionId],
+    cluster: &Cluster,
+    record: &PlanRecord,
+    driver: &dyn Driver,
+    local: &mut LocalProgress,
+) -> Vec<Violation> {
+    let Some(backoff) = local.automatic_backoff.as_mut().filter(|backoff| backoff.is_due()) else { return Vec::new() };
+    let body = &record.plan.body;
+    let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(body.action(*id)?, false)).collect();
+    let is_running = record.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Running);
+    if routes.is_empty() || !is_running || body.has_repairs() {
+        return Vec::new();
+    }
+    let topology = cluster.topology();
+    let mut shards = Vec::from_iter(&topology.shards);
+    shards.retain(|shard| routes.iter().any(|(from, to)| [from, to].contains(&&shard.id)));
+    backoff.check(driver, &shards).await
+}
+
 /// Returns the step that begins the actions `ids`. If the first action can be merged with later moves into one
 /// transfer, returns the step that begins that transfer instead.
 ///

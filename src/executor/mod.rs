@@ -27,6 +27,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+pub use self::backoff::LoadLimits;
 pub use self::health::check_health;
 pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
@@ -50,23 +51,34 @@ pub fn drivers(drivers: impl IntoIterator<Item = Arc<dyn Driver>>) -> Drivers {
 ///
 /// Runs until `stop` becomes true or its sender is dropped.
 #[must_use = "the handle is awaited at shutdown"]
-pub fn spawn(controller: Controller, drivers: Drivers, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+pub fn spawn(controller: Controller, drivers: Drivers, stop: watch::Receiver<bool>) -> JoinHandle<()> {
+    spawn_with_limits(controller, drivers, None, stop)
+}
+
+/// Like [`spawn`], and slows every rollout down while its servers exceed `load_limits`.
+#[must_use = "the handle is awaited at shutdown"]
+pub fn spawn_with_limits(
+    controller: Controller,
+    drivers: Drivers,
+    load_limits: Option<LoadLimits>,
+    mut stop: watch::Receiver<bool>,
+) -> JoinHandle<()> {
     tokio::spawn(async move {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => {}
             () = controller.keep_holds() => {}
-            () = run(controller.clone(), Arc::new(drivers)) => {}
+            () = run(controller.clone(), Arc::new(drivers), load_limits) => {}
         }
     })
 }
 
-async fn run(controller: Controller, drivers: Arc<Drivers>) {
+async fn run(controller: Controller, drivers: Arc<Drivers>, load_limits: Option<LoadLimits>) {
     let step_down = || drivers.values().for_each(|driver| driver.step_down());
-    run_while_leader(&controller, |term| run_term(&controller, &drivers, term), step_down).await;
+    run_while_leader(&controller, |term| run_term(&controller, &drivers, load_limits, term), step_down).await;
 }
 
 /// Runs one task for each cluster that has an active rollout.
-async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, term: u64) {
+async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, load_limits: Option<LoadLimits>, term: u64) {
     while let Err(error) = begin_term(controller, term).await {
         if matches!(error, ControlError::Unavailable(_)) {
             // A new leader cannot commit until a quorum has acknowledged it.
@@ -84,7 +96,13 @@ async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, term: u64) {
         applied.borrow_and_update();
         for cluster in controller.clusters() {
             if cluster.active.is_some() && running.insert(cluster.name.clone()) {
-                let runner = RolloutRunner::new(controller.clone(), Arc::clone(drivers), cluster.name.clone(), term);
+                let runner = RolloutRunner::new(
+                    controller.clone(),
+                    Arc::clone(drivers),
+                    load_limits,
+                    cluster.name.clone(),
+                    term,
+                );
                 let name = cluster.name.clone();
                 tasks.spawn(async move {
                     runner.run().await;

@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-use super::admission::admit;
-use super::backoff::RecoveryWait;
+use super::admission::{admit, check_load};
+use super::backoff::{AutomaticBackoff, LoadLimits, RecoveryWait};
 use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
@@ -74,6 +74,7 @@ enum WaitFor {
 pub struct RolloutRunner {
     controller: Controller,
     drivers: Arc<Drivers>,
+    load_limits: Option<LoadLimits>,
     cluster: ClusterName,
     term: u64,
     leading: watch::Receiver<Option<u64>>,
@@ -103,11 +104,18 @@ pub struct RolloutRunner {
 }
 
 impl RolloutRunner {
-    pub fn new(controller: Controller, drivers: Arc<Drivers>, cluster: ClusterName, term: u64) -> Self {
+    pub fn new(
+        controller: Controller,
+        drivers: Arc<Drivers>,
+        load_limits: Option<LoadLimits>,
+        cluster: ClusterName,
+        term: u64,
+    ) -> Self {
         Self {
             leading: controller.leading(),
             controller,
             drivers,
+            load_limits,
             cluster,
             term,
             caller: Caller::system("executor"),
@@ -152,6 +160,7 @@ impl RolloutRunner {
                 info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
                 self.plan = Some(record.plan.id.clone());
                 local = LocalProgress::new(self.now_ms());
+                local.automatic_backoff = self.load_limits.map(AutomaticBackoff::new);
                 calls = InFlightCalls::new();
                 self.progress = self.create_reporter(record);
             }
@@ -381,7 +390,9 @@ impl RolloutRunner {
         let previous = local.recovery_wait.take();
         // A rollback does not wait, so that it can return the slots of the shards that are up.
         let outage = report.outage.filter(|_| !is_ending(record));
-        match (admit(ids, cluster, record, driver, local).await, outage) {
+        let load = if outage.is_none() { check_load(&ids, cluster, record, driver, local).await } else { Vec::new() };
+        let admission = if load.is_empty() { admit(ids, cluster, record, driver, local).await } else { Err(load) };
+        match (admission, outage) {
             (Ok(step), None) => Some(step),
             (Ok(_), Some(outage)) => self.wait_for_outage(&outage, since_ms, local),
             (Err(violations), _) => {

@@ -294,45 +294,16 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
     }
 }
 
-/// Estimates the milliseconds needed to move `remaining` of the plan's `total` slots. Returns the larger of two
-/// estimates: one from `rate`, in slots per second, and one from `plan_seconds`, the estimated duration of the whole
-/// plan. Returns `None` if no slots remain or neither input is given.
-fn eta_ms(remaining: u32, total: u32, rate: Option<u32>, plan_seconds: Option<u64>) -> Option<u64> {
-    let remaining_ms = 1000 * u64::from(remaining);
-    let by_slots = rate.map(|rate| remaining_ms / u64::from(rate.max(1)));
-    let by_bytes = plan_seconds.map(|plan_seconds| remaining_ms * plan_seconds / u64::from(total.max(1)));
-    by_slots.max(by_bytes).filter(|_| remaining > 0)
-}
-
 /// Builds the rollout view with the actions that match `filter`.
 pub fn rollout(
     record: &PlanRecord,
     rollout: &Rollout,
     now: Instant,
+    eta_seconds: Option<(u64, u64)>,
     filter: impl Fn(&RolloutAction) -> bool,
 ) -> RolloutView {
     let plan = &record.plan;
     let progress = ProgressBody::new(&plan.body, rollout);
-    let rate = rollout.slots_per_second.or(plan.limits.slots_per_second);
-    // A cache move in flight has changed its owner, and only waits for its overlap to end.
-    let overlap_end = record.find_overlap_end();
-    let in_overlap = overlap_end.map_or(0, |_| progress.slots_in_flight);
-    let remaining = match rollout.state {
-        _ if rollout.restored => 0,
-        RolloutState::Running => progress.slots_total - progress.slots_done - in_overlap,
-        RolloutState::RollingBack => progress.slots_done + progress.slots_in_flight - in_overlap,
-        _ => 0,
-    };
-    // If the plan limits bytes per second, also use its estimated duration, which accounts for that limit.
-    let (min, max) = plan.body.summary.eta_seconds.filter(|_| plan.limits.bytes_per_second.is_some()).unzip();
-    let overlap_ms = if plan.driver.capabilities().moves_data { 0 } else { plan.limits.overlap_ms };
-    let is_advancing = !rollout.restored && matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack);
-    let wait_ms = overlap_end.filter(|_| is_advancing && remaining == 0).map(|end| end.since_ms(now));
-    let eta = |plan_seconds| {
-        let move_ms = eta_ms(remaining, progress.slots_total, rate, plan_seconds);
-        move_ms.map(|ms| ms + overlap_ms).or(wait_ms).map(|ms| ms.div_ceil(1000))
-    };
-    let eta_seconds = eta(min).zip(eta(max));
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
     let is_pending = rollout.state == RolloutState::Running && progress.actions_total > begun;
     let next_window_at = opens_at(&plan.limits.windows, now).filter(|_| is_pending).map(Into::into);
@@ -353,7 +324,7 @@ pub fn rollout(
         slots_per_second_max: plan.limits.slots_per_second,
         eta_seconds,
         next_window_at,
-        overlap_ends_at: overlap_end.map(Into::into),
+        overlap_ends_at: record.find_overlap_end().map(Into::into),
         progress,
         actions,
     }
@@ -467,7 +438,7 @@ pub fn count(number: usize) -> u32 {
 mod tests {
     use slotkeeper_core::domain::{Condition, DriftKind};
 
-    use super::{eta_ms, summarize_problems};
+    use super::summarize_problems;
 
     #[test]
     fn drift_summary_counts_nodes_by_condition() {
@@ -481,16 +452,5 @@ mod tests {
             "3 of 4 nodes are not healthy: 2 unreachable, 1 out-of-memory; topology drift detected: cluster-down, \
              unknown-node"
         );
-    }
-
-    #[test]
-    fn eta_uses_the_slower_rate_limit() {
-        // 1024 of 4096 slots remain. At 64 slots/s, they take 16 s. If the byte rate limit makes the entire plan take
-        // 600 s, they take a quarter of that, 150 s.
-        assert_eq!(eta_ms(1024, 4096, Some(64), None), Some(16_000));
-        assert_eq!(eta_ms(1024, 4096, Some(64), Some(600)), Some(150_000));
-        assert_eq!(eta_ms(1024, 4096, None, Some(600)), Some(150_000));
-        assert_eq!(eta_ms(1024, 4096, Some(1), Some(600)), Some(1_024_000), "throttled");
-        assert_eq!((eta_ms(0, 4096, Some(64), Some(600)), eta_ms(9, 9, None, None)), (None, None));
     }
 }

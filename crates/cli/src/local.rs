@@ -72,6 +72,20 @@ pub struct LocalOptions {
     pub state: LocalState,
     /// Whether to log state changes to stderr.
     pub verbose: bool,
+    /// Selects the driver's `max_block_time` and the back-off limits.
+    pub pace: Pace,
+}
+
+/// The trade-off between the speed of a rollout and the latency of clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Pace {
+    /// Small batches and one move per target; backs off early
+    Gentle,
+    /// Backs off while a server is overloaded
+    #[default]
+    Normal,
+    /// Large batches and four moves per target; never backs off
+    Fast,
 }
 
 /// TLS settings with the meaning that `redis-cli` gives them. Certificates and keys are PEM-encoded.

@@ -149,6 +149,8 @@ pub struct ShardReport {
 pub struct Vitals {
     /// The longest round-trip time among the queries that read these measurements.
     pub latency: Duration,
+    /// The shortest of those times.
+    pub round_trip: Duration,
     /// Used memory and capacity in bytes, if reported.
     pub memory: Option<(u64, u64)>,
     /// The replication offset in bytes. `None` if it is not reported or the node is disconnected from its primary.

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::{ImportedCluster, View};
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample,
-    ShardId, SlotSet, Topology,
+    ShardId, SlotSet, Timing, Topology,
 };
 use tokio::time::timeout;
 
@@ -83,6 +83,9 @@ pub trait NodeAdmin: Send + Sync {
     /// Changes nothing.
     fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
     -> BoxFuture<'a, RouteMethods>;
+
+    /// Measures the round trips to the primaries of `shards`. Changes nothing.
+    fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing>;
 
     /// Makes the source of each route send one key that its target does not store. `sample` has the key counts of the
     /// slots to move. Returns one message per source that cannot reach a target. Call this only for an approved plan,

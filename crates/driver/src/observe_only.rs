@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::View;
 use slotkeeper_core::domain::{
-    ActionKind, Address, ClusterId, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
+    ActionKind, Address, ClusterId, DriverKind, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Timing, Topology,
 };
 
 use super::hold::Holder;
@@ -108,6 +108,10 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
 
     fn select_methods<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>) -> BoxFuture<'a, RouteMethods> {
         Box::pin(std::future::ready(RouteMethods::new()))
+    }
+
+    fn measure_timing<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing> {
+        Box::pin(std::future::ready(Timing::default()))
     }
 
     fn rehearse<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>, _: &'a Sample) -> BoxFuture<'a, Vec<String>> {

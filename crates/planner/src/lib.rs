@@ -51,7 +51,7 @@ pub use review::facts::Facts;
 pub use review::preflight::{obstacles, unacknowledged};
 pub use review::standing::standing_warnings;
 pub use review::{ReviewInput, checks};
-pub use schedule::eta::eta_seconds;
+pub use schedule::eta::{EtaInput, estimate_steps_ms, eta_seconds, expected_move_ms};
 pub use select::affinity::OwnerHistory;
 pub use switchover::{Refusal, Roles};
 pub use verify::{check, check_placement, check_repair, check_revert, check_scoped};

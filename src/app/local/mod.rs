@@ -17,7 +17,7 @@ use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
-use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Seed};
+use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Pace, Seed};
 use slotkeeper_client::{Client, Transport};
 use slotkeeper_cluster_nodes::Health;
 use slotkeeper_core::domain::{Address, CheckName, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
@@ -37,7 +37,7 @@ use super::listeners::wait_for_stop;
 use super::runtimes::Runtimes;
 use super::telemetry;
 use crate::controller::{BootstrapConfig, Caller, ControlError, Controller, Drivers, Op};
-use crate::executor;
+use crate::executor::{self, LoadLimits};
 use crate::raft::{self, OpenError, Raft};
 use crate::server::listener::{self, Limits};
 use crate::server::{self, ServerConfig};
@@ -55,6 +55,7 @@ struct Local {
     client: Client,
     token: SecretString,
     seed: Seed,
+    pace: Pace,
     stop: watch::Sender<bool>,
     is_monitoring: Cell<bool>,
     is_executing: Cell<bool>,
@@ -106,6 +107,7 @@ pub fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalEr
         client,
         token,
         seed,
+        pace: options.pace,
         stop,
         is_monitoring,
         is_executing,
@@ -155,7 +157,12 @@ impl LocalController for Local {
         self.start_monitor();
         if !self.is_executing.replace(true) {
             let _guard = self.runtimes.executor.enter();
-            let task = executor::spawn(self.controller.clone(), self.drivers.clone(), self.stop.subscribe());
+            let task = executor::spawn_with_limits(
+                self.controller.clone(),
+                self.drivers.clone(),
+                load_limits(self.pace),
+                self.stop.subscribe(),
+            );
             supervise(self.runtimes.serving.handle(), task, self.stop.subscribe());
         }
     }
@@ -213,6 +220,22 @@ fn describe_open_error(error: OpenError, seed: &Seed) -> LocalError {
     }
 }
 
+const fn load_limits(pace: Pace) -> Option<LoadLimits> {
+    match pace {
+        Pace::Gentle => Some(LoadLimits { added_latency_ms: 10, replica_lag_bytes: 4 << 20 }),
+        Pace::Normal => Some(LoadLimits { added_latency_ms: 50, replica_lag_bytes: 16 << 20 }),
+        Pace::Fast => None,
+    }
+}
+
+fn max_block_time(pace: Pace) -> Duration {
+    match pace {
+        Pace::Gentle => Duration::from_micros(500),
+        Pace::Normal => Settings::default().max_block_time,
+        Pace::Fast => Duration::from_millis(10),
+    }
+}
+
 fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
     let credentials = options.password.as_ref().map(|password| Credentials {
         username: options.user.clone(),
@@ -224,6 +247,7 @@ fn driver_settings(options: &LocalOptions) -> Result<Settings, LocalError> {
         credentials,
         tls,
         origin: Origin::Flags,
+        max_block_time: max_block_time(options.pace),
         failpoints: super::redis::failpoints(),
         ..Settings::default()
     })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use slotkeeper_core::domain::{
     ActionKind, ActionState, CheckName, Condition, DriftKind, NodeRepair, PlanBody, Rejection, Rollback, RolloutState,
-    Route, RouteError, ShardId, Slot, SlotSet,
+    Route, RouteError, ShardId, Slot, SlotSet, Timing,
 };
 use slotkeeper_driver::NodeAdmin;
 use slotkeeper_planner::Facts;
@@ -103,6 +103,12 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
     } else if !waiting.is_empty() {
         facts.repair_errors.clear();
     }
+}
+
+/// Measures the round trips to the plan's sources and targets.
+pub(super) async fn measure_timing(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Timing {
+    let shards: BTreeSet<ShardId> = body.routes().into_iter().flat_map(|(from, to)| [from, to]).collect();
+    nodes.measure_timing(&cluster.planned_topology(), &(&shards & &reachable_shards(cluster, facts))).await
 }
 
 /// Tries the path from each source of an approved plan to its targets. Returns one message per failure.

@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{
     ShardState, Slot, Statistics, Weight, plural,
 };
 use slotkeeper_driver::drift::COVERED_MAX;
-use slotkeeper_planner::{self as planner, AssemblyInput, Facts, Input, PlanError, ReviewInput, Roles};
+use slotkeeper_planner::{self as planner, AssemblyInput, EtaInput, Facts, Input, PlanError, ReviewInput, Roles};
 
 use super::independent::{find_superseded, is_independent};
 use super::scope::find_scope;
@@ -92,7 +92,7 @@ pub fn draft(
     if let Some(conflict) = cluster.find_maintenance_conflict(&body) {
         return Err(Rejection::conflict(format!("{conflict}: end the maintenance first")).into());
     }
-    add_estimates(&mut body, cluster, &limits, observations);
+    add_estimates(&mut body, cluster, &shards, &limits, observations);
     let mut checks = planner::checks(&ReviewInput {
         input,
         nodes: &nodes,
@@ -153,12 +153,19 @@ fn describe_no_plan(cluster: &Cluster, body: PlanBody, keeps_slots: bool, facts:
     reason + &risk.unwrap_or_default()
 }
 
-fn add_estimates(body: &mut PlanBody, cluster: &Cluster, limits: &Limits, observations: Option<&Observations>) {
+fn add_estimates(
+    body: &mut PlanBody,
+    cluster: &Cluster,
+    shards: &[Shard],
+    limits: &Limits,
+    observations: Option<&Observations>,
+) {
     estimate(body, observations);
     if let Some(observations) = observations {
         estimate_memory(body, cluster, &observations.facts);
     }
-    body.summary.eta_seconds = planner::eta_seconds(body, limits, cluster.driver);
+    let facts = observations.map(|observations| &observations.facts);
+    body.summary.eta_seconds = planner::eta_seconds(&EtaInput { body, limits, driver: cluster.driver, shards, facts });
 }
 
 /// Predicts whether the plan will run without throttling: the cluster is a cache, and some slots have no live owner.

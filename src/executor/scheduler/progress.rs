@@ -8,7 +8,7 @@ use slotkeeper_core::domain::{
 use slotkeeper_driver::Transfer;
 
 use super::limits;
-use crate::executor::backoff::RecoveryWait;
+use crate::executor::backoff::{AutomaticBackoff, RecoveryWait};
 use crate::executor::rate_limit::SlotRateLimiter;
 
 /// Attempts after which a transient error fails the action.
@@ -64,6 +64,8 @@ pub struct LocalProgress {
     /// The last successful atomic transfer between each source and target shard. An entry is removed when the next move
     /// between those shards begins.
     pub transfers: BTreeMap<Route, Transfer>,
+    /// The back-off that applies besides the policy's, if the executor has one.
+    pub automatic_backoff: Option<AutomaticBackoff>,
     /// Set while a node exceeds a back-off limit.
     pub recovery_wait: Option<RecoveryWait>,
     /// Set while no move may begin because a shard is down.
@@ -111,6 +113,7 @@ impl LocalProgress {
             waiting: None,
             warning: None,
             transfers: BTreeMap::new(),
+            automatic_backoff: None,
             recovery_wait: None,
             outage: None,
             arrivals: BTreeMap::new(),

@@ -2,6 +2,7 @@
 
 mod causes;
 mod data_loss;
+mod eta;
 mod failures;
 mod outages;
 

@@ -186,7 +186,8 @@ fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Frame> {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
         EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&record))),
         EventKind::Rollout(record) => {
-            let view = views::rollout(&record, record.rollout.as_ref()?, app.controller.now(), |_| false);
+            let eta_seconds = app.controller.estimate_remaining_seconds(&record);
+            let view = views::rollout(&record, record.rollout.as_ref()?, app.controller.now(), eta_seconds, |_| false);
             ("rollout", "rollout", json!(view))
         }
         EventKind::Drift(counts) => ("drift", "drift", json!(counts)),

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
-use slotkeeper_core::domain::{Instant, Rejection, RolloutState};
+use slotkeeper_core::domain::{Rejection, RolloutState};
 use slotkeeper_core::wire::{
     ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
@@ -15,7 +15,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::waiting::{STALE_MAX, WAIT_MAX};
 use super::{ConditionalHeaders, PlanPath};
-use crate::controller::{Caller, Op, PlanRecord, Resource, SteerVerb};
+use crate::controller::{Caller, Controller, Op, PlanRecord, Resource, SteerVerb};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
@@ -78,7 +78,11 @@ impl ActionFilter {
 }
 
 /// Builds the rollout view with the actions that match `filter`.
-fn view(record: &PlanRecord, now: Instant, filter: impl Fn(&RolloutAction) -> bool) -> Result<RolloutView, ApiError> {
+fn view(
+    record: &PlanRecord,
+    controller: &Controller,
+    filter: impl Fn(&RolloutAction) -> bool,
+) -> Result<RolloutView, ApiError> {
     let rollout = record.rollout.as_ref();
     let id = &record.plan.id;
     let rollout = rollout.ok_or_else(|| match &record.start_failure {
@@ -88,7 +92,7 @@ fn view(record: &PlanRecord, now: Instant, filter: impl Fn(&RolloutAction) -> bo
         }
         None => Rejection::not_found("rollout", id),
     })?;
-    Ok(views::rollout(record, rollout, now, filter))
+    Ok(views::rollout(record, rollout, controller.now(), controller.estimate_remaining_seconds(record), filter))
 }
 
 impl App {
@@ -109,7 +113,7 @@ impl App {
         let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(Some(&receipt), &cluster);
-        let rollout = view(&record, self.controller.now(), filter)?;
+        let rollout = view(&record, &self.controller, filter)?;
         Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
 
@@ -177,7 +181,7 @@ pub async fn show_rollout(
     if record.rollout.as_ref().is_some_and(|rollout| rollout.state.is_final()) {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
-    let mut rollout = view(&record, app.controller.now(), |action| query.actions.matches(action))?;
+    let mut rollout = view(&record, &app.controller, |action| query.actions.matches(action))?;
     if rollout.cause.is_some()
         && !rollout.state.is_final()
         && let Some(status) = app.controller.cluster_status(&path.cluster).await

@@ -10,7 +10,7 @@ use slotkeeper_core::wire::{ClusterCreate, ImportRequest, PolicyPatch, ReasonReq
 
 use crate::api::{Api, select_cluster};
 use crate::error::{CliError, Exit};
-use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, StartLocal};
+use crate::local::{LocalController, LocalError, LocalOptions, LocalState, LocalTls, Pace, StartLocal};
 use crate::settings::{EndpointSource, Settings};
 use crate::shared::seed::SeedArg;
 
@@ -82,6 +82,18 @@ impl Session {
         settings: &Settings,
         start: StartLocal,
     ) -> Result<Self, CliError> {
+        Self::open_with_pace(args, listed, state, None, settings, start)
+    }
+
+    /// Like [`Self::open`], with the value of `--pace`.
+    pub fn open_with_pace(
+        args: &ServerArgs,
+        listed: Vec<Address>,
+        state: StateUse,
+        pace: Option<Pace>,
+        settings: &Settings,
+        start: StartLocal,
+    ) -> Result<Self, CliError> {
         if (args.sni.is_some() || args.insecure) && !args.uses_tls() {
             return Err(CliError::invalid("--sni and --insecure need --tls or a rediss:// URL"));
         }
@@ -98,10 +110,15 @@ impl Session {
             None if settings.endpoint_source != EndpointSource::Default => Vec::new(),
             None => listed,
         };
+        if seeds.is_empty() && pace.is_some() {
+            return Err(CliError::invalid(
+                "--pace needs --seed and no --endpoint: a controller group has max_block_time and `cluster set`",
+            ));
+        }
         let Some(first) = seeds.first() else { return Self::open_group(args, settings) };
         let mut settings = settings.clone();
         settings.seed_flags = Some(args.flags(first, &settings));
-        let options = args.options(seeds, state, &settings)?;
+        let options = args.options(seeds, state, pace.unwrap_or_default(), &settings)?;
         let local = settings.output.while_waiting(READING, || start(&options))?;
         let seed = &local.seed().address;
         settings.seed_flags = Some(args.flags(seed, &settings));
@@ -216,7 +233,13 @@ impl ServerArgs {
         self.user.clone().or_else(|| self.seed.as_ref()?.user.clone())
     }
 
-    fn options(&self, seeds: Vec<Address>, state: StateUse, settings: &Settings) -> Result<LocalOptions, CliError> {
+    fn options(
+        &self,
+        seeds: Vec<Address>,
+        state: StateUse,
+        pace: Pace,
+        settings: &Settings,
+    ) -> Result<LocalOptions, CliError> {
         let password = self.password()?;
         if self.user.is_some() && password.is_none() {
             return Err(CliError::invalid("--user needs a password: set REDISCLI_AUTH, or pass --askpass"));
@@ -232,7 +255,7 @@ impl ServerArgs {
             StateUse::Preview => self.state_root().map_or(LocalState::Temporary, LocalState::KeptIfPresent),
             StateUse::Ignore => LocalState::Temporary,
         };
-        Ok(LocalOptions { seeds, user: self.user(), password, tls, state, verbose: settings.verbose })
+        Ok(LocalOptions { seeds, user: self.user(), password, tls, state, verbose: settings.verbose, pace })
     }
 
     fn password(&self) -> Result<Option<SecretString>, CliError> {

@@ -132,7 +132,8 @@ pub struct RolloutView {
     pub slots_per_second: Option<u32>,
     /// Rate limit approved with the plan.
     pub slots_per_second_max: Option<u32>,
-    /// Estimated remaining time in seconds, as `[min, max]`. Omitted if there is no rate limit or no slots remain.
+    /// Estimated remaining time in seconds, as `[min, max]`. It follows the plan's estimate at first, and then the
+    /// measured speed. Omitted if neither is known, or if the rollout is not running or rolling back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<u64>>))]
     pub eta_seconds: Option<(u64, u64)>,

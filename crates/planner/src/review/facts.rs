@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{Drift, NodeFacts, NodeId, RouteMethods, Sample, SlotSet};
+use slotkeeper_core::domain::{Drift, NodeFacts, NodeId, RouteMethods, Sample, SlotSet, Timing};
 
 /// The observed state of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub struct Facts {
     /// The migration method for each (source, target) shard pair of the plan, and for the reverse pair that a rollback
     /// would use.
     pub methods: RouteMethods,
+    /// What the duration of the moves depends on. Measured only for a new plan.
+    pub timing: Timing,
     /// The reasons why the plan's repairs cannot run.
     pub repair_errors: Vec<String>,
     /// The reasons why servers cannot join or leave as the plan requires.

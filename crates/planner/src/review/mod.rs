@@ -18,6 +18,7 @@ use slotkeeper_core::domain::{
 
 use self::facts::Facts;
 use super::Input;
+use crate::schedule::eta::{EtaInput, check_distance};
 
 /// A check's message lists at most this many shard or node names and only counts the rest.
 const NAMES_MAX: usize = 5;
@@ -82,6 +83,7 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
         open_slots(review),
         repairs(review),
         one_way(review),
+        distance(review),
     ];
     if let Some(facts) = review.facts {
         findings.extend(preflight::findings(review.body, review.input.shards, facts).into_iter().map(Some));
@@ -90,6 +92,11 @@ pub fn checks(review: &ReviewInput<'_>) -> Vec<Check> {
     let mut checks: Vec<Check> = findings.into_iter().flatten().collect();
     checks.sort_by_key(|check| std::cmp::Reverse(check.level));
     checks
+}
+
+fn distance(review: &ReviewInput<'_>) -> Option<Check> {
+    let ReviewInput { body, limits, driver, input, facts, .. } = *review;
+    check_distance(&EtaInput { body, limits, driver, shards: input.shards, facts })
 }
 
 fn minimal(review: &ReviewInput<'_>) -> Check {

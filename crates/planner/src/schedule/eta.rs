@@ -1,45 +1,151 @@
-//! Estimates rollout duration from the rate limits and the amount of data.
+//! Estimates a plan's duration from the rate limits, the amount of data and the measured round trips.
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{ActionId, ActionKind, DriverKind, Limits, PlanBody};
+use slotkeeper_core::domain::{
+    ActionId, ActionKind, Check, CheckName, DriverKind, Limits, MigrationMethod, Plan, PlanBody, Shard, ShardId, Slot,
+};
 
-/// The assumed maximum overhead of committing one wave of actions. Added per wave to the upper duration estimate.
+use super::migration_time::{self, Move, SlotSize};
+use crate::Facts;
+
+/// The ends of the range, in percent of the time that the model expects.
+const LOW_PERCENT: u64 = 75;
+const HIGH_PERCENT: u64 = 150;
+/// The most that committing one wave adds to the time that a rate limit takes.
 const WAVE_MS_MAX: u64 = 100;
-/// The assumed maximum duration of one wave of joins. A new primary rejects clients for up to 5 s, and a primary
-/// waits as long before it sends its data to a new replica.
-const JOIN_MS_MAX: u64 = 7_000;
 
-/// How long one server takes to send or receive data.
-struct Speed {
-    us_per_slot: u64,
-    keys_per_ms: u64,
-    bytes_per_ms: u64,
+/// The range for one wave of joins. A new primary rejects clients for up to 5 s, and a primary waits as long before it
+/// sends its data to a new replica.
+const JOIN_MS: (u64, u64) = (2_000, 7_000);
+/// The fastest and slowest rate at which a replica copies its primary.
+const SYNC_BYTES_PER_MS: (u64, u64) = (200_000, 50_000);
+/// The range for one wave of promotions or removals.
+const STEP_MS: (u64, u64) = (0, 1_000);
+/// Removed nodes redirect their clients for up to 30 s per plan, and then disconnect them for 6 s.
+const REDIRECT_MS_MAX: u64 = 36_000;
+/// The controller's round trips for a wave that moves no slots.
+const STEP_ROUND_TRIPS: u64 = 40;
+
+/// The round trip between two zones of a region, which is assumed where none can be measured.
+const REGION_ROUND_TRIP_US: u64 = 1_000;
+/// The default `max_block_time`, for a plan that is made without a driver.
+const ASSUMED_BLOCK_US: u64 = 2_000;
+/// A plan reports the controller's distance if that at least doubles the duration, and adds this much.
+const DISTANCE_SECONDS_MIN: u64 = 5;
+
+/// A plan and what its duration depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct EtaInput<'a> {
+    /// The plan.
+    pub body: &'a PlanBody,
+    /// The rate and concurrency limits.
+    pub limits: &'a Limits,
+    /// The driver that will execute the plan.
+    pub driver: DriverKind,
+    /// The shards, including those that the plan adds.
+    pub shards: &'a [Shard],
+    /// The live state of the nodes, if they were queried.
+    pub facts: Option<&'a Facts>,
 }
 
-/// Rounded from `docs/benchmarks.md`: atomic migration on an idle cluster, and classic migration under client load.
-const FAST: Speed = Speed { us_per_slot: 100, keys_per_ms: 500, bytes_per_ms: 1_000_000 };
-const SLOW: Speed = Speed { us_per_slot: 2_000, keys_per_ms: 20, bytes_per_ms: 20_000 };
+/// Where the controller runs.
+#[derive(Clone, Copy)]
+enum Location {
+    Measured,
+    BesideServers,
+}
 
-/// Returns the minimum and maximum rollout duration in seconds. Each is the longest time that the slot rate limit, the
-/// byte rate limit or, with the `redis` driver, the speed of the busiest server allows.
+/// Returns the minimum and maximum rollout duration in seconds. The slots take the longest time that the slot rate
+/// limit, the byte rate limit or, with the `redis` driver, the migration needs.
 ///
-/// Returns `None` if none of these is known, or if the plan repairs slots or resynchronizes replicas.
+/// Returns `None` if none of these is known, or if the plan has a repair or copies a shard of unknown size.
 #[must_use]
-pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<(u64, u64)> {
+pub fn eta_seconds(input: &EtaInput<'_>) -> Option<(u64, u64)> {
+    estimate_seconds(input, Location::Measured)
+}
+
+/// Returns the milliseconds that the estimate of `plan` expects its slots to take.
+#[must_use]
+pub fn expected_move_ms(plan: &Plan) -> Option<u64> {
+    let (low_seconds, _) = plan.body.summary.eta_seconds?;
+    let (steps_ms, _) = estimate_steps_ms(&plan.body, plan.driver, |_| Some(0))?;
+    let low_ms = low_seconds.saturating_mul(1000).saturating_sub(steps_ms);
+    let is_limited = rate_limited_ms(&plan.body, &plan.limits, plan.driver).is_some_and(|ms| ms + 1000 > low_ms);
+    Some(if is_limited { low_ms } else { low_ms.saturating_mul(100) / LOW_PERCENT })
+}
+
+/// Returns the minimum and maximum milliseconds that the actions other than slot moves still take, or `None` if one of
+/// them has no estimate. `elapsed_ms` returns how long an action has run, or `None` if it is finished.
+#[must_use]
+pub fn estimate_steps_ms(
+    body: &PlanBody,
+    driver: DriverKind,
+    elapsed_ms: impl Fn(ActionId) -> Option<u64>,
+) -> Option<(u64, u64)> {
+    let mut remaining = BTreeMap::new();
+    let mut redirect_ms = 0;
+    for action in &body.actions {
+        let Some(elapsed_ms) = elapsed_ms(action.id) else { continue };
+        let (low, high) = estimate_step_ms(body, driver, &action.kind)?;
+        if high > 0 {
+            remaining.insert(action.id, (low.saturating_sub(elapsed_ms), high.saturating_sub(elapsed_ms).max(1)));
+            if matches!(action.kind, ActionKind::Remove { .. }) {
+                redirect_ms = REDIRECT_MS_MAX;
+            }
+        }
+    }
+    let longest = body.waves.iter().filter_map(|wave| wave.iter().filter_map(|id| remaining.get(id)).max());
+    Some(longest.fold((0, redirect_ms), |sum, wave| (sum.0 + wave.0, sum.1 + wave.1)))
+}
+
+fn estimate_step_ms(body: &PlanBody, driver: DriverKind, kind: &ActionKind) -> Option<(u64, u64)> {
+    let capabilities = driver.capabilities();
+    match kind {
+        ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => None,
+        ActionKind::SetReplicaOf { shard, .. } | ActionKind::Join { replica_of: Some(shard), .. }
+            if capabilities.moves_data =>
+        {
+            let shard = body.shards.iter().find(|change| change.id == *shard)?;
+            let bytes = if shard.before == 0 { 0 } else { shard.memory?.before_bytes };
+            Some((JOIN_MS.0 + bytes / SYNC_BYTES_PER_MS.0, JOIN_MS.1 + bytes / SYNC_BYTES_PER_MS.1))
+        }
+        ActionKind::Join { .. } if capabilities.changes_membership => Some(JOIN_MS),
+        ActionKind::Promote { .. } | ActionKind::Remove { .. } if capabilities.changes_membership => Some(STEP_MS),
+        _ => Some((0, 0)),
+    }
+}
+
+/// Warns if the controller's distance from the servers accounts for most of the duration.
+pub(crate) fn check_distance(input: &EtaInput<'_>) -> Option<Check> {
+    let round_trip_ms = input.facts?.timing.round_trips_us.values().max()?.div_ceil(1000);
+    let (here, _) = eta_seconds(input)?;
+    let (beside, _) = estimate_seconds(input, Location::BesideServers)?;
+    let factor = here / beside.max(1);
+    let text = format!(
+        "a round trip from slotkeeper to the servers takes {round_trip_ms} ms; on a host near them, the rollout would \
+         be about {factor} times as fast"
+    );
+    (factor >= 2 && here >= beside + DISTANCE_SECONDS_MIN).then(|| Check::warn(CheckName::Distance, text))
+}
+
+fn estimate_seconds(input: &EtaInput<'_>, location: Location) -> Option<(u64, u64)> {
+    let EtaInput { body, limits, driver, .. } = *input;
     if body.is_unpaced(driver) {
         return Some((0, 1));
     }
-    let has_estimate = |kind: &ActionKind| match kind {
-        ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } | ActionKind::Remove { .. } => false,
-        ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
-        _ => true,
-    };
-    if driver.capabilities().moves_data && body.copies_a_shard()
-        || !body.actions.iter().all(|action| has_estimate(&action.kind))
-    {
-        return None;
-    }
+    let steps_ms = estimate_steps_ms(body, driver, |_| Some(0))?;
+    let limited_ms = rate_limited_ms(body, limits, driver);
+    let expected_ms = estimate_migration_ms(input, location);
+    let share_ms = |percent| expected_ms.map(|ms| ms * percent / 100);
+    let waves_ms = WAVE_MS_MAX * u64::from(body.summary.waves);
+    let low_ms = limited_ms.max(share_ms(LOW_PERCENT))? + steps_ms.0;
+    let high_ms = limited_ms.map(|ms| ms + waves_ms).max(share_ms(HIGH_PERCENT))? + steps_ms.1 + limits.overlap_ms;
+    Some((low_ms.div_ceil(1000), high_ms.div_ceil(1000)))
+}
+
+/// Returns the time that the stricter rate limit takes, rounded up to whole seconds.
+fn rate_limited_ms(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<u64> {
     // In a cache cluster, `AssignSlots` actions complete as soon as the rollout starts, so they add no time.
     let is_immediate =
         |kind: &&ActionKind| !driver.capabilities().moves_data && matches!(kind, ActionKind::AssignSlots { .. });
@@ -49,38 +155,94 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     let by_slots = limits.slots_per_second.map(|rate| slots.div_ceil(rate.into()));
     let bytes_per_second = limits.bytes_per_second.filter(|_| driver.capabilities().counts_bytes);
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));
-    let by_speed = |speed| migration_seconds(body, speed).filter(|_| driver.capabilities().counts_bytes);
-    let shortest = by_slots.max(by_bytes).max(by_speed(&FAST))?;
-    let joins =
-        |wave: &&Vec<ActionId>| wave.iter().any(|id| body.action(*id).is_some_and(|a| a.kind.changes_membership()));
-    let join_ms = JOIN_MS_MAX * body.waves.iter().take_while(joins).count() as u64;
-    let join_ms = if driver.capabilities().changes_membership { join_ms } else { 0 };
-    let more_ms = limits.overlap_ms + join_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
-    Some((shortest, shortest.max(by_speed(&SLOW).unwrap_or(0)) + more_ms.div_ceil(1000)))
+    by_slots.max(by_bytes).map(|seconds| seconds.min(u32::MAX.into()) * 1000)
 }
 
-/// Returns the time that the shard with the most moved slots needs, if every moved slot has the average size.
-fn migration_seconds(body: &PlanBody, speed: &Speed) -> Option<u64> {
-    let mut slots_by_shard = BTreeMap::new();
-    for action in &body.actions {
-        if let ActionKind::MoveSlots { from, to, .. } = &action.kind {
-            for shard in [from, to] {
-                *slots_by_shard.entry(shard).or_insert(0) += action.kind.slots() as u64;
+/// Returns the time that the `redis` driver needs without rate limits, or `None` if the size of a slot is unknown.
+fn estimate_migration_ms(input: &EtaInput<'_>, location: Location) -> Option<u64> {
+    let EtaInput { body, limits, driver, shards, facts } = *input;
+    if !driver.capabilities().counts_bytes || facts.is_none() && body.summary.keys_est.is_none() {
+        return None;
+    }
+    let no_facts = Facts::default();
+    let facts = facts.unwrap_or(&no_facts);
+    let shards: BTreeMap<&ShardId, &Shard> = shards.iter().map(|shard| (&shard.id, shard)).collect();
+    let mut moves = Vec::new();
+    let mut other_waves = 0;
+    for wave in &body.waves {
+        let earlier_moves = moves.len();
+        for action in wave.iter().filter_map(|id| body.action(*id)) {
+            if let ActionKind::MoveSlots { from, to, ranges } = &action.kind {
+                let slots = ranges.iter().flat_map(|range| range.slots());
+                moves.push(describe_move(body, facts, [shards.get(from)?, shards.get(to)?], slots, location)?);
             }
         }
+        other_waves += u64::from(moves.len() == earlier_moves);
     }
-    let busiest = slots_by_shard.into_values().max()?;
-    let summary = &body.summary;
-    let data_ms = summary.keys_est? / speed.keys_per_ms + summary.bytes_est.unwrap_or(0) / speed.bytes_per_ms;
-    let share_ms = data_ms.saturating_mul(busiest) / u64::from(summary.slots.max(1));
-    Some((share_ms + busiest * speed.us_per_slot / 1000).div_ceil(1000))
+    let round_trip_us = moves.iter().map(|action| action.round_trip_us).max().unwrap_or(REGION_ROUND_TRIP_US);
+    let moves_us = migration_time::estimate_us(&moves, limits, facts.timing.max_block_us.unwrap_or(ASSUMED_BLOCK_US));
+    Some(moves_us.saturating_add(other_waves * STEP_ROUND_TRIPS * round_trip_us).div_ceil(1000))
+}
+
+fn describe_move<'a>(
+    body: &PlanBody,
+    facts: &Facts,
+    [source, target]: [&'a Shard; 2],
+    slots: impl Iterator<Item = Slot>,
+    location: Location,
+) -> Option<Move<'a>> {
+    let measured_us = |shard: &Shard| facts.timing.round_trips_us.get(&shard.id).copied();
+    let source_us = measured_us(source).or(measured_us(target)).unwrap_or(REGION_ROUND_TRIP_US);
+    let target_us = measured_us(target).unwrap_or(source_us);
+    // Only sending a key would measure the path between the servers, and a proposal must not do that. They are at least
+    // as far apart as their distances from the controller differ, and rarely farther than the controller is.
+    let peer_round_trip_us = REGION_ROUND_TRIP_US.clamp(source_us.abs_diff(target_us), source_us.max(target_us));
+    let average = find_average_size(body, facts, source);
+    let size = |slot| match facts.sample.keys_in([slot]) {
+        Some(keys) => {
+            let bytes = facts.sample.bytes_in([slot]).or(average.map(|size| size.bytes));
+            Some(SlotSize { keys, bytes: bytes.unwrap_or(0) })
+        }
+        None => average,
+    };
+    let choice = facts.methods.get(&(source.id.clone(), target.id.clone())).and_then(|choice| choice.as_ref().ok());
+    Some(Move {
+        source: &source.id,
+        target: &target.id,
+        slots: slots.map(size).collect::<Option<_>>()?,
+        method: choice.map_or(MigrationMethod::Classic, |choice| choice.method),
+        round_trip_us: match location {
+            Location::Measured => source_us.midpoint(target_us),
+            Location::BesideServers => peer_round_trip_us,
+        },
+        peer_round_trip_us,
+        source_memory_bytes: facts.nodes.get(&source.primary).map_or(0, |node| node.used_bytes),
+        target_has_replicas: !target.replicas.is_empty(),
+    })
+}
+
+/// Returns the size to assume for a slot that was not sampled: the average of its source, or else of the moved slots.
+fn find_average_size(body: &PlanBody, facts: &Facts, source: &Shard) -> Option<SlotSize> {
+    let (keys, bytes, slots) = match facts.nodes.get(&source.primary).filter(|node| node.outage().is_none()) {
+        Some(node) => {
+            let index = body.shards.binary_search_by(|shard| shard.id.cmp(&source.id)).ok()?;
+            (node.keys, node.used_bytes, body.shards[index].before)
+        }
+        None => (body.summary.keys_est?, body.summary.bytes_est.unwrap_or(0), body.summary.slots),
+    };
+    let slots = u64::from(slots.max(1));
+    Some(SlotSize { keys: keys.div_ceil(slots), bytes: bytes / slots })
 }
 
 #[cfg(test)]
 mod tests {
-    use slotkeeper_core::domain::{Action, ActionId, Certificate, PlanMetrics, Slot, Summary};
+    use slotkeeper_core::domain::{Action, ActionId, Certificate, PlanMetrics, Slot, Summary, Weight};
 
     use super::*;
+
+    fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<(u64, u64)> {
+        super::eta_seconds(&EtaInput { body, limits, driver, shards: &[], facts: None })
+    }
 
     fn body(bytes_est: Option<u64>) -> PlanBody {
         PlanBody {
@@ -96,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn repairs_and_resyncs_have_no_eta() {
+    fn repairs_and_resyncs_of_unknown_size_have_no_eta() {
         let limits = Limits { slots_per_second: Some(64), ..DriverKind::Cache.default_limits() };
         let has_estimate = |kind: &ActionKind, driver| {
             let actions = vec![Action { id: ActionId(1), kind: kind.clone() }];
@@ -110,26 +272,35 @@ mod tests {
         assert_eq!([&repair, &copy, &promotion].map(by_driver), [[false, false], [true, false], [true, true]]);
     }
 
+    /// Reviews a drain of 5,000 slots with 1,000 keys each. The round trips are those to the source and the target.
+    fn review_drain(round_trips_us: [u64; 2], slots_per_second: Option<u32>) -> ((u64, u64), Option<Check>) {
+        let shards = ["a", "b"].map(|id| Shard::new(id.parse().unwrap(), id.parse().unwrap(), Weight::ONE));
+        let [from, to] = shards.clone().map(|shard| shard.id);
+        let mut facts = Facts::default();
+        facts.timing.round_trips_us = [from.clone(), to.clone()].into_iter().zip(round_trips_us).collect();
+        facts.sample.keys = (0..5000).map(|slot| (slot, 1000)).collect();
+        let kind = ActionKind::MoveSlots { from, to, ranges: vec!["0-4999".parse().unwrap()] };
+        let body = crate::with_trailing_waves(body(None), vec![vec![kind]]);
+        let body = &crate::with_removals(body, vec![shards[0].primary.clone()]);
+        let limits = &Limits { slots_per_second, ..DriverKind::Redis.default_limits() };
+        let input = EtaInput { body, limits, driver: DriverKind::Redis, shards: &shards, facts: Some(&facts) };
+        (super::eta_seconds(&input).unwrap(), check_distance(&input))
+    }
+
     #[test]
-    fn eta_without_limits_follows_the_busiest_server() {
-        let eta = |targets: [&str; 2]| {
-            let action = |(id, from, to, range): (u32, &str, &str, &str)| Action {
-                id: ActionId(id),
-                kind: ActionKind::MoveSlots {
-                    from: from.parse().unwrap(),
-                    to: to.parse().unwrap(),
-                    ranges: vec![range.parse().unwrap()],
-                },
-            };
-            let actions = [(1, "a", targets[0], "0-2499"), (2, "b", targets[1], "2500-4999")].map(action).into();
-            let mut body = PlanBody { actions, ..body(Some(2_000_000_000)) };
-            body.summary.keys_est = Some(10_000_000);
-            eta_seconds(&body, &DriverKind::Redis.default_limits(), DriverKind::Redis)
-        };
-        // Fast: 20 s for the keys, 2 s for the bytes and 0.5 s for the slots. Slow: 500 s, 100 s, 10 s, and 1 s for
-        // the waves.
-        assert_eq!(eta(["c", "c"]), Some((23, 611)));
-        assert_eq!(eta(["c", "d"]), Some((12, 306)));
+    fn drain_takes_longer_with_each_longer_round_trip() {
+        let [zone, region, remote] = [200, 1_000, 20_000].map(|us| review_drain([us; 2], None).0);
+        assert!(zone.0 < region.0 && region.1 < remote.0, "{zone:?} {region:?} {remote:?}");
+        assert!(remote.0 > 1000, "50,000 batches take 20 ms each");
+    }
+
+    #[test]
+    fn distance_is_reported_only_if_moving_the_controller_helps() {
+        let warning = review_drain([20_000; 2], None).1.unwrap();
+        assert!(warning.text.contains("takes 20 ms") && !warning.needs_ack, "{warning:?}");
+        assert_eq!(review_drain([1_500; 2], None).1, None);
+        assert_eq!(review_drain([20_000; 2], Some(1)).1, None, "the rate limit dominates");
+        assert_eq!(review_drain([200, 20_000], None).1, None, "the servers are far apart");
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::ranges::runs::Transfers;
 
 pub(super) mod actions;
 pub(super) mod eta;
+mod migration_time;
 pub(super) mod waves;
 
 /// Returns the new owner of every slot, such that each shard reaches its count in `desired` and the table has few

@@ -63,16 +63,8 @@ impl RolloutPage<'_> {
         format!("{}.{}", (tenths / 10).grouped(), tenths % 10)
     }
 
-    /// Formats the rollout's remaining time. Uses the controller's estimate if there is one, and otherwise extrapolates
-    /// from the average rate so far.
     fn eta(&self) -> String {
-        let progress = &self.rollout.progress;
-        let remaining = u64::from(progress.slots_total - progress.slots_done);
-        match (self.rollout.eta_seconds, (remaining * self.elapsed_seconds()).checked_div(progress.slots_done.into())) {
-            (Some((low, high)), _) => span(low, high),
-            (None, Some(seconds)) if self.rollout.state == RolloutState::Running => format!("~{}", duration(seconds)),
-            _ => "–".to_owned(),
-        }
+        self.rollout.eta_seconds.map_or_else(|| "–".to_owned(), |(low, high)| span(low, high))
     }
 
     fn rate_limit(&self) -> String {

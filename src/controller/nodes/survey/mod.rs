@@ -232,7 +232,9 @@ impl Controller {
         // Only the observations show which repairs the plan has.
         let trial = if repairs { try_plan(Some(&observations)) } else { first };
         if let Some(plan) = &trial {
-            migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
+            let facts = &mut observations.facts;
+            migration::probe_plan(inspector.nodes(), &after, &plan.body, facts).await;
+            facts.timing = migration::measure_timing(inspector.nodes(), &after, &plan.body, facts).await;
         }
         Some(observations)
     }

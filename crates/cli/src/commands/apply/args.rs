@@ -1,10 +1,11 @@
 //! Arguments of `slotkeeper apply`, and the request that they state.
 
 use clap::Args;
-use slotkeeper_core::domain::{Ack, Address};
+use slotkeeper_core::domain::{Ack, Address, DriverKind};
 use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeRef, PlanRequest, ShardRef};
 
 use crate::error::CliError;
+use crate::local::Pace;
 use crate::shared::args::{LimitArgs, ReasonArgs, limits_patch};
 use crate::shared::cluster_toml;
 use crate::shared::node_spec::parse_spec;
@@ -47,6 +48,9 @@ pub struct ApplyArgs {
     /// Drain and remove the nodes that the file does not list
     #[arg(long, requires = "file")]
     prune: bool,
+    /// Trade speed against client latency: gentle, normal or fast [default: normal]
+    #[arg(long, value_enum, hide_possible_values = true)]
+    pub pace: Option<Pace>,
     /// Show the plan and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -105,6 +109,15 @@ impl ApplyArgs {
             limits: limits_patch(&self.limits),
             reason: self.reason.text()?,
             ..PlanRequest::default()
+        })
+    }
+
+    /// Returns the value of `--moves-per-target`, or else that of the pace.
+    pub fn moves_per_target(&self) -> u32 {
+        self.limits.moves_per_target.unwrap_or_else(|| match self.pace.unwrap_or_default() {
+            Pace::Gentle => 1,
+            Pace::Normal => DriverKind::Redis.default_limits().moves_per_target,
+            Pace::Fast => 4,
         })
     }
 

@@ -18,7 +18,8 @@ use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::Address;
 use slotkeeper_core::wire::{
-    DesiredShard, DesiredState, DriftItem, NodeSpec, NodeView, PlanRequest, PlanView, RolloutView,
+    ClusterPatch, DesiredShard, DesiredState, DriftItem, LimitsPatch, NodeSpec, NodeView, PlanRequest, PlanView,
+    PolicyPatch, RolloutView,
 };
 
 pub use self::args::ApplyArgs;
@@ -71,7 +72,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let desired = request.desired.as_ref().filter(|_| args.file.is_some());
     let listed = desired.iter().flat_map(|desired| desired.listed()).cloned().collect();
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
-    let mut session = Session::open(&args.servers, listed, state, settings, start)?;
+    let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace, settings, start)?;
     session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
     session.named.extend(request.add.iter().map(NodeSpec::address));
     session.infers_replicas = args.repair;
@@ -152,6 +153,7 @@ impl Apply<'_> {
                 self.read_cluster(&request)?;
             }
         }
+        self.set_local_policy()?;
         let mut before = Health::read(api)?;
         if self.clean_up(&request, before.items())? {
             if args.dry_run {
@@ -205,6 +207,21 @@ impl Apply<'_> {
             self.apply(&request)?;
         }
         Ok(())
+    }
+
+    /// Gives a local controller the concurrency of this run, because a plan cannot exceed the cluster's policy.
+    fn set_local_policy(&self) -> Result<(), CliError> {
+        let Self { api, args, session, .. } = *self;
+        if session.local.is_none() {
+            return Ok(());
+        }
+        let cluster = api.call(api.cluster.show())?;
+        if cluster.policy.limits.moves_per_target == args.moves_per_target() {
+            return Ok(());
+        }
+        let limits = Some(LimitsPatch { moves_per_target: Some(args.moves_per_target()), ..LimitsPatch::default() });
+        let policy = Some(PolicyPatch { limits, ..PolicyPatch::default() });
+        api.call(api.cluster.configure(cluster.revision, &ClusterPatch { policy, ..ClusterPatch::default() })).map(drop)
     }
 
     fn list_addresses(&self) -> Result<BTreeSet<Address>, CliError> {

@@ -152,7 +152,7 @@ impl Apply<'_> {
         // No process has been running a local rollout.
         let is_interrupted = self.session.local.is_some() && rollout.state == RolloutState::Running;
         let shown = if is_interrupted {
-            RolloutView { state: RolloutState::Paused, ..rollout.clone() }
+            RolloutView { state: RolloutState::Paused, eta_seconds: None, ..rollout.clone() }
         } else {
             rollout.clone()
         };

@@ -298,7 +298,8 @@ impl DesiredCluster {
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
         }
-        body.summary.eta_seconds = planner::eta_seconds(&body, limits, driver);
+        body.summary.eta_seconds =
+            planner::eta_seconds(&planner::EtaInput { body: &body, limits, driver, shards: input.shards, facts: None });
         let scope = goal.is_none().then(|| changed.clone());
         let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
         let checks = planner::checks(&ReviewInput {

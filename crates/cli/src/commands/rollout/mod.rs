@@ -15,7 +15,7 @@ use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
 };
 use slotkeeper_render::addresses::Addresses;
-use slotkeeper_render::format::{duration, iec, si};
+use slotkeeper_render::format::{duration, iec, si, span};
 
 pub use self::watch::{RETRY_TIMEOUT, follow, is_transient, stopped_watching, watch};
 use crate::api::{self, Api, CONTROLLER_WAIT, select_cluster};
@@ -383,8 +383,8 @@ pub fn line(rollout: &RolloutView) -> String {
         let _ = write!(text, ", waiting for the maintenance window at {until}");
     }
     let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
-    if let Some((seconds, _)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final() && !is_stalled) {
-        let _ = write!(text, ", ETA {}", duration(seconds));
+    if let Some((low, high)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final() && !is_stalled) {
+        let _ = write!(text, ", ETA {}", span(low, high));
     }
     if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
         let _ = write!(text, ": {detail}");

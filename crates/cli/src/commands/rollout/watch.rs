@@ -27,8 +27,6 @@ const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without a terminal, progress alone gets at most one line in this time.
 const LINE_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum observation time before estimating an ETA.
-const MIN_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
 /// Assumed terminal width; the progress bar does not expose the real one.
 const COLUMNS: usize = 80;
 
@@ -99,7 +97,6 @@ struct View<'a> {
     settings: &'a Settings,
     output: Output,
     bar: Option<ProgressBar>,
-    estimator: EtaEstimator,
     /// The most recently printed state.
     last: Option<RolloutView>,
     printed_at: Option<Instant>,
@@ -121,16 +118,7 @@ impl<'a> View<'a> {
             }
             bar
         });
-        Self {
-            settings,
-            output,
-            bar,
-            estimator: EtaEstimator::default(),
-            last: None,
-            printed_at: None,
-            reported: BTreeSet::new(),
-            unreachable: false,
-        }
+        Self { settings, output, bar, last: None, printed_at: None, reported: BTreeSet::new(), unreachable: false }
     }
 
     fn update(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
@@ -148,15 +136,12 @@ impl<'a> View<'a> {
                 self.print(&warning)?;
             }
         }
-        let measured = self.estimator.eta_ms(rollout, Instant::now()).map(|ms| ms.div_ceil(1000));
-        let eta_seconds = rollout.eta_seconds.or(measured.zip(measured));
-        let timed = RolloutView { eta_seconds, ..rollout.clone() };
         if let Some(bar) = &self.bar {
             let (unit, [done, _, total]) = progress_counts(rollout);
             bar.set_prefix(unit);
             bar.set_length(total.into());
             bar.set_position(done.into());
-            bar.set_message(self.settings.describe(&message(&timed)));
+            bar.set_message(self.settings.describe(&message(rollout)));
         }
         if self.last.as_ref().is_some_and(|last| displays_same(last, rollout)) {
             return Ok(());
@@ -172,7 +157,7 @@ impl<'a> View<'a> {
                 }
                 if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
                     self.printed_at = Some(Instant::now());
-                    self.print(&Report::entry(&line(&timed), rollout.advice(), self.settings))?;
+                    self.print(&Report::entry(&line(rollout), rollout.advice(), self.settings))?;
                 }
             }
         }
@@ -203,40 +188,6 @@ impl<'a> View<'a> {
         let Some(bar) = &self.bar else { return Ok(()) };
         bar.finish_and_clear();
         self.output.text(&Report::entry(&line(rollout), rollout.advice(), self.settings).render(self.settings))
-    }
-}
-
-/// Estimates a rollout's remaining time. Holds the sample from which throughput is measured:
-/// `(rollout state, time, remaining slots)`. The sample is discarded when the rollout stalls or changes state.
-#[derive(Default)]
-struct EtaEstimator(Option<(RolloutState, Instant, u32)>);
-
-impl EtaEstimator {
-    /// Estimates the remaining time from the observed throughput. The controller gives no ETA of its own for a rollout
-    /// without a rate limit.
-    fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
-        let progress = &rollout.progress;
-        let left = match rollout.state {
-            _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
-            // For a running rollout, `cause` says why it is stalled, so give no ETA. This does not apply to a rollback,
-            // which can have a `cause` while it makes progress.
-            RolloutState::Running if rollout.cause.is_some() => 0,
-            RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
-            RolloutState::RollingBack => progress.slots_done.saturating_add(progress.slots_in_flight),
-            _ => 0,
-        };
-        if left == 0 {
-            self.0 = None;
-            return None;
-        }
-        let baseline = self.0.filter(|(state, _, first)| *state == rollout.state && *first >= left);
-        let (_, since, first) = *self.0.insert(baseline.unwrap_or((rollout.state, now, left)));
-        let elapsed = now.duration_since(since);
-        let moved = first - left;
-        if elapsed < MIN_SAMPLE_PERIOD || moved == 0 {
-            return None;
-        }
-        Some(u64::try_from(elapsed.as_millis()).ok()? * u64::from(left) / u64::from(moved))
     }
 }
 
@@ -332,28 +283,6 @@ mod tests {
             "actions": [],
         }))
         .unwrap()
-    }
-
-    #[test]
-    fn eta_uses_observed_throughput_without_a_rate_limit() {
-        let (mut estimator, start) = (EtaEstimator::default(), Instant::now());
-        let mut after =
-            |seconds, rollout: &RolloutView| estimator.eta_ms(rollout, start + Duration::from_secs(seconds));
-        assert_eq!(after(0, &rollout("running", 960)), None);
-        assert_eq!(after(5, &rollout("running", 1088)), None, "too early");
-        // 640 slots in 20 s is 32 slots/s, with 2496 remaining.
-        assert_eq!(after(20, &rollout("running", 1600)), Some(78_000));
-        assert_eq!(after(21, &rollout("paused", 1600)), None);
-        assert_eq!(after(100, &rollout("running", 1600)), None, "a pause resets the estimate");
-        let stalled = RolloutView { cause: Some((&waiting()).into()), ..rollout("running", 1600) };
-        assert_eq!(after(105, &stalled), None);
-        assert_eq!(after(110, &rollout("running", 1600)), None);
-        // 320 slots in the 10 s since the stall, with 2176 remaining.
-        assert_eq!(after(120, &rollout("running", 1920)), Some(68_000));
-        assert_eq!(after(120, &rollout("rolling_back", 1600)), None);
-        // 432 of 1728 slots remain to be rolled back.
-        assert_eq!(after(180, &rollout("rolling_back", 304)), Some(20_000));
-        assert_eq!(after(181, &RolloutView { eta_seconds: Some((7, 7)), ..rollout("rolling_back", 304) }), None);
     }
 
     #[test]

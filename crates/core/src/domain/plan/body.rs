@@ -568,14 +568,6 @@ impl PlanBody {
         !self.actions.is_empty() && self.actions.iter().all(|action| action.kind.changes_membership())
     }
 
-    /// Whether the plan attaches a new replica to a shard that owns slots.
-    #[must_use]
-    pub fn copies_a_shard(&self) -> bool {
-        let owns_slots = |id: &ShardId| self.shards.iter().any(|shard| shard.id == *id && shard.before > 0);
-        let mut kinds = self.actions.iter().map(|action| &action.kind);
-        kinds.any(|kind| matches!(kind, ActionKind::Join { replica_of: Some(shard), .. } if owns_slots(shard)))
-    }
-
     /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such
     /// slots have no cached values, so assigning them slowly would prevent no misses.
     #[must_use]

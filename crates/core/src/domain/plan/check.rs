@@ -47,6 +47,7 @@ check_names! {
     DataFormat = "data-format",
     DataLoss = "data-loss",
     DiscardKeys = "discard-keys",
+    Distance = "distance",
     Driver = "driver",
     Durability = "durability",
     Emptied = "emptied",

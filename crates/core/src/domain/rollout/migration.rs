@@ -45,6 +45,15 @@ pub type Route = (ShardId, ShardId);
 /// For each `(source, target)` pair of shards, the selected migration method or the reason why there is none.
 pub type RouteMethods = BTreeMap<Route, Result<MethodChoice, RouteError>>;
 
+/// What the duration of a migration depends on, apart from the data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Timing {
+    /// The round trip from the controller to each primary that has replied, in microseconds.
+    pub round_trips_us: BTreeMap<ShardId, u64>,
+    /// The driver's `max_block_time` in microseconds, if it has one.
+    pub max_block_us: Option<u64>,
+}
+
 impl PlanBody {
     /// Returns the `(source, target)` pairs of shards between which this plan moves slots.
     #[must_use]

@@ -15,6 +15,7 @@ mod rejoin;
 mod sample;
 mod slot_stats;
 mod stray_keys;
+mod timing;
 mod vitals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ use futures::future::{BoxFuture, join};
 use futures::stream;
 use slotkeeper_cluster_nodes::View;
 use slotkeeper_core::domain::{
-    ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Topology,
+    ActionKind, Address, ClusterId, NodeId, Route, RouteMethods, Sample, ShardId, SlotSet, Timing, Topology,
 };
 use tokio::time::{Instant, timeout};
 
@@ -267,6 +268,10 @@ impl NodeAdmin for Servers {
         routes: &'a BTreeSet<Route>,
     ) -> BoxFuture<'a, RouteMethods> {
         Box::pin(method::select_for_routes(&self.links, topology, routes))
+    }
+
+    fn measure_timing<'a>(&'a self, topology: &'a Topology, shards: &'a BTreeSet<ShardId>) -> BoxFuture<'a, Timing> {
+        Box::pin(timing::measure(&self.links, topology, shards))
     }
 
     fn rehearse<'a>(

@@ -27,10 +27,13 @@ async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionE
     let conn = pool.shared_at(None, &node.host, node.port).await?;
     let mut info = String::new();
     let mut latency = Duration::ZERO;
+    let mut round_trip = Duration::MAX;
     for section in ["memory", "replication"] {
         let sent = Instant::now();
         let reply = conn.call(&command(&["INFO", section])).await?;
-        latency = latency.max(sent.elapsed());
+        let elapsed = sent.elapsed();
+        latency = latency.max(elapsed);
+        round_trip = round_trip.min(elapsed);
         info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
     }
     let facts = facts::of(&Info::parse(&info), &BTreeMap::new());
@@ -38,6 +41,7 @@ async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionE
     let capacity = if facts.max_bytes > 0 { facts.max_bytes } else { facts.host_bytes };
     Ok(Vitals {
         latency,
+        round_trip,
         memory: (is_known("used_memory") && is_known("maxmemory")).then_some((facts.used_bytes, capacity)),
         offset: (is_known("master_repl_offset") && facts.link_up != Some(false)).then_some(facts.offset),
     })

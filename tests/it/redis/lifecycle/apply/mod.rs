@@ -5,6 +5,7 @@ mod file;
 mod group;
 mod interruptions;
 mod maintenance;
+mod pace;
 mod recovery;
 mod refusals;
 mod repairs;

@@ -1,10 +1,14 @@
 //! Checks the source and target shards of slot moves against the policy's back-off limits.
 
+mod automatic;
+
 use futures::future::join_all;
 use slotkeeper_core::domain::{
     Advice, BackoffLimits, Cause, CauseCode, NextStep, Node, NodeId, NodeState, TopologyShard,
 };
 use slotkeeper_driver::{Driver, Vitals};
+
+pub use self::automatic::{AutomaticBackoff, LoadLimits};
 
 /// Time between two checks while the rollout waits.
 const CHECK_INTERVAL_MS: u64 = 1_000;
@@ -87,6 +91,10 @@ pub struct ShardCheck {
     pub headroom_bytes: Option<u64>,
 }
 
+fn list_replicas(shard: &TopologyShard) -> Vec<&Node> {
+    shard.replicas.iter().filter(|node| node.state != NodeState::Lost).collect()
+}
+
 /// Checks a shard's primary and its replicas, except those that were declared lost.
 pub async fn check_shard(
     driver: &dyn Driver,
@@ -94,7 +102,7 @@ pub async fn check_shard(
     shard: &TopologyShard,
     is_target: bool,
 ) -> ShardCheck {
-    let replicas: Vec<&Node> = shard.replicas.iter().filter(|node| node.state != NodeState::Lost).collect();
+    let replicas = list_replicas(shard);
     let percent = limits.target_memory_percent.filter(|_| is_target).map(u64::from);
     let lag = limits.replica_lag_bytes.filter(|_| !replicas.is_empty()).map(Limit::LagBytes);
     // Check the lag limit on the primary too: if the primary's replication offset cannot be read, the replicas' lag is
@@ -155,7 +163,12 @@ mod tests {
 
     #[test]
     fn only_values_above_the_limit_or_unknown_are_violations() {
-        let vitals = Vitals { latency: Duration::from_micros(20_001), memory: Some((801, 1000)), offset: Some(400) };
+        let vitals = Vitals {
+            latency: Duration::from_micros(20_001),
+            round_trip: Duration::ZERO,
+            memory: Some((801, 1000)),
+            offset: Some(400),
+        };
         for (met, exceeded, message) in [
             (Limit::LatencyMs(21), Limit::LatencyMs(20), "latency is 21 ms, above the limit of 20 ms"),
             (Limit::MemoryPercent(81), Limit::MemoryPercent(80), "memory usage is 81%, above the limit of 80%"),

@@ -1,0 +1,235 @@
+//! A model of the time that the `redis` driver takes to move slots. All times are in microseconds.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use slotkeeper_core::domain::{Limits, MigrationMethod, ShardId};
+
+/// The controller's round trips to begin and finish a classic action or an atomic transfer.
+const ACTION_ROUND_TRIPS: u64 = 20;
+
+/// The servers' time for the keys of a `MIGRATE`.
+const CLASSIC_KEY_US: u64 = 15;
+const CLASSIC_BYTES_PER_US: u64 = 150;
+/// A `MIGRATE` has at most this many keys, all of one slot.
+const BATCH_KEYS_MAX: u64 = 100;
+/// A `MIGRATE` may block the source for this many round trips to the target, even if `max_block_time` is shorter.
+const BATCH_PEER_ROUND_TRIPS: u64 = 2;
+/// What a target may hold that its replicas have not confirmed, over all of its actions.
+const WINDOW_KEYS: u64 = 200;
+const WINDOW_BYTES: u64 = 1 << 20;
+/// The time from the end of a batch to its confirmation, in percent of the controller's round trip.
+const CONFIRMATION_ROUND_TRIP_PERCENT: u64 = 150;
+/// Slots are handed over in groups of this size. A larger slot is a group of its own, and empty slots do not count.
+const GROUP_SLOTS_MAX: u64 = 6;
+const GROUP_KEYS_MAX: u64 = 200;
+/// The cost of opening a group and handing it over.
+const HAND_OVER_ROUND_TRIPS: u64 = 9;
+const HAND_OVER_US: u64 = 6_000;
+
+/// The rate at which a target loads atomic transfers.
+const ATOMIC_BYTES_PER_US: u64 = 130;
+/// The servers' time to start and finish a transfer, without the fork.
+const TRANSFER_US: u64 = 100_000;
+/// A fork takes about 10 ms per GB of the source's memory.
+const FORK_BYTES_PER_US: u64 = 100_000;
+/// After the first move between two shards, the executor merges moves into transfers of up to this size.
+const TRANSFER_SLOTS_MAX: u64 = 1024;
+const TRANSFER_DURATION_US: u64 = 5_000_000;
+
+/// Larger counts of keys or bytes are cut to this, so that no product overflows.
+const SIZE_MAX: u64 = 1 << 40;
+
+/// The contents of a slot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SlotSize {
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+/// An action that moves slots, with everything that its duration depends on.
+#[derive(Clone, Debug)]
+pub(super) struct Move<'a> {
+    pub source: &'a ShardId,
+    pub target: &'a ShardId,
+    pub slots: Vec<SlotSize>,
+    pub method: MigrationMethod,
+    /// From the controller to the two primaries.
+    pub round_trip_us: u64,
+    /// From the source to the target.
+    pub peer_round_trip_us: u64,
+    pub source_memory_bytes: u64,
+    pub target_has_replicas: bool,
+}
+
+struct Cost {
+    /// The duration of a move that runs alone.
+    alone_us: u64,
+    /// The time for which it takes the target's whole capacity. Concurrent moves cannot share this time.
+    target_us: u64,
+}
+
+/// Returns the expected duration of `moves`, which begin in this order as the concurrency limits allow.
+pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64) -> u64 {
+    let mut sources: BTreeMap<&ShardId, EndTimes> = BTreeMap::new();
+    let mut targets: BTreeMap<&ShardId, (EndTimes, u64)> = BTreeMap::new();
+    let mut routes = BTreeSet::new();
+    let mut total_us = 0;
+    for action in moves {
+        let is_first = routes.insert((action.source, action.target));
+        let cost = match action.method {
+            MigrationMethod::Classic => estimate_classic(action, max_block_us),
+            MigrationMethod::Atomic => estimate_atomic(action, is_first),
+        };
+        let source = sources.entry(action.source).or_default();
+        let (target, target_us) = targets.entry(action.target).or_default();
+        let start_us = take_turn(source, limits.moves_per_source).max(take_turn(target, limits.moves_per_target));
+        let end_us = start_us.saturating_add(cost.alone_us);
+        source.push(Reverse(end_us));
+        target.push(Reverse(end_us));
+        *target_us = target_us.saturating_add(cost.target_us);
+        total_us = total_us.max(end_us).max(*target_us);
+    }
+    total_us
+}
+
+/// When each of a shard's moves in flight ends.
+type EndTimes = BinaryHeap<Reverse<u64>>;
+
+/// Returns when a shard has fewer than `limit` moves in flight, and removes the move that ends then.
+fn take_turn(ends: &mut EndTimes, limit: u32) -> u64 {
+    if ends.len() < limit as usize { 0 } else { ends.pop().map_or(0, |end| end.0) }
+}
+
+fn estimate_classic(action: &Move<'_>, max_block_us: u64) -> Cost {
+    let Move { round_trip_us, peer_round_trip_us, .. } = *action;
+    let block_us = max_block_us.max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
+    let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
+    let hand_overs_us = count_groups(&action.slots) * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US);
+    let mut cost = Cost { alone_us: ACTION_ROUND_TRIPS * round_trip_us + hand_overs_us, target_us: 0 };
+    for slot in action.slots.iter().filter(|slot| slot.keys > 0) {
+        let keys = slot.keys.min(SIZE_MAX);
+        let bytes = slot.bytes.min(SIZE_MAX);
+        let work_us = keys * CLASSIC_KEY_US + bytes / CLASSIC_BYTES_PER_US;
+        let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX);
+        let batches = keys.div_ceil(batch_keys);
+        let batch_us = round_trip_us + peer_round_trip_us + work_us / batches;
+        cost.alone_us = cost.alone_us.saturating_add(batches.saturating_mul(batch_us));
+        if action.target_has_replicas {
+            let cycle_us = batch_us + round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
+            let by_keys_us = cycle_us.saturating_mul(keys) / WINDOW_KEYS;
+            let by_bytes_us = cycle_us.saturating_mul(bytes) / WINDOW_BYTES;
+            // A key that is larger than the window still takes only one cycle.
+            let window_us = by_keys_us.max(by_bytes_us).min(cycle_us.saturating_mul(batches));
+            cost.target_us = cost.target_us.saturating_add(window_us);
+        }
+    }
+    cost
+}
+
+fn count_groups(slots: &[SlotSize]) -> u64 {
+    let mut groups = 1;
+    let mut group_slots = 0;
+    let mut group_keys = 0;
+    for keys in slots.iter().map(|slot| slot.keys.min(SIZE_MAX)).filter(|keys| *keys > 0) {
+        if group_slots == GROUP_SLOTS_MAX || group_slots > 0 && group_keys + keys > GROUP_KEYS_MAX {
+            groups += 1;
+            group_slots = 0;
+            group_keys = 0;
+        }
+        group_slots += 1;
+        group_keys += keys;
+    }
+    groups
+}
+
+fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
+    let data_us = action.slots.iter().map(|slot| slot.bytes.min(SIZE_MAX)).sum::<u64>() / ATOMIC_BYTES_PER_US;
+    let fork_us = action.source_memory_bytes.min(SIZE_MAX) / FORK_BYTES_PER_US;
+    let transfer_us = TRANSFER_US + fork_us + ACTION_ROUND_TRIPS * action.round_trip_us;
+    let fit_by_slots = TRANSFER_SLOTS_MAX / (action.slots.len() as u64).max(1);
+    let fit_by_time = TRANSFER_DURATION_US / data_us.max(1);
+    let moves_per_transfer = if is_first { 1 } else { fit_by_slots.min(fit_by_time).max(1) };
+    Cost { alone_us: data_us + transfer_us / moves_per_transfer, target_us: data_us }
+}
+
+#[cfg(test)]
+mod tests {
+    use slotkeeper_core::domain::DriverKind;
+
+    use super::*;
+
+    /// Estimates one move of 64 slots with 1,000 small keys for each route, such as `"ab"` from shard a to shard b.
+    fn estimate(routes: &[&str], change: impl Fn(&mut Move<'_>)) -> u64 {
+        let ids: Vec<[ShardId; 2]> =
+            routes.iter().map(|route| [&route[..1], &route[1..]].map(|id| id.parse().unwrap())).collect();
+        let moves = ids.iter().map(|[source, target]| Move {
+            source,
+            target,
+            slots: vec![SlotSize { keys: 1000, bytes: 150_000 }; 64],
+            method: MigrationMethod::Classic,
+            round_trip_us: 20_000,
+            peer_round_trip_us: 200,
+            source_memory_bytes: 0,
+            target_has_replicas: false,
+        });
+        let mut moves: Vec<_> = moves.collect();
+        moves.iter_mut().for_each(change);
+        estimate_us(&moves, &DriverKind::Redis.default_limits(), 2_000)
+    }
+
+    #[test]
+    fn classic_move_pays_for_each_batch_and_hand_over() {
+        // A slot takes ten batches of 20 + 0.2 + 1.5 + 0.1 ms and a hand-over of 186 ms. The action adds 400 ms.
+        assert_eq!(estimate(&["ab"], |_| {}), 64 * (218_000 + 186_000) + 400_000);
+        assert_eq!(estimate(&["ab"], |action| action.slots.fill(SlotSize { keys: 0, bytes: 0 })), 586_000);
+    }
+
+    #[test]
+    fn concurrency_limits_serialize_moves() {
+        let one = estimate(&["ab"], |_| {});
+        for (routes, turns) in [("ab cd", 1), ("ad bd", 1), ("ab ac", 2), ("ad bd cd", 2), ("ad bd cd ad bd cd", 3)] {
+            assert_eq!(estimate(&routes.split(' ').collect::<Vec<_>>(), |_| {}), turns * one, "{routes}");
+        }
+    }
+
+    #[test]
+    fn moves_share_the_window_of_a_replicated_target() {
+        let replicated = |action: &mut Move<'_>| {
+            action.slots = vec![SlotSize { keys: 100_000, bytes: 15_000_000 }];
+            action.target_has_replicas = true;
+        };
+        // 1,000 windows of 200 keys, each with a batch of 21.8 ms and a confirmation of 30 ms.
+        assert_eq!(estimate(&["ac", "bc"], replicated), 51_800_000);
+    }
+
+    #[test]
+    fn groups_end_at_six_slots_or_200_keys() {
+        let count =
+            |keys: &[u64]| count_groups(&keys.iter().map(|&keys| SlotSize { keys, bytes: 0 }).collect::<Vec<_>>());
+        assert_eq!([count(&[1; 13]), count(&[100, 0, 100, 1]), count(&[0, 900, 0]), count(&[1, 900, 1])], [3, 2, 1, 3]);
+    }
+
+    #[test]
+    fn merged_atomic_moves_share_a_fork() {
+        let atomic = |action: &mut Move<'_>| {
+            action.method = MigrationMethod::Atomic;
+            action.slots.fill(SlotSize { keys: 1000, bytes: 130_000 });
+            action.source_memory_bytes = 30_000_000_000;
+        };
+        // Each slot takes 1 ms. There are two transfers, each with 100 ms, a fork of 300 ms and 400 ms of round trips.
+        assert_eq!(estimate(&["ab"; 17], atomic), 17 * 64_000 + 2 * 800_000);
+    }
+
+    #[test]
+    fn absurd_sizes_do_not_overflow() {
+        for method in [MigrationMethod::Classic, MigrationMethod::Atomic] {
+            let huge = |action: &mut Move<'_>| {
+                action.slots.fill(SlotSize { keys: u64::MAX, bytes: u64::MAX });
+                action.method = method;
+                action.target_has_replicas = true;
+            };
+            assert!(estimate(&["ab"; 256], huge) > 1 << 40);
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Estimates the remaining time of rollouts: from the plan at first, and then from the measured speed.
+//!
+//! Each member measures the speed in memory, because the replicated state does not record the length of a pause.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use slotkeeper_core::domain::{
+    ActionState, CauseCode, ClusterId, Instant, Migrated, PlanId, Rollout, RolloutState, opens_at,
+};
+use slotkeeper_core::wire::ProgressBody;
+use slotkeeper_planner as planner;
+use tokio::time::sleep;
+
+use super::{Controller, PlanRecord};
+
+/// *Work* is counted in bytes. Moving a key, or handing a slot over, takes about as long as this many bytes.
+const KEY_WORK: u128 = 4 << 10;
+const SLOT_WORK: u128 = 16 * KEY_WORK;
+/// Minimum time between two looks at the rollouts.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
+/// The leader commits the key count every 2 s, but slots at once. Slots alone make a sample only after this time, so
+/// that keys which are not counted yet do not look like a slowdown.
+const KEY_COUNT_DELAY_MS: u64 = 2_500;
+/// The measured speed replaces the plan's once it covers this time and this share of the remaining work, or the longer
+/// time. Before that, it consists mostly of the time that the first actions take to begin.
+const MEASURED_MS_MIN: u64 = 1_500;
+const MEASURED_PERCENT_MIN: u128 = 2;
+const MEASURED_MS_ENOUGH: u64 = 10_000;
+/// The speed is an average over about this time.
+const AVERAGE_MS: u64 = 60_000;
+
+/// The speed of each active rollout.
+#[derive(Default)]
+pub(super) struct Meters(Mutex<BTreeMap<MeterKey, Meter>>);
+
+/// A rollback or another throttle changes the speed, and therefore starts a new measurement.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MeterKey {
+    cluster: ClusterId,
+    plan: PlanId,
+    is_ending: bool,
+    slots_per_second: Option<u32>,
+}
+
+impl MeterKey {
+    fn new(record: &PlanRecord, rollout: &Rollout) -> Self {
+        Self {
+            cluster: record.plan.base.cluster_id.clone(),
+            plan: record.plan.id.clone(),
+            is_ending: rollout.is_ending(),
+            slots_per_second: rollout.slots_per_second,
+        }
+    }
+}
+
+impl Meters {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MeterKey, Meter>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// How far a rollout has come.
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    slots_done: u32,
+    slots_left: u32,
+    moved: Migrated,
+    /// What the plan expects to move in total.
+    expected: Migrated,
+    /// Whether the time that passes now is spent on slots.
+    is_moving: bool,
+}
+
+impl Position {
+    fn read(record: &PlanRecord, rollout: &Rollout, now: Instant) -> Self {
+        let plan = &record.plan;
+        let progress = ProgressBody::new(&plan.body, rollout);
+        // A cache move in flight has changed its owner, and only waits for its overlap to end.
+        let in_overlap = record.find_overlap_end().map_or(0, |_| progress.slots_in_flight);
+        let (slots_left, moved, expected) = if rollout.is_ending() {
+            // The key count adds up both directions, so only the slots show how far a rollback has come.
+            (progress.slots_done + progress.slots_in_flight, Migrated::default(), Migrated::default())
+        } else {
+            let summary = &plan.body.summary;
+            let expected = Migrated { keys: summary.keys_est.unwrap_or(0), bytes: summary.bytes_est.unwrap_or(0) };
+            let is_counted = plan.driver.capabilities().counts_bytes;
+            let expected = if is_counted { expected } else { Migrated::default() };
+            (progress.slots_total - progress.slots_done, rollout.migrated, expected)
+        };
+        let slots_left = slots_left - in_overlap;
+        let is_moving = match &rollout.cause {
+            _ if !is_advancing(rollout) => false,
+            None if progress.actions_in_flight == 0 => opens_at(&plan.limits.windows, now).is_none(),
+            Some(cause) if cause.code != CauseCode::BackingOff && !rollout.is_ending() => false,
+            _ => progress.slots_in_flight > 0,
+        };
+        Self { slots_done: progress.slots_total - slots_left, slots_left, moved, expected, is_moving }
+    }
+
+    fn work_done(&self) -> u128 {
+        count_work(self.slots_done, self.moved)
+    }
+
+    fn work_left(&self) -> u128 {
+        let slots_left = u64::from(self.slots_left);
+        // If more has moved than the plan expected, the remaining slots probably have the same surplus.
+        let left = |expected: u64, moved: u64| match expected.checked_sub(moved) {
+            Some(left) => left,
+            None => (moved - expected).saturating_mul(slots_left) / u64::from(self.slots_done.max(1)),
+        };
+        let keys = left(self.expected.keys, self.moved.keys);
+        let bytes = left(self.expected.bytes, self.moved.bytes);
+        count_work(self.slots_left, Migrated { keys, bytes })
+    }
+}
+
+fn count_work(slots: u32, data: Migrated) -> u128 {
+    u128::from(slots) * SLOT_WORK + u128::from(data.keys) * KEY_WORK + u128::from(data.bytes)
+}
+
+fn is_advancing(rollout: &Rollout) -> bool {
+    !rollout.restored && matches!(rollout.state, RolloutState::Running | RolloutState::RollingBack)
+}
+
+/// Measures the speed of one rollout. Its durations leave out the time in which the rollout does not move slots.
+#[derive(Clone, Copy, Debug)]
+struct Meter {
+    /// The position at the last sample.
+    sample: Position,
+    since_sample_ms: u64,
+    /// The time of the last observation, if the rollout was moving then.
+    moving_at: Option<Instant>,
+    measured_work: u128,
+    measured_ms: u64,
+}
+
+impl Meter {
+    const fn new(sample: Position) -> Self {
+        Self { sample, since_sample_ms: 0, moving_at: None, measured_work: 0, measured_ms: 0 }
+    }
+
+    fn observe(&mut self, position: Position, now: Instant) {
+        // A cache rollback first finishes the moves in flight, which gives it more to undo.
+        if position.slots_left > self.sample.slots_left {
+            *self = Self::new(position);
+        }
+        self.since_sample_ms += self.moving_at.map_or(0, |at| now.since_ms(at));
+        self.moving_at = position.is_moving.then_some(now);
+        let work = position.work_done().saturating_sub(self.sample.work_done());
+        if work == 0 || position.moved == self.sample.moved && self.since_sample_ms < KEY_COUNT_DELAY_MS {
+            return;
+        }
+        if self.measured_ms > AVERAGE_MS {
+            self.measured_work = self.measured_work * u128::from(AVERAGE_MS) / u128::from(self.measured_ms);
+            self.measured_ms = AVERAGE_MS;
+        }
+        self.measured_work += work;
+        self.measured_ms += std::mem::take(&mut self.since_sample_ms);
+        self.sample = position;
+    }
+
+    /// Returns the time for the remaining slots. `planned_ms` is the plan's estimate for all slots.
+    fn estimate_ms(&self, planned_ms: Option<u64>) -> Option<u64> {
+        let Position { slots_done, slots_left, expected, .. } = self.sample;
+        let work_left = self.sample.work_left();
+        let has_share = self.measured_work * 100 >= work_left * MEASURED_PERCENT_MIN;
+        let (ms, work) = if self.measured_ms >= if has_share { MEASURED_MS_MIN } else { MEASURED_MS_ENOUGH } {
+            (self.measured_ms, self.measured_work)
+        } else {
+            (planned_ms?, count_work(slots_done + slots_left, expected).max(work_left))
+        };
+        let at_sample_ms = u64::try_from(work_left.saturating_mul(ms.into()).checked_div(work)?).ok()?;
+        // Count down between two samples, but not to zero if the next one is late.
+        Some(at_sample_ms.saturating_sub(self.since_sample_ms).max(at_sample_ms / 4))
+    }
+}
+
+impl Controller {
+    /// Returns the minimum and maximum remaining time of a plan's rollout in seconds. Returns `None` if the rollout is
+    /// not advancing, or if the plan has no estimate and no speed has been measured.
+    #[must_use]
+    pub fn estimate_remaining_seconds(&self, record: &PlanRecord) -> Option<(u64, u64)> {
+        let plan = &record.plan;
+        let rollout = record.rollout.as_ref().filter(|rollout| is_advancing(rollout))?;
+        let now = self.now();
+        let position = Position::read(record, rollout, now);
+        let elapsed_ms = |id| match rollout.actions.get(&id) {
+            _ if rollout.is_ending() => None,
+            Some(action) if action.state == ActionState::Done => None,
+            Some(action) if action.state == ActionState::Begun => Some(now.since_ms(action.since)),
+            _ => Some(0),
+        };
+        let (low_ms, high_ms) = planner::estimate_steps_ms(&plan.body, plan.driver, elapsed_ms).unwrap_or_default();
+        let slots_ms = if position.slots_left == 0 {
+            record.find_overlap_end().map(|end| end.since_ms(now)).or((high_ms > 0).then_some(0))?
+        } else {
+            let meter = self.inner.meters.lock().get(&MeterKey::new(record, rollout)).copied();
+            let mut meter = meter.unwrap_or(Meter::new(position));
+            meter.observe(position, now);
+            let rate = rollout.slots_per_second.or(plan.limits.slots_per_second);
+            let limited_ms = rate.map(|rate| 1000 * u64::from(position.slots_left) / u64::from(rate.max(1)));
+            let overlap_ms = if plan.driver.capabilities().moves_data { 0 } else { plan.limits.overlap_ms };
+            meter.estimate_ms(planner::expected_move_ms(plan)).max(limited_ms)?.saturating_add(overlap_ms)
+        };
+        let seconds = |steps_ms| slots_ms.saturating_add(steps_ms).div_ceil(1000);
+        Some((seconds(low_ms), seconds(high_ms)))
+    }
+}
+
+/// Measures the active rollouts whenever the state changes.
+pub(super) async fn measure_loop(controller: &Controller) {
+    let mut applied = controller.applied();
+    loop {
+        applied.borrow_and_update();
+        let mut meters = BTreeMap::new();
+        for cluster in controller.clusters() {
+            let Some(record) = cluster.active_plan() else { continue };
+            let Some(rollout) = &record.rollout else { continue };
+            let now = controller.now();
+            let position = Position::read(record, rollout, now);
+            let key = MeterKey::new(record, rollout);
+            let mut meter = controller.inner.meters.lock().get(&key).copied().unwrap_or(Meter::new(position));
+            meter.observe(position, now);
+            meters.insert(key, meter);
+        }
+        *controller.inner.meters.lock() = meters;
+        sleep(OBSERVE_INTERVAL).await;
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOTAL: Migrated = Migrated { keys: 1_000_000, bytes: 100_000_000 };
+
+    /// The position of a rollout that takes 100 s, and whose keys are counted every 2 s.
+    fn steady(second: u64) -> Position {
+        let counted = second / 2 * 2;
+        let moved = Migrated { keys: counted * 10_000, bytes: counted * 1_000_000 };
+        let slots_done = u32::try_from(second * 10).unwrap();
+        Position { slots_done, slots_left: 1000 - slots_done, moved, expected: TOTAL, is_moving: true }
+    }
+
+    /// Observes one position per second, and returns each estimate in seconds.
+    fn follow(planned_ms: Option<u64>, positions: impl Iterator<Item = Position>) -> Vec<Option<u64>> {
+        let mut meter = None;
+        let estimate = |(second, position): (u64, Position)| {
+            let meter = meter.get_or_insert(Meter::new(position));
+            meter.observe(position, Instant(second * 1000));
+            meter.estimate_ms(planned_ms).map(|ms| (ms + 500) / 1000)
+        };
+        (0..).zip(positions).map(estimate).collect()
+    }
+
+    #[test]
+    fn wrong_plan_is_corrected_once_and_then_counts_down() {
+        for planned in [10, 100, 1000] {
+            let expected = [planned, planned - 1].into_iter().chain((1..=98).rev()).map(Some);
+            assert_eq!(follow(Some(planned * 1000), (0..100).map(steady)), Vec::from_iter(expected));
+        }
+    }
+
+    #[test]
+    fn keys_show_the_progress_within_one_slot() {
+        let positions = (0..=50).map(|second| Position { slots_done: 0, slots_left: 1, ..steady(second) });
+        assert_eq!(follow(Some(5_000), positions)[50], Some(50));
+    }
+
+    #[test]
+    fn large_values_at_the_end_are_not_overlooked() {
+        // Nearly all slots and keys have moved, but only 1 GB of 10 GB, in 10 s.
+        let start = Position { expected: Migrated { keys: 1000, bytes: 10_000_000_000 }, slots_left: 10, ..steady(0) };
+        let late =
+            Position { slots_done: 9, slots_left: 1, moved: Migrated { keys: 900, bytes: 1_000_000_000 }, ..start };
+        assert_eq!(follow(None, [start; 10].into_iter().chain([late]))[10], Some(90));
+    }
+
+    #[test]
+    fn pause_does_not_count_as_slowness() {
+        let pause = std::iter::repeat_n(Position { is_moving: false, ..steady(20) }, 3600);
+        let positions = (0..20).map(steady).chain(pause).chain((20..=30).map(steady));
+        assert_eq!(follow(Some(100_000), positions).pop(), Some(Some(70)));
+    }
+
+    #[test]
+    fn slots_give_an_estimate_where_the_plan_has_none() {
+        let unsampled = |second| Position { expected: Migrated::default(), ..steady(second) };
+        assert_eq!(follow(None, (0..=40).map(unsampled))[40], Some(60));
+        let uncounted = follow(None, (0..=40).map(|at| Position { moved: Migrated::default(), ..unsampled(at) }));
+        assert_eq!((uncounted[0], uncounted[40]), (None, Some(60)));
+    }
+}
