@@ -9,7 +9,6 @@ use std::time::Duration;
 use slotkeeper_core::domain::{
     ActionState, CauseCode, ClusterId, Instant, Migrated, PlanId, Rollout, RolloutState, opens_at,
 };
-use slotkeeper_core::wire::ProgressBody;
 use slotkeeper_planner as planner;
 use tokio::time::sleep;
 
@@ -26,7 +25,7 @@ const KEY_COUNT_DELAY_MS: u64 = 2_500;
 /// The measured speed replaces the plan's once it covers this time and this share of the remaining work, or the longer
 /// time. Before that, it consists mostly of the time that the first actions take to begin.
 const MEASURED_MS_MIN: u64 = 1_500;
-const MEASURED_PERCENT_MIN: u128 = 2;
+const MEASURED_PERCENT_MIN: u128 = 10;
 const MEASURED_MS_ENOUGH: u64 = 10_000;
 /// The speed is an average over about this time.
 const AVERAGE_MS: u64 = 60_000;
@@ -76,27 +75,34 @@ struct Position {
 impl Position {
     fn read(record: &PlanRecord, rollout: &Rollout, now: Instant) -> Self {
         let plan = &record.plan;
-        let progress = ProgressBody::new(&plan.body, rollout);
+        let count_slots = |is_counted: fn(Option<ActionState>) -> bool| {
+            let actions = plan.body.actions.iter().filter(|action| is_counted(rollout.state_of(action.id)));
+            let slots: usize = actions.map(|action| action.kind.touched()).sum();
+            u32::try_from(slots).expect("a slot count fits in u32: the size of a plan is limited")
+        };
+        let total = count_slots(|_| true);
+        let done = count_slots(|state| state == Some(ActionState::Done));
+        let in_flight = count_slots(|state| state.is_some_and(ActionState::is_in_flight));
         // A cache move in flight has changed its owner, and only waits for its overlap to end.
-        let in_overlap = record.find_overlap_end().map_or(0, |_| progress.slots_in_flight);
+        let in_overlap = record.find_overlap_end().map_or(0, |_| in_flight);
         let (slots_left, moved, expected) = if rollout.is_ending() {
             // The key count adds up both directions, so only the slots show how far a rollback has come.
-            (progress.slots_done + progress.slots_in_flight, Migrated::default(), Migrated::default())
+            (done + in_flight, Migrated::default(), Migrated::default())
         } else {
             let summary = &plan.body.summary;
             let expected = Migrated { keys: summary.keys_est.unwrap_or(0), bytes: summary.bytes_est.unwrap_or(0) };
             let is_counted = plan.driver.capabilities().counts_bytes;
             let expected = if is_counted { expected } else { Migrated::default() };
-            (progress.slots_total - progress.slots_done, rollout.migrated, expected)
+            (total - done, rollout.migrated, expected)
         };
         let slots_left = slots_left - in_overlap;
         let is_moving = match &rollout.cause {
             _ if !is_advancing(rollout) => false,
-            None if progress.actions_in_flight == 0 => opens_at(&plan.limits.windows, now).is_none(),
+            None if rollout.in_flight().next().is_none() => opens_at(&plan.limits.windows, now).is_none(),
             Some(cause) if cause.code != CauseCode::BackingOff && !rollout.is_ending() => false,
-            _ => progress.slots_in_flight > 0,
+            _ => in_flight > 0,
         };
-        Self { slots_done: progress.slots_total - slots_left, slots_left, moved, expected, is_moving }
+        Self { slots_done: total - slots_left, slots_left, moved, expected, is_moving }
     }
 
     fn work_done(&self) -> u128 {
@@ -261,9 +267,16 @@ mod tests {
     #[test]
     fn wrong_plan_is_corrected_once_and_then_counts_down() {
         for planned in [10, 100, 1000] {
-            let expected = [planned, planned - 1].into_iter().chain((1..=98).rev()).map(Some);
-            assert_eq!(follow(Some(planned * 1000), (0..100).map(steady)), Vec::from_iter(expected));
+            let estimates = follow(Some(planned * 1000), (0..100).map(steady));
+            assert_eq!(estimates[0], Some(planned));
+            assert_eq!(estimates[10..], (1..=90).rev().map(Some).collect::<Vec<_>>());
         }
+    }
+
+    #[test]
+    fn slow_start_does_not_multiply_the_estimate() {
+        let estimates = follow(Some(100_000), [steady(0); 3].into_iter().chain((0..100).map(steady)));
+        assert!(estimates.iter().all(|seconds| seconds.unwrap() < 140), "{estimates:?}");
     }
 
     #[test]
