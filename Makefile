@@ -118,7 +118,7 @@ python-client: deps
 
 .PHONY: test-python
 test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_overlap.py
+  benches/cache_overlap.py benches/migration
 test-python: python-client servers build ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
@@ -202,19 +202,11 @@ proof: servers ## Crash each process at every migration step under load (KEYS=N,
 	  timeout $(MINUTES)m scripts/run-tests proof || status=$$?; \
 	echo; echo "Crash test results:"; cat target/proof.txt; exit $$status
 
-.PHONY: bench-atomic
-bench-atomic: servers ## Compare atomic migration with the servers' bare commands
-	cargo build $(CARGO_FLAGS) --release
-	benches/atomic_migration.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
-
-.PHONY: bench-classic
-bench-classic: deps ## Compare classic migration with a tuned redis-cli, with one replica per shard
-	cargo build $(CARGO_FLAGS) --release
-	benches/classic_migration.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
-
-.PHONY: bench-redis
-bench-redis: ## Compare with redis-cli --cluster rebalance
-	cargo bench $(CARGO_FLAGS) --bench redis_rebalance
+.PHONY: bench-migration
+bench-migration: python-client servers ## Compare `apply` with redis-cli on a network with latency (as root; ARGS=--help)
+	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
+	$(PYTHON_CLIENT)/python benches/migration --tools $(TOOLS) \
+	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/release/slotkeeper)" $(ARGS)
 
 .PHONY: bench-maintenance
 bench-maintenance: ## Compare the write pauses of `maintenance roll` with those of plain restarts
