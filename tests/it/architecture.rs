@@ -32,7 +32,10 @@ const REDIS_LAYERS: &[(&str, &[&str])] = &[
     ("base", &["wait", "failpoints", "config", "protocol", "capabilities"]),
     ("connection", &["conn"]),
     ("observation", &["info", "replication", "peer_address", "hints", "method", "probe", "tasks", "verify"]),
-    ("protocol steps", &["throttle", "deadline", "setslot", "ownership", "confirm", "migration_state", "keys"]),
+    (
+        "protocol steps",
+        &["throttle", "deadline", "setslot", "ownership", "confirm", "window", "migration_state", "keys"],
+    ),
     ("actions", &["nodes", "actions"]),
 ];
 

@@ -84,7 +84,7 @@ pub enum Pace {
     /// Backs off while a server is overloaded
     #[default]
     Normal,
-    /// Large batches and four moves per target; never backs off
+    /// Large batches and eight moves per target; never backs off
     Fast,
 }
 

@@ -120,7 +120,9 @@ impl State {
         self.version = self.version.max(StateVersion(command.version));
         self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
-        let audit = (!outcome.audit.is_empty()).then(|| {
+        // A rollout can commit one claim per slot, which would push all decisions out of the bounded audit log.
+        let is_recorded = outcome.audit.iter().any(|event| !matches!(event, AuditEvent::SlotsClaimed { .. }));
+        let audit = is_recorded.then(|| {
             self.audit_head.append(AuditRecord {
                 seq: 0,
                 at: self.now,

@@ -9,8 +9,10 @@ use slotkeeper_core::domain::{Limits, MigrationMethod, ShardId};
 const ACTION_ROUND_TRIPS: u64 = 20;
 
 /// The servers' time for the keys of a `MIGRATE`.
-const CLASSIC_KEY_US: u64 = 15;
+const CLASSIC_KEY_US: u64 = 10;
 const CLASSIC_BYTES_PER_US: u64 = 150;
+/// The time to list and measure a key, and to read its TTL.
+const LISTING_KEY_US: u64 = 20;
 /// A `MIGRATE` has at most this many keys, all of one slot.
 const BATCH_KEYS_MAX: u64 = 100;
 /// A `MIGRATE` may block the source for this many round trips to the target, even if `max_block_time` is shorter.
@@ -19,13 +21,13 @@ const BATCH_PEER_ROUND_TRIPS: u64 = 2;
 const WINDOW_KEYS: u64 = 200;
 const WINDOW_BYTES: u64 = 1 << 20;
 /// The time from the end of a batch to its confirmation, in percent of the controller's round trip.
-const CONFIRMATION_ROUND_TRIP_PERCENT: u64 = 150;
-/// Slots are handed over in groups of this size. A larger slot is a group of its own, and empty slots do not count.
-const GROUP_SLOTS_MAX: u64 = 6;
-const GROUP_KEYS_MAX: u64 = 200;
-/// The cost of opening a group and handing it over.
+const CONFIRMATION_ROUND_TRIP_PERCENT: u64 = 125;
+/// Slots are handed over in turns of this size. A larger slot is a turn of its own, and empty slots do not count.
+const TURN_SLOTS_MAX: u64 = 4;
+const TURN_KEYS_MAX: u64 = 200;
+/// The cost of opening a turn and handing it over.
 const HAND_OVER_ROUND_TRIPS: u64 = 9;
-const HAND_OVER_US: u64 = 6_000;
+const HAND_OVER_US: u64 = 12_000;
 
 /// The rate at which a target loads atomic transfers.
 const ATOMIC_BYTES_PER_US: u64 = 130;
@@ -83,7 +85,7 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
         };
         let source = sources.entry(action.source).or_default();
         let (target, target_us) = targets.entry(action.target).or_default();
-        let start_us = take_turn(source, limits.moves_per_source).max(take_turn(target, limits.moves_per_target));
+        let start_us = take_place(source, limits.moves_per_source).max(take_place(target, limits.moves_per_target));
         let end_us = start_us.saturating_add(cost.alone_us);
         source.push(Reverse(end_us));
         target.push(Reverse(end_us));
@@ -97,7 +99,7 @@ pub(super) fn estimate_us(moves: &[Move<'_>], limits: &Limits, max_block_us: u64
 type EndTimes = BinaryHeap<Reverse<u64>>;
 
 /// Returns when a shard has fewer than `limit` moves in flight, and removes the move that ends then.
-fn take_turn(ends: &mut EndTimes, limit: u32) -> u64 {
+fn take_place(ends: &mut EndTimes, limit: u32) -> u64 {
     if ends.len() < limit as usize { 0 } else { ends.pop().map_or(0, |end| end.0) }
 }
 
@@ -105,7 +107,7 @@ fn estimate_classic(action: &Move<'_>, max_block_us: u64) -> Cost {
     let Move { round_trip_us, peer_round_trip_us, .. } = *action;
     let block_us = max_block_us.max(BATCH_PEER_ROUND_TRIPS * peer_round_trip_us);
     let batch_work_us = block_us.saturating_sub(peer_round_trip_us);
-    let hand_overs_us = count_groups(&action.slots) * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US);
+    let hand_overs_us = count_turns(&action.slots) * (HAND_OVER_ROUND_TRIPS * round_trip_us + HAND_OVER_US);
     let mut cost = Cost { alone_us: ACTION_ROUND_TRIPS * round_trip_us + hand_overs_us, target_us: 0 };
     for slot in action.slots.iter().filter(|slot| slot.keys > 0) {
         let keys = slot.keys.min(SIZE_MAX);
@@ -113,7 +115,7 @@ fn estimate_classic(action: &Move<'_>, max_block_us: u64) -> Cost {
         let work_us = keys * CLASSIC_KEY_US + bytes / CLASSIC_BYTES_PER_US;
         let batch_keys = (batch_work_us.saturating_mul(keys) / work_us.max(1)).clamp(1, BATCH_KEYS_MAX);
         let batches = keys.div_ceil(batch_keys);
-        let batch_us = round_trip_us + peer_round_trip_us + work_us / batches;
+        let batch_us = round_trip_us + peer_round_trip_us + (work_us + keys * LISTING_KEY_US) / batches;
         cost.alone_us = cost.alone_us.saturating_add(batches.saturating_mul(batch_us));
         if action.target_has_replicas {
             let cycle_us = batch_us + round_trip_us * CONFIRMATION_ROUND_TRIP_PERCENT / 100;
@@ -127,20 +129,20 @@ fn estimate_classic(action: &Move<'_>, max_block_us: u64) -> Cost {
     cost
 }
 
-fn count_groups(slots: &[SlotSize]) -> u64 {
-    let mut groups = 1;
-    let mut group_slots = 0;
-    let mut group_keys = 0;
+fn count_turns(slots: &[SlotSize]) -> u64 {
+    let mut turns = 1;
+    let mut turn_slots = 0;
+    let mut turn_keys = 0;
     for keys in slots.iter().map(|slot| slot.keys.min(SIZE_MAX)).filter(|keys| *keys > 0) {
-        if group_slots == GROUP_SLOTS_MAX || group_slots > 0 && group_keys + keys > GROUP_KEYS_MAX {
-            groups += 1;
-            group_slots = 0;
-            group_keys = 0;
+        if turn_slots == TURN_SLOTS_MAX || turn_slots > 0 && turn_keys + keys > TURN_KEYS_MAX {
+            turns += 1;
+            turn_slots = 0;
+            turn_keys = 0;
         }
-        group_slots += 1;
-        group_keys += keys;
+        turn_slots += 1;
+        turn_keys += keys;
     }
-    groups
+    turns
 }
 
 fn estimate_atomic(action: &Move<'_>, is_first: bool) -> Cost {
@@ -175,21 +177,21 @@ mod tests {
         });
         let mut moves: Vec<_> = moves.collect();
         moves.iter_mut().for_each(change);
-        estimate_us(&moves, &DriverKind::Redis.default_limits(), 2_000)
+        estimate_us(&moves, &Limits { moves_per_target: 2, ..DriverKind::Redis.default_limits() }, 2_000)
     }
 
     #[test]
     fn classic_move_pays_for_each_batch_and_hand_over() {
-        // A slot takes ten batches of 20 + 0.2 + 1.5 + 0.1 ms and a hand-over of 186 ms. The action adds 400 ms.
-        assert_eq!(estimate(&["ab"], |_| {}), 64 * (218_000 + 186_000) + 400_000);
-        assert_eq!(estimate(&["ab"], |action| action.slots.fill(SlotSize { keys: 0, bytes: 0 })), 586_000);
+        // A slot takes ten batches of 20 + 0.2 + 3 + 0.1 ms and a hand-over of 192 ms. The action adds 400 ms.
+        assert_eq!(estimate(&["ab"], |_| {}), 64 * (233_000 + 192_000) + 400_000);
+        assert_eq!(estimate(&["ab"], |action| action.slots.fill(SlotSize { keys: 0, bytes: 0 })), 592_000);
     }
 
     #[test]
     fn concurrency_limits_serialize_moves() {
         let one = estimate(&["ab"], |_| {});
-        for (routes, turns) in [("ab cd", 1), ("ad bd", 1), ("ab ac", 2), ("ad bd cd", 2), ("ad bd cd ad bd cd", 3)] {
-            assert_eq!(estimate(&routes.split(' ').collect::<Vec<_>>(), |_| {}), turns * one, "{routes}");
+        for (routes, waves) in [("ab cd", 1), ("ad bd", 1), ("ab ac", 2), ("ad bd cd", 2), ("ad bd cd ad bd cd", 3)] {
+            assert_eq!(estimate(&routes.split(' ').collect::<Vec<_>>(), |_| {}), waves * one, "{routes}");
         }
     }
 
@@ -199,15 +201,15 @@ mod tests {
             action.slots = vec![SlotSize { keys: 100_000, bytes: 15_000_000 }];
             action.target_has_replicas = true;
         };
-        // 1,000 windows of 200 keys, each with a batch of 21.8 ms and a confirmation of 30 ms.
-        assert_eq!(estimate(&["ac", "bc"], replicated), 51_800_000);
+        // 1,000 windows of 200 keys, each with a batch of 23.3 ms and a confirmation of 25 ms.
+        assert_eq!(estimate(&["ac", "bc"], replicated), 48_300_000);
     }
 
     #[test]
-    fn groups_end_at_six_slots_or_200_keys() {
+    fn turns_end_at_four_slots_or_200_keys() {
         let count =
-            |keys: &[u64]| count_groups(&keys.iter().map(|&keys| SlotSize { keys, bytes: 0 }).collect::<Vec<_>>());
-        assert_eq!([count(&[1; 13]), count(&[100, 0, 100, 1]), count(&[0, 900, 0]), count(&[1, 900, 1])], [3, 2, 1, 3]);
+            |keys: &[u64]| count_turns(&keys.iter().map(|&keys| SlotSize { keys, bytes: 0 }).collect::<Vec<_>>());
+        assert_eq!([count(&[1; 13]), count(&[100, 0, 100, 1]), count(&[0, 900, 0]), count(&[1, 900, 1])], [4, 2, 1, 3]);
     }
 
     #[test]

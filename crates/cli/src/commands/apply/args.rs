@@ -117,7 +117,7 @@ impl ApplyArgs {
         self.limits.moves_per_target.unwrap_or_else(|| match self.pace.unwrap_or_default() {
             Pace::Gentle => 1,
             Pace::Normal => DriverKind::Redis.default_limits().moves_per_target,
-            Pace::Fast => 4,
+            Pace::Fast => 8,
         })
     }
 

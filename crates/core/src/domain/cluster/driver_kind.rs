@@ -109,8 +109,7 @@ impl DriverKind {
             },
             Self::Manual | Self::Redis => Limits {
                 moves_per_source: 1,
-                // Redis gets fewer concurrent moves per target, to limit client latency. See docs/benchmarks.md.
-                moves_per_target: if matches!(self, Self::Redis) { 2 } else { 4 },
+                moves_per_target: 4,
                 slots_per_move: 64,
                 slots_per_second: None,
                 bytes_per_second: None,

@@ -8,7 +8,7 @@ use slotkeeper_core::domain::Slot;
 use crate::redis::window::WINDOW_KEYS;
 
 /// Each slot with keys needs a `MIGRATE` of its own, for which the others wait.
-const FILLED_SLOTS_MAX: usize = 6;
+const FILLED_SLOTS_MAX: usize = 4;
 const SLOTS_MAX: usize = 64;
 
 /// Returns the first of `waiting` for the next turn: one slot, or as many small ones as take less than one window.
@@ -44,7 +44,7 @@ mod tests {
         assert_eq!(count(&[200, 0, 1]), 1);
         assert_eq!(count(&[0, 0, 200]), 2);
         assert_eq!(count(&[90, 90, 90]), 2);
-        assert_eq!(count(&[1; 100]), 6);
+        assert_eq!(count(&[1; 100]), 4);
         assert_eq!(count(&[0; 100]), 64);
     }
 }

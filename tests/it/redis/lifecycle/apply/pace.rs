@@ -72,7 +72,7 @@ fn pace_sets_the_moves_per_target_for_one_run() {
     let add = format!("apply --seed {} --add {}", user.address(0), user.add_server());
     // The previews share the state that this run creates.
     user.run(&format!("apply --seed {} --pace gentle --yes", user.address(0)), 0);
-    for (flags, moves) in [("--pace fast", 4), ("", 2), ("--pace gentle", 1), ("--pace gentle --moves-per-target 8", 8)]
+    for (flags, moves) in [("--pace fast", 8), ("", 4), ("--pace gentle", 1), ("--pace gentle --moves-per-target 8", 8)]
     {
         assert_eq!(preview(&user, &format!("{add} {flags}"))["limits"]["moves_per_target"], moves, "{flags}");
     }
