@@ -30,4 +30,5 @@ mod replies;
 mod roles;
 mod rollback;
 mod stock_servers;
+mod turns;
 mod untrusted;

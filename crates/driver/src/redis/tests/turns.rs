@@ -1,0 +1,86 @@
+//! Which slots are `MIGRATING` together.
+
+use std::sync::{Arc, Mutex};
+
+use slotkeeper_test_support::{Flavor, test_on};
+
+use super::fixture::{Cluster, driver, key_in};
+use crate::redis::{Failpoints, Settings};
+use crate::{Driver as _, DriverError};
+
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+const BIG_KEY_BYTES: usize = 1 << 20;
+
+fn write(cluster: &Cluster, slot: u16, keys: usize, value_bytes: usize) {
+    let mut set = redis::cmd("MSET");
+    for number in 0..keys {
+        set.arg(key_in(slot, number)).arg(vec![b'v'; value_bytes]);
+    }
+    set.exec(&mut cluster.servers[SOURCE].connect().unwrap()).unwrap();
+}
+
+/// Moves slots 100 to `last`, and returns the source's open slots at the start of each turn.
+async fn record_turns(
+    cluster: &Arc<Cluster>,
+    last: u16,
+    after_import: fn(&Cluster),
+) -> (Result<(), DriverError>, Vec<Vec<u16>>) {
+    let turns = Arc::new(Mutex::new(Vec::new()));
+    let (shared, recorded) = (Arc::clone(cluster), Arc::clone(&turns));
+    let failpoints = Failpoints::new(move |reached| {
+        if reached == "after-import" {
+            after_import(&shared);
+        } else if reached == "after-migrate" {
+            let view = shared.servers[SOURCE].view();
+            let mut open: Vec<u16> = view.myself().unwrap().open.iter().map(|open| open.slot.get()).collect();
+            open.sort_unstable();
+            recorded.lock().unwrap().push(open);
+        }
+        Box::pin(async {})
+    });
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, last)]);
+    let settings = Settings { failpoints, big_key_bytes: BIG_KEY_BYTES as u64, ..Settings::default() };
+    let result = driver(settings).execute(&job).await;
+    (result, turns.lock().unwrap().clone())
+}
+
+async fn slot_is_migrating_only_during_its_turn(flavor: Flavor) {
+    let cluster = Arc::new(Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]));
+    let keys = [1700, 300, 5, 5, 5, 5, 5, 3, 3];
+    for (slot, keys) in (100..).zip(keys) {
+        write(&cluster, slot, keys, if slot >= 107 { 400_000 } else { 10 });
+    }
+    let (result, turns) = record_turns(&cluster, 108, |_| {}).await;
+    result.unwrap();
+    assert_eq!(turns, [&[100][..], &[101], &[102, 103, 104, 105], &[106], &[107], &[108]]);
+    for (slot, keys) in (100..).zip(keys) {
+        assert_eq!(usize::try_from(cluster.servers[TARGET].keys_in(slot)), Ok(keys));
+    }
+}
+test_on!(slot_is_migrating_only_during_its_turn: redis7, redis8, valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partly_moved_slot_does_not_wait() {
+    let cluster = Arc::new(Cluster::start(3, 0, 0, &[]));
+    (100..=102).for_each(|slot| write(&cluster, slot, 300, 10));
+    let target = &cluster.servers[TARGET];
+    target.call(&["CLUSTER", "SETSLOT", "102", "IMPORTING", cluster.servers[SOURCE].id().as_str()]);
+    redis::pipe().cmd("ASKING").cmd("SET").arg(key_in(102, 300)).arg(1).exec(&mut target.connect().unwrap()).unwrap();
+    let (result, turns) = record_turns(&cluster, 102, |_| {}).await;
+    result.unwrap();
+    assert_eq!(turns, [[102], [100], [101]]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_turn_follows_a_blocked_slot() {
+    let cluster = Arc::new(Cluster::start(3, 0, 0, &[]));
+    (100..=102).for_each(|slot| write(&cluster, slot, 300, 10));
+    let (result, turns) = record_turns(&cluster, 102, |cluster| write(cluster, 101, 1, 2 * BIG_KEY_BYTES)).await;
+    assert!(matches!(result, Err(DriverError::Incomplete(_))), "{result:?}");
+    assert_eq!(turns, [[100], [101]]);
+    write(&cluster, 101, 1, 10);
+    let (result, turns) = record_turns(&cluster, 102, |_| {}).await;
+    result.unwrap();
+    assert_eq!(turns, [[102]]);
+}
