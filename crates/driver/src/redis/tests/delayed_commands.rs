@@ -90,7 +90,9 @@ async fn target_cut_off_from_majority_gets_no_slots() {
     for other in 1..4 {
         cluster.servers[other].signal("STOP");
     }
-    let pending_pings = |view: View| view.nodes.iter().filter(|node| node.ping_sent_ms > 0).count();
+    let source = cluster.servers[0].id();
+    let pending_pings =
+        |view: View| view.nodes.iter().filter(|node| node.id != source && node.ping_sent_ms > 0).count();
     cluster.wait("the target has three pending pings", || pending_pings(cluster.servers[4].view()) == 3);
     tokio::time::sleep(Duration::from_millis(1100)).await;
     let job = cluster.job(&topology, 0, 4, &[(SLOT, SLOT)]);

@@ -49,6 +49,7 @@ async fn rollback_waits_while_target_imports_other_slots() {
     cmd("SET").arg(key_in(SLOT, 1)).arg(vec![7_u8; 3 << 20]).exec(&mut connection).unwrap();
     cmd("SET").arg(key_in(SLOT + 1, 1)).arg("kept").exec(&mut connection).unwrap();
     open("700", source);
+    open("701", source);
     open("16000", third);
     let mut job = cluster.job(&topology, 0, 1, &[(SLOT, SLOT + 1)]);
     job.ending = true;

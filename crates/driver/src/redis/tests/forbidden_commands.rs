@@ -184,12 +184,12 @@ fn violations(trace: &Trace, ids: (&str, &str), slots: &[u16], rolled_back: bool
 
 const SLOTS: [u16; 4] = [700, 701, 702, 900];
 
-/// Migrates [`SLOTS`] with 150 keys each and records the commands. If `ending` is set, forces a rollback.
-async fn trace_migration(ending: bool) -> (Trace, (String, String), Result<(), DriverError>, Cluster) {
+/// Migrates [`SLOTS`] with `keys` keys each and records the commands. If `ending` is set, forces a rollback.
+async fn trace_migration(keys: usize, ending: bool) -> (Trace, (String, String), Result<(), DriverError>, Cluster) {
     let cluster = Cluster::start(2, 1, 0, &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     for slot in SLOTS {
-        for number in 0..150 {
+        for number in 0..keys {
             cmd("SET").arg(key_in(slot, number)).arg(number).exec(&mut connection).unwrap();
         }
     }
@@ -228,7 +228,7 @@ async fn trace_migration(ending: bool) -> (Trace, (String, String), Result<(), D
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_sends_no_forbidden_command() {
-    let (trace, (source, target), result, cluster) = trace_migration(false).await;
+    let (trace, (source, target), result, cluster) = trace_migration(150, false).await;
     result.unwrap();
     assert_eq!(violations(&trace, (&source, &target), &SLOTS, false), Vec::<String>::new());
     for slot in SLOTS {
@@ -284,11 +284,12 @@ fn checker_detects_each_violation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_closes_target_only_after_returning_its_keys() {
-    let (trace, (source, target), result, cluster) = trace_migration(true).await;
+    // The slots share one turn, so that all of them are partly moved.
+    let (trace, (source, target), result, cluster) = trace_migration(40, true).await;
     assert!(matches!(&result, Err(DriverError::Failed(_))), "{result:?}");
     for slot in SLOTS {
         cluster.assert_owned(slot, 0);
-        assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[2].keys_in(slot)), (151, 0), "slot {slot}");
+        assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[2].keys_in(slot)), (41, 0), "slot {slot}");
     }
     assert_eq!(violations(&trace, (&source, &target), &SLOTS, true), Vec::<String>::new());
     // The target's last `MIGRATE` must precede its first `SETSLOT STABLE`.

@@ -99,6 +99,8 @@ fn follow_redirects<'a>(cluster: &'a Cluster, mut server: &'a Server, key: &[u8]
 
 /// Nobody hears the broadcast of the claim, and the replica of the source stands for election.
 async fn replica_that_missed_the_claim_cannot_win_the_slots_back(flavor: Flavor) {
+    /// With so few keys, both slots of a move are in one claim.
+    const KEYS: i64 = 100;
     let (cluster, job) = start(flavor, &["--cluster-node-timeout", "15000"]);
     // From its second move on, a target claims without raising its epoch.
     driver(classic()).execute(&job).await.unwrap();

@@ -329,6 +329,7 @@ async fn big_key_requires_acknowledgement() {
     cluster.assert_owned(701, 0);
     // A slot that is already open stays open. An abort then rolls back the keys and slots that have moved.
     open(&cluster, SLOT);
+    open(&cluster, 701);
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(cluster.servers[1].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::redis::{Failpoints, Settings};
+use crate::redis::{Failpoints, MethodSetting, Settings};
 use crate::{Driver as _, DriverError};
 
 const SOURCE: usize = 0;
@@ -40,7 +40,12 @@ async fn record_turns(
         Box::pin(async {})
     });
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, last)]);
-    let settings = Settings { failpoints, big_key_bytes: BIG_KEY_BYTES as u64, ..Settings::default() };
+    let settings = Settings {
+        failpoints,
+        migration_method: MethodSetting::Classic,
+        big_key_bytes: BIG_KEY_BYTES as u64,
+        ..Settings::default()
+    };
     let result = driver(settings).execute(&job).await;
     (result, turns.lock().unwrap().clone())
 }
