@@ -323,7 +323,30 @@ pub fn unhealthy_nodes(
         }
     }
     unhealthy.sort_by_cached_key(|drift| drift.node.as_ref().map(|node| survey.nodes[node].condition()));
+    if found.is_empty() && unhealthy.is_empty() {
+        unhealthy.extend(misinformed_replicas(topology, survey));
+    }
     unhealthy
+}
+
+/// Finds replicas that flag a running slot owner as failed. They serve no reads, but keep no plan from running.
+fn misinformed_replicas(topology: &Topology, survey: &Survey) -> Vec<Drift> {
+    let replicas = topology.shards.iter().flat_map(|shard| shard.replicas.iter().map(move |node| (shard, node)));
+    let found = replicas.filter_map(|(shard, node)| {
+        let report = survey.report(&node.id).filter(|report| report.facts.serves == Some(false))?;
+        let owner =
+            report.view.nodes.iter().find(|entry| entry.health == Health::Failed && !entry.ranges.is_empty())?;
+        let owner = &survey.nodes.get(&owner.id)?.address;
+        let message = format!("{node} still flags {owner} as failed: its clients receive CLUSTERDOWN");
+        let drift = new_drift(DriftKind::UnhealthyNode, message);
+        Some(Drift {
+            node: Some(node.id.clone()),
+            shard: Some(shard.id.clone()),
+            remedy: Remedy::Wait(Until::Gossip),
+            ..drift
+        })
+    });
+    found.collect()
 }
 
 /// Returns a message suffix that describes the outage caused by a missing primary, whose `slots` slots are unavailable.

@@ -80,3 +80,13 @@ fn large_reshard_is_imported_and_a_small_one_is_undone() {
         assert_eq!(remedy.name(), if is_large { "import" } else { "repair" });
     }
 }
+
+#[test]
+fn replica_that_flags_a_running_owner_is_awaited() {
+    let (topology, mut texts) = (topology(), NodeOutputs::of(HEALTHY));
+    texts.edit(&[R2], "21000@31000 master -", "21000@31000 master,fail -");
+    let mut survey = texts.survey(&topology, &[]);
+    survey.nodes.get_mut(&id(R2)).unwrap().report.as_mut().unwrap().facts.serves = Some(false);
+    let found = unhealthy_nodes(&topology, &survey, &ExpectedChanges::default(), &[]);
+    assert_eq!((&found[0].node, &found[0].remedy), (&Some(id(R2)), &Remedy::Wait(Until::Gossip)));
+}
