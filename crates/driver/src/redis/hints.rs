@@ -20,6 +20,13 @@ pub(crate) fn unreachable_node() -> Hint {
         .or(Advice::from("if it is permanently lost, ").and(NextStep::Abort.then(NextStep::Check)))
 }
 
+/// Returns the hint for a dead primary that has a running replica and no slots.
+pub(crate) fn no_failover(primary: &Node) -> Hint {
+    let give_up = NextStep::Abort.then(NextStep::GiveUp { lost: vec![primary.into()] });
+    Hint::fix("a primary without slots does not fail over; bring it back only if it still has its keys")
+        .or(Advice::from("keep it stopped, so that its replica keeps the moved keys, and ").and(give_up))
+}
+
 pub(crate) fn full_target() -> Hint {
     Hint::fix("free memory on the target or raise its maxmemory")
 }

@@ -416,7 +416,7 @@ impl Redis {
         let limiter = self.limiter(job);
         let result =
             ClassicMigration::new(&self.pool, &self.migrations, job, shards, limiter, &mut retry_state, loss_check)
-                .run(slots)
+                .run(slots, &self.suspensions)
                 .await;
         if matches!(result, Err(DriverError::Incomplete(_))) {
             self.with_plan(job, |state| state.retries.insert(key, retry_state));

@@ -474,7 +474,15 @@ pub async fn probe_primary(
     let mut is_permanent = true;
     let preferred = members(shard).find(|node| node.id == *last_primary).unwrap_or(&shard.primary);
     let mut record = |node: &Node, result: &Result<NodeProbe, NodeError>| match result {
-        Ok(_) => {
+        Ok(replica) => {
+            let follows = replica.view.myself().is_some_and(|me| me.role == Role::ReplicaOf(preferred.id.clone()));
+            let is_stranded = |entry: &NodeEntry| entry.ranges.is_empty() && entry.health != Health::Good;
+            if follows
+                && replica.view.node(&preferred.id).is_some_and(is_stranded)
+                && topology.table.count_of(&shard.id) == 0
+            {
+                first_hint = Some(hints::no_failover(preferred));
+            }
             is_permanent = false;
             messages.push(format!("{node} is a replica"));
         }

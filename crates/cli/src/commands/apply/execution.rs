@@ -91,6 +91,13 @@ impl Apply<'_> {
                 self.pause(handle);
             }
             let rollout = api.call_while("waiting for the moves in flight", wait_until_idle(handle))?;
+            // The moves in flight can report more than the watch has shown.
+            if rollout.data_loss.len() > followed.as_ref().map_or(0, |shown| shown.data_loss.len()) {
+                warn_line(rollout::render_status(&rollout, settings).trim_end());
+            }
+            if rollout.state != RolloutState::Running && rollout.progress.slots_in_flight > 0 {
+                warn_line("The moves in flight have stalled, so their slots can stay open until the next run.");
+            }
             // A blocked rollout continues by itself once an outage is over.
             if followed.is_none() || rollout.state != RolloutState::Running {
                 return Ok(rollout);

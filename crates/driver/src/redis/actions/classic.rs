@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use super::loss_check::LossCheck;
+use super::replica_migration::Suspensions;
 use super::step_history::StepHistory;
 use super::veto::{Unready, Veto};
 use super::{claims, membership, turns};
@@ -186,7 +187,7 @@ impl<'a> ClassicMigration<'a> {
 
     /// Migrates the slots. If they cannot be migrated and the rollout is aborting or rolling back, returns them to the
     /// source.
-    pub(crate) async fn run(mut self, slots: &[Slot]) -> Result<(), DriverError> {
+    pub(in crate::redis) async fn run(mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<(), DriverError> {
         self.unclean = slots.iter().copied().collect();
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.retry_state.rollback_reason.is_none() {
@@ -206,6 +207,8 @@ impl<'a> ClassicMigration<'a> {
             self.listings.clear();
             self.retry_state.rollback_reason = Some(stall.reason.message);
         }
+        // A new shard must stay one when it returns the only slots that it has.
+        suspensions.prepare_move(self.pool, self.job, self.to, slots).await;
         let result = self.drive(slots, Destination::Source).await;
         let reason = self.retry_state.rollback_reason.as_deref().unwrap_or_default();
         match result {

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use slotkeeper_test_support::{Flavor, test_on};
 
+use super::confirmation::once_at;
 use super::fixture::{Cluster, driver, key_in};
 use crate::redis::{Failpoints, MethodSetting, Settings};
 use crate::{Driver as _, DriverError};
@@ -88,4 +89,18 @@ async fn no_turn_follows_a_blocked_slot() {
     let (result, turns) = record_turns(&cluster, 102, |_| {}).await;
     result.unwrap();
     assert_eq!(turns, [[102]]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_shard_stays_a_primary_when_its_only_move_rolls_back() {
+    let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
+    (100..=101).for_each(|slot| write(&cluster, slot, 300, 10));
+    let mut job = cluster.job(&Arc::new(cluster.topology()), SOURCE, 2, &[(100, 101)]);
+    job.ending = true;
+    let block = |cluster: &Cluster| write(cluster, 101, 1, 2 * BIG_KEY_BYTES);
+    let settings = once_at(&cluster, MethodSetting::Classic, "after-import", block);
+    let result = driver(Settings { big_key_bytes: BIG_KEY_BYTES as u64, ..settings }).execute(&job).await;
+    assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
+    cluster.assert_owned(100, SOURCE);
+    assert!(cluster.servers[2].is_primary());
 }
