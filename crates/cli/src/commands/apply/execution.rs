@@ -14,6 +14,7 @@ use crate::settings::Settings;
 use crate::term::output::warn_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait for the moves in flight of a rollout that is stalled and makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -90,7 +91,7 @@ impl Apply<'_> {
             if followed.is_none() {
                 self.pause(handle);
             }
-            let rollout = api.call_while("waiting for the moves in flight", wait_until_idle(handle))?;
+            let rollout = api.wait(wait_until_idle(handle, settings))?;
             // The moves in flight can report more than the watch has shown.
             if rollout.data_loss.len() > followed.as_ref().map_or(0, |shown| shown.data_loss.len()) {
                 warn_line(rollout::render_status(&rollout, settings).trim_end());
@@ -131,16 +132,22 @@ const fn has_started(state: PlanState) -> bool {
     matches!(state, Running | Succeeded | CompletedWithDataLoss | Aborted | RolledBack)
 }
 
-/// Returns the rollout once it has stopped and has no action in flight, or is stalled.
-async fn wait_until_idle(handle: &PlanHandle) -> Result<RolloutView, ClientError> {
+/// Returns the rollout once it has stopped and has no action in flight, or is stalled. Shows the progress meanwhile.
+async fn wait_until_idle(handle: &PlanHandle, settings: &Settings) -> Result<RolloutView, ClientError> {
     let mut rollout = handle.rollout().await?;
     let mut progressed_at = Instant::now();
+    let mut shown_at = Instant::now();
     loop {
         let is_ending = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
         let is_idle = !is_ending && rollout.progress.actions_in_flight == 0;
         let is_stalled = rollout.cause.is_some() && progressed_at.elapsed() >= STALL_TIMEOUT;
         if is_idle || is_stalled || rollout.state.is_final() {
             return Ok(rollout);
+        }
+        if shown_at.elapsed() >= PROGRESS_INTERVAL {
+            let status = rollout::line(&rollout);
+            settings.output.note(&format!("waiting for the moves in flight: {}", settings.describe(&status)));
+            shown_at = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         let previous = std::mem::replace(&mut rollout, handle.rollout().await?);
