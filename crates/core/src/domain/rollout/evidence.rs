@@ -78,6 +78,21 @@ impl Checkpoint {
             || self.has_reloaded(earlier)
     }
 
+    /// Returns whether this server has replaced the primary of `earlier` and has all of its writes. `former` is the
+    /// present position of that primary.
+    ///
+    /// A former primary keeps a fork only after a partial resynchronization, which its successor refuses if it lacks a
+    /// write. See `slaveTryPartialResynchronization` and `clearReplicationId2` in Redis 7.0.
+    #[must_use]
+    pub fn has_all_writes_of(&self, earlier: &Self, former: &Self) -> bool {
+        let (Some(own), Some(end)) = (&self.fork, &former.fork) else { return false };
+        self.node != earlier.node
+            && former.run_id == earlier.run_id
+            && former.replication_id == self.replication_id
+            && [own, end].iter().all(|fork| fork.replication_id == earlier.replication_id)
+            && (earlier.offset..=own.offset).contains(&end.offset)
+    }
+
     /// Returns whether the server has restarted since `earlier`, and keeps an append-only file.
     #[must_use]
     pub fn has_restarted_from_log(&self, earlier: &Self) -> bool {
@@ -256,6 +271,20 @@ mod tests {
 
     fn unproven(evidence: &Evidence, current: &Checkpoint) -> Vec<u32> {
         evidence.unproven_arrivals(&shard(), current).keys().map(|id| id.0).collect()
+    }
+
+    #[test]
+    fn only_a_partial_resynchronization_proves_a_failover_lossless() {
+        let (earlier, successor) = (primary("a", "a", "r1", 100), promoted("b", "r2", ("r1", 200)));
+        let rejoined = promoted("a", "r2", ("r1", 200));
+        assert!(successor.has_all_writes_of(&earlier, &rejoined));
+        let restarted = Checkpoint { run_id: "new".to_owned(), ..rejoined };
+        let fully_synced = primary("a", "a", "r2", 200);
+        let cut_off = primary("a", "a", "r1", 200);
+        let ahead = promoted("a", "r2", ("r1", 201));
+        for former in [restarted, fully_synced, cut_off, ahead] {
+            assert!(!successor.has_all_writes_of(&earlier, &former), "{former:?}");
+        }
     }
 
     #[test]

@@ -477,7 +477,7 @@ impl<'a> ClassicMigration<'a> {
         }
         self.probed_both = true;
         claims::check(pool, self.job, &source, &target).await?;
-        self.follow_keys(slots, destination, &source, &target);
+        self.follow_keys(slots, destination, &source, &target).await;
         match destination {
             Destination::Target => self.warn_of_hidden_keys(slots, &source, &target),
             Destination::Source => claims::withdraw(self.job).await?,
@@ -570,9 +570,10 @@ impl<'a> ClassicMigration<'a> {
     }
 
     /// Reports the keys that a restart or a failover of the receiving node may have lost.
-    fn follow_keys(&self, slots: &[Slot], destination: Destination, source: &NodeProbe, target: &NodeProbe) {
+    async fn follow_keys(&self, slots: &[Slot], destination: Destination, source: &NodeProbe, target: &NodeProbe) {
         let transit = &self.loss_check.transit;
         let is_inherited = self.job.resumed && transit.is_new();
+        transit.skip_lossless_failover(self.pool, self.job, target).await;
         let inherited =
             slots.iter().copied().filter(|slot| is_inherited && !source.slot_state(*slot).is_stable_owner());
         transit.follow(self.job, target, inherited);

@@ -71,6 +71,20 @@ impl Transit {
         locked(&self.0).is_empty()
     }
 
+    /// Begins at the position of `primary` if it has taken over without a loss since a former leader began the action.
+    /// Must precede the first [`Self::follow`], which cannot know what that leader has sent.
+    pub(crate) async fn skip_lossless_failover(&self, pool: &ConnectionPool, job: &Job, primary: &NodeProbe) {
+        let Some(earlier) = job.checkpoint.as_ref().filter(|_| job.resumed && self.is_new()) else { return };
+        let former = job.topology.nodes().find(|node| node.id == earlier.node && node.id != primary.id);
+        if let Some(node) = former
+            && let Ok(conn) = pool.shared(&job.cluster, node).await
+            && let Ok(former) = NodeProbe::fetch(&conn, node, &[]).await
+            && primary.checkpoint.has_all_writes_of(earlier, &former.checkpoint)
+        {
+            self.update(job, primary, &primary.checkpoint, |_| {});
+        }
+    }
+
     /// Takes note of a probe of the receiving primary, and reports the slots whose keys a restart or a failover may
     /// have lost. `received` lists slots that may have arrived without [`Self::record`]: in an atomic transfer, or
     /// under a former leader.

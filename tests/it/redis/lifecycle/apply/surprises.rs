@@ -86,7 +86,7 @@ fn drain_ends_although_its_source_fails_over() {
     let run = user.spawn(user.command(&drain).args(["--moves-per-source", "1"]).env("SLOTKEEPER_FAILPOINT", failpoint));
     until("slots have moved", || hold.exists().then_some(()));
     // An election in the moment of a hand-over can fail. This test needs one that succeeds.
-    user.cluster.assert_clean();
+    user.cluster.wait_for_agreement();
     let nodes = |server: &Server| server.query(&["CLUSTER", "NODES"]).text();
     let is_linked = |text: String| !text.contains("disconnected") && !text.contains("handshake");
     until("all bus links are up", || user.cluster.servers.iter().map(nodes).all(is_linked).then_some(()));

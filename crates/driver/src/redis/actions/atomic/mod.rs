@@ -566,6 +566,7 @@ impl AtomicMigration<'_> {
         let numbers: Vec<Slot> = slots.iter().collect();
         self.loss_check.record(pool, self.job, &nodes, &numbers).await?;
         let claimed: Vec<Slot> = slots.iter().filter(|slot| target.owns(*slot)).collect();
+        self.loss_check.transit.skip_lossless_failover(pool, self.job, &target).await;
         self.loss_check.transit.follow(self.job, &target, claimed.iter().copied());
         claims::check(pool, self.job, &source, &target).await?;
         claims::record(self.job, self.to, &target, &claimed).await?;
@@ -764,14 +765,18 @@ impl AtomicMigration<'_> {
         let pair = [first, self.to].map(|shard| (self.job.cluster.clone(), shard.id.clone()));
         state.permit = self.busy.try_acquire(pair);
         if state.permit.is_none() {
-            OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
-            // Wait at most `REPORT_AFTER`, so that the caller can report why the action is waiting.
+            // To queue behind another action is no fault. That action reports its own problems.
+            state.rejection.clear();
+            state.obstructed_since = None;
+            self.job.progress.set_waiting(self.job.action.id, None);
+            // The caller must keep polling, to notice a failover.
             let freed = timeout(REPORT_AFTER, freed);
             let forward = self.job.direction == Direction::Forward;
             tokio::select! {
                 _ = freed => {}
                 () = self.job.progress.wait_until_ending(), if forward => {}
             }
+            state.last_progress = Instant::now();
         }
         state.permit.is_some()
     }

@@ -165,6 +165,30 @@ async fn queued_action_does_not_busy_poll_during_abort() {
     other.abort();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_action_reports_no_problem() {
+    let fake = start(Some(Dialect::Redis), |tasks, _, _| {
+        for task in tasks {
+            task.state = "accumulate-buffer";
+        }
+    });
+    let driver = Arc::new(driver(Settings::default()));
+    let (shared_driver, other) = (Arc::clone(&driver), job_with_ranges(&fake, &["1-3"]));
+    let other = tokio::spawn(async move { shared_driver.execute(&other).await });
+    while fake.lock().unwrap().commands.is_empty() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let job = job_with_ranges(&fake, &["10"]);
+    let queued = async {
+        tokio::select! {
+            result = driver.execute(&job) => panic!("the job must stay queued: {result:?}"),
+            () = sleep(2 * crate::redis::hints::REPORT_AFTER) => job.progress.first_waiting(),
+        }
+    };
+    assert_eq!(queued.await, None);
+    other.abort();
+}
+
 /// A new leader knows neither the target's capabilities nor the tasks that its predecessor started.
 #[tokio::test(flavor = "multi_thread")]
 async fn inherited_task_with_unreachable_target_is_cancelled_or_reported() {
