@@ -9,7 +9,7 @@ use slotkeeper_test_support::TIMEOUT;
 
 use crate::applications::Applications;
 use crate::deployment::Deployment;
-use crate::draw::{Scenario, Step};
+use crate::draw::{Addressing, Scenario, Step};
 use crate::faults::draw::Kind;
 use crate::faults::{Effects, Injector};
 use crate::layout::{Layout, Shard};
@@ -69,7 +69,11 @@ impl Field {
     }
 
     fn take_step(&mut self, step: &Step) -> Result<()> {
-        let request = Request::new(step.change, &self.layout, || self.deployment.allocate_host());
+        let mut request = Request::new(step.change, &self.layout, || self.deployment.allocate_host());
+        if self.deployment.site.addressing == Addressing::LoopbackPorts {
+            // The operator names all new servers by one host.
+            request.acks.push("host-single");
+        }
         let new_hosts: Vec<_> = request.additions.iter().map(|addition| addition.host).collect();
         self.deployment.start_servers(&new_hosts)?;
 

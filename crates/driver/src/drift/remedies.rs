@@ -50,8 +50,11 @@ pub(super) fn order(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges,
     let lacks_primary = index.topology.shards.iter().any(|shard| down.contains(&&shard.primary.id));
     let mut addresses: Vec<Address> = down.iter().map(|node| index.survey.nodes[*node].address.clone()).collect();
     addresses.sort();
-    let misplaces_data =
-        |drift: &&Drift| drift.kind.affects_ownership() || drift.kind == DriftKind::ReplicaElsewhere && lacks_primary;
+    let misplaces_data = |drift: &&Drift| {
+        drift.kind.affects_ownership()
+            || drift.kind == DriftKind::StrayKeys
+            || drift.kind == DriftKind::ReplicaElsewhere && lacks_primary
+    };
     let import = found.iter().filter(misplaces_data).find(|drift| matches!(drift.remedy, Remedy::Import(_)));
     let import = import.map(|drift| drift.remedy.clone());
     let have_others_moved = found.iter().any(|drift| drift.kind == DriftKind::StaleAddress);

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::{Flag, Role, View};
-use slotkeeper_core::domain::{Drift, DriftKind, Node, NodeId, Slot, SlotSet, Topology, plural};
+use slotkeeper_core::domain::{Drift, DriftKind, Node, NodeId, Remedy, Slot, SlotSet, Topology, plural};
 
 use super::index::SurveyIndex;
-use super::new_drift;
+use super::{new_drift, remedies};
 use crate::nodes::Survey;
 
 /// A repair covers at most this many unassigned slots one by one, with their keys. It assigns more as whole ranges.
@@ -57,7 +57,14 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
     };
     let mut slots: BTreeMap<NodeId, SlotSet> = primaries.map(select).collect();
     for shard in &topology.shards {
-        let Some(foreign) = slots.get(&shard.primary.id).cloned() else { continue };
+        let Some(mut foreign) = slots.get(&shard.primary.id).cloned() else { continue };
+        // A replica can still have the keys that its primary deleted when another node took their slot.
+        for slot in topology.table.ranges_of(&shard.id).iter().flat_map(|range| range.slots()) {
+            let claimants = index.claims.of(slot);
+            if !claimants.is_empty() && !claimants.contains(&&shard.primary.id) {
+                foreign.insert(slot);
+            }
+        }
         let is_linked = |node: &&Node| {
             index.role(&node.id) == Some(&Role::ReplicaOf(shard.primary.id.clone()))
                 && survey.report(&node.id).is_some_and(|report| report.facts.link_up == Some(true))
@@ -75,7 +82,14 @@ pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
         let message =
             format!("{} holds {keys} that clients cannot read, in slots that it does not own", index.name(node));
         let shard = index.shard_of(node).cloned();
-        Drift { node: Some(node.clone()), shard, ..new_drift(DriftKind::StrayKeys, message) }
+        let is_taken = |slot| index.topology.table.owner(slot) == shard.as_ref();
+        // A repair would return such slots to the shard, and their keys would stay on the replica alone.
+        let remedy = if report.facts.is_replica_with_stray_keys() && report.facts.foreign_slots.iter().any(is_taken) {
+            remedies::import(index)
+        } else {
+            Remedy::CollectKeys
+        };
+        Drift { node: Some(node.clone()), shard, remedy, ..new_drift(DriftKind::StrayKeys, message) }
     });
     found.collect()
 }

@@ -1,14 +1,37 @@
 //! The acknowledgements for what a repair does with keys that clients cannot read.
 
-use slotkeeper_core::domain::{ActionKind, Check, CheckName, Condition, NodeRepair, PlanBody, Risk, plural};
+use slotkeeper_core::domain::{ActionKind, Check, CheckName, Condition, DriftKind, NodeRepair, PlanBody, Risk, plural};
 
 use super::facts::Facts;
 use super::format_list;
 
 pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Check> {
-    [new_identities(facts), stray_keys(body, facts), unwritable_holders(body, facts), empty_heirs(body, facts)]
-        .into_iter()
-        .flatten()
+    [
+        new_identities(facts),
+        hidden_keys(body, facts).or_else(|| stray_keys(body, facts)),
+        unwritable_holders(body, facts),
+        empty_heirs(body, facts),
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// Fails if a slot returns to a shard whose replica may have stray keys in it. No check could find them afterwards.
+fn hidden_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let holder = facts.drift.iter().filter(|drift| drift.kind == DriftKind::StrayKeys).find_map(|drift| {
+        let node = facts.nodes.get(drift.node.as_ref()?).filter(|node| node.is_replica_with_stray_keys())?;
+        let returns_slot = body.actions.iter().any(|action| {
+            let ActionKind::RepairSlot { slot, owner } = &action.kind else { return false };
+            drift.shard.as_ref() == Some(owner) && node.foreign_slots.contains(*slot)
+        });
+        returns_slot.then_some(node)
+    })?;
+    let text = format!(
+        "the plan returns slots to the shard of {}, which may hide keys that only this replica has: run `cluster import \
+         --replace` first",
+        holder.address
+    );
+    Some(Check::fail(CheckName::StrayKeys, text))
 }
 
 fn new_identities(facts: &Facts) -> Option<Check> {

@@ -24,7 +24,7 @@ use crate::redis::keys::in_doubt::resolve_in_doubt;
 use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::keys::migrate::KeyMigrator;
 use crate::redis::migration_state::MigrationState;
-use crate::redis::ownership::{authorize_claim, withdraw_claim};
+use crate::redis::ownership::{authorize_claim, probe_reported_owners, withdraw_claim};
 use crate::redis::probe::{
     LOST_NODE_TIMEOUT, NodeError, NodeProbe, has_keys, member_ids, members, probe_primary, probe_topology,
 };
@@ -544,15 +544,20 @@ impl SlotAssignment<'_> {
     }
 
     /// Finds a running node of the topology that other nodes report as a primary and as the slot's owner, but that is
-    /// not in `probes`. This happens if a shard has two primaries, because only one node per shard is probed.
-    fn find_unprobed_owner(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
-        let all = || probes.iter().chain([target]);
-        all().find_map(|probe| {
-            let owner = probe.slot_state(slot).owner.filter(|owner| all().all(|probed| probed.id != *owner))?;
+    /// not in `survey`. This happens if a shard has two primaries, because only one node per shard is probed. A node
+    /// that denies owning the slot does not count, because a claim does not make it delete its keys.
+    async fn find_unprobed_owner(&self, survey: &SlotSurvey) -> Option<NodeId> {
+        let slot = survey.slot;
+        let suspect = survey.all().find_map(|probe| {
+            let owner = probe.slot_state(slot).owner.filter(|owner| survey.all().all(|probed| probed.id != *owner))?;
             let is_primary = probe.view.node(&owner)?.role == Role::Master;
             let known = self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(&owner));
             (known && is_primary && probe.sees_as_running(&owner)).then_some(owner)
-        })
+        })?;
+        let reported = probe_reported_owners(self.pool, self.job, &Vec::from_iter(survey.all()), &[slot]).await;
+        let is_disowned =
+            reported.iter().any(|probe| probe.id == suspect) && !reported.iter().any(|probe| probe.owns(slot));
+        (!is_disowned).then_some(suspect)
     }
 }
 
@@ -747,7 +752,7 @@ impl SlotAssignment<'_> {
             );
             return Err(NodeError::Permanent(Reason::new(reason, hint)));
         }
-        if let Some(owner) = self.find_unprobed_owner(slot, others, target) {
+        if let Some(owner) = self.find_unprobed_owner(&survey).await {
             let reason =
                 format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
             return Err(NodeError::Transient(Reason::new(reason, hints::abort_and_check())));

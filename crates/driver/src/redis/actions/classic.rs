@@ -19,7 +19,7 @@ use super::loss_check::LossCheck;
 use super::replica_migration::Suspensions;
 use super::step_history::StepHistory;
 use super::veto::{Unready, Veto};
-use super::{claims, membership, turns};
+use super::{claims, former_primary, membership, turns};
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -862,6 +862,7 @@ impl<'a> ClassicMigration<'a> {
     async fn claim(&mut self, source: &NodeProbe, target: &NodeProbe, slots: &[Slot]) -> Result<Vec<Slot>, NodeError> {
         let Some(&last) = slots.last() else { return Ok(Vec::new()) };
         let failpoints = &self.pool.settings().failpoints;
+        former_primary::forget_leaving_slots(self.pool, self.job, self.from, source, slots).await;
         let lock = self.migrations.claim_lock(&target.id);
         let mut announced_at = lock.lock().await;
         let veto = match Veto::prepare(self.pool, self.job, (source, target), last).await {

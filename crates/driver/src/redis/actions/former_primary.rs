@@ -7,8 +7,9 @@
 use std::time::Duration;
 
 use redis::Cmd;
-use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_cluster_nodes::{Flag, Role};
 use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
+use tokio::time::timeout;
 
 use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
@@ -20,6 +21,8 @@ use crate::redis::probe::{NodeError, NodeProbe, members, probe_primary};
 use crate::redis::setslot::{SetSlot, set_slot};
 use crate::redis::wait::{Interval, PollTimer};
 
+/// This must leave time for the claim that follows, whose probe expires after a second.
+const FORGET_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
 
 /// A migration from a former primary of the source or target shard to the current primary of the target shard.
@@ -117,6 +120,37 @@ impl Recovery {
         // Valkey becomes a replica by itself when a node of its own shard takes its last slot, and keeps that slot
         // `MIGRATING`.
         close_on_replica(pool, job, &self.former.node, &self.target.node, |slot| self.slots.contains(&slot)).await
+    }
+}
+
+/// Makes each primary of `shard` that has not heard of its `successor` forget `slots`, which are about to leave the
+/// shard. Such a node would otherwise become a replica of whichever new owner of its slots it hears from last. See
+/// `clusterUpdateSlotsConfigWith` in Redis 7.0. Skips a node that does not reply.
+pub(super) async fn forget_leaving_slots(
+    pool: &ConnectionPool,
+    job: &Job,
+    shard: &TopologyShard,
+    successor: &NodeProbe,
+    slots: &[Slot],
+) {
+    let is_replaced = |node: &&Node| {
+        successor.view.node(&node.id).is_some_and(|entry| !entry.myself && entry.role == Role::Master)
+            && successor.sees_as_running(&node.id)
+    };
+    for node in members(shard).filter(is_replaced) {
+        let forget = async {
+            let conn = pool.shared(&job.cluster, node).await?;
+            let former = NodeProbe::fetch(&conn, node, &[]).await?;
+            let (leaving, staying): (Vec<Slot>, Vec<Slot>) =
+                former.owned().filter(|slot| successor.owns(*slot)).partition(|slot| slots.contains(slot));
+            // A node steps down only when it loses a slot, so it must keep one.
+            if leaving.is_empty() || staying.is_empty() || former.config_epoch() >= successor.config_epoch() {
+                return Ok(());
+            }
+            let commands = leaving.iter().map(|slot| command(&["CLUSTER", "DELSLOTS", &slot.to_string()]));
+            send_all(pool, job, &former, commands.collect()).await
+        };
+        drop(timeout(FORGET_TIMEOUT, forget).await);
     }
 }
 

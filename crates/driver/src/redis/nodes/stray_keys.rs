@@ -37,12 +37,19 @@ impl Servers {
             let later = list_foreign_slots(topology, &latest);
             // A replica has the stray keys of its primary, and those whose deletion it has yet to receive.
             for shard in &topology.shards {
-                let has_own = counts.get(&shard.primary.id).is_some_and(|keys| *keys != Some(0));
                 let offset = survey.report(&shard.primary.id).map_or(u64::MAX, |report| report.facts.offset);
-                for (id, report) in shard.replicas.iter().filter_map(|node| Some((&node.id, latest.report(&node.id)?)))
-                {
-                    if report.facts.link_up.is_some() && (has_own || report.facts.offset < offset) {
-                        slots.remove(id);
+                for node in &shard.replicas {
+                    let Some((report, foreign)) = latest.report(&node.id).zip(slots.get(&node.id)) else { continue };
+                    if report.facts.link_up.is_none() {
+                        continue;
+                    }
+                    let on_primary = match slots.get(&shard.primary.id) {
+                        None => Some(0),
+                        Some(same) if same == foreign => counts[&shard.primary.id],
+                        Some(_) => self.count_keys(&survey.nodes[&shard.primary.id].address, foreign).await,
+                    };
+                    if on_primary != Some(0) || report.facts.offset < offset {
+                        slots.remove(&node.id);
                     }
                 }
             }

@@ -218,3 +218,29 @@ async fn discard_does_not_start_with_more_keys_than_were_approved() {
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     assert_contains(&fixture.member.post(&path, json!({})).await.expect(409).to_string(), "deletes 2 keys");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_recovers_the_keys_of_a_taken_slot_from_a_replica() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+    user.cluster.wait_for_replication(0);
+    let key = user.list_keys_of(0).pop_first().unwrap();
+    let taker = &user.cluster.servers[1];
+    let slot = taker.query(&["CLUSTER", "KEYSLOT", &key]).number().to_string();
+    taker.query(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &user.cluster.servers[0].id()]);
+    taker.query(&["CLUSTER", "SETSLOT", &slot, "NODE", &taker.id()]);
+    user.cluster.wait_for_agreement();
+    assert_eq!([0, 3].map(|index| user.list_keys_of(index).contains(&key)), [false, true]);
+
+    let fixture = Fixture { member, cluster: user.cluster };
+    let refused = fixture.propose(json!({"repair": true})).await;
+    assert_contains(&refused["checks"].to_string(), "may hide keys that only this replica has");
+    fixture.member.cli_ok(&["plan", "withdraw", refused["id"].as_str().unwrap(), "--yes"]);
+    let drift = fixture.member.get(&format!("{CLUSTER}/drift")).await.expect(200);
+    let import = &drift["drift"][0]["remedy"]["choices"][0]["requests"][0];
+    fixture.member.post(import["path"].as_str().unwrap(), import["body"].clone()).await.expect(200);
+    fixture.execute(&fixture.propose(json!({"repair": true})).await).await;
+    fixture.wait_for_drift(&[]).await;
+    User { cluster: fixture.cluster, home: user.home }.assert_intact();
+}
