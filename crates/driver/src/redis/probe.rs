@@ -266,13 +266,19 @@ impl NodeProbe {
         self.view.myself().is_some_and(|me| me.ranges.iter().any(|range| range.contains(slot)))
     }
 
-    /// Returns a primary of `shard` that has a higher config epoch than this node according to `view`.
+    /// Returns a primary of `shard` that has a higher config epoch than this node according to `view`. A replica
+    /// that was reset can have such an epoch too, but it has no slots, and `view` leaves this node all of its own.
     fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v NodeEntry> {
+        let keeps_slots = || {
+            let entries = view.node(&self.id).zip(self.view.myself());
+            entries.is_some_and(|(seen, own)| !own.ranges.is_empty() && seen.ranges == own.ranges)
+        };
         view.nodes.iter().find(|node| {
             node.role == Role::Master
                 && node.id != self.id
                 && node.config_epoch > self.config_epoch()
                 && members(shard).any(|member| member.id == node.id)
+                && !(node.ranges.is_empty() && keeps_slots())
         })
     }
 

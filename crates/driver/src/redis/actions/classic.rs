@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, OptionFuture, join_all};
 use slotkeeper_cluster_nodes::{Flag, Open};
 use slotkeeper_core::domain::{NextStep, NodeId, Slot, SlotSet, TopologyShard, plural};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
@@ -27,7 +28,7 @@ use crate::redis::conn::reply::command;
 use crate::redis::keys::in_doubt::{self, resolve_in_doubt};
 use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
 use crate::redis::keys::migrate::{KeyMigrator, SlotOutcome};
-use crate::redis::migration_state::MigrationState;
+use crate::redis::migration_state::{ClaimLock, MigrationState};
 use crate::redis::nodes::Servers;
 use crate::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::redis::probe::{NodeError, NodeProbe, find_address, has_absorbed, member_ids, probe_primary};
@@ -142,6 +143,10 @@ pub(crate) struct ClassicMigration<'a> {
     redirected: BTreeSet<Slot>,
     /// Slots that the source serves as usual until it is their turn. See [`turns`].
     waiting: BTreeSet<Slot>,
+    /// The lock for which the last claim waited until its probe was too old. The next probe is made under that lock.
+    contended_lock: Option<Arc<ClaimLock>>,
+    /// That lock, from the probe until the claim.
+    early_guard: Option<OwnedMutexGuard<Option<Instant>>>,
     /// The number of key batches migrated so far. An increase counts as progress.
     sent: AtomicU64,
 }
@@ -181,6 +186,8 @@ impl<'a> ClassicMigration<'a> {
             arrived: false,
             redirected: BTreeSet::new(),
             waiting: BTreeSet::new(),
+            contended_lock: None,
+            early_guard: None,
             sent: AtomicU64::new(0),
         }
     }
@@ -251,6 +258,7 @@ impl<'a> ClassicMigration<'a> {
                 break;
             }
             self.job.lease.held().await;
+            let mut early_guard = OptionFuture::from(self.contended_lock.take().map(ClaimLock::lock_owned)).await;
             let mut last_error = None;
             match self.probe_pair(&remaining, destination).await {
                 Ok(None) => break,
@@ -268,7 +276,10 @@ impl<'a> ClassicMigration<'a> {
                         timer = PollTimer::start(BACKOFF);
                         self.job.progress.set_waiting(self.job.action.id, None);
                     }
-                    match self.advance(&pair, &steps).await {
+                    self.early_guard = early_guard.take();
+                    let advanced = self.advance(&pair, &steps).await;
+                    self.early_guard = None;
+                    match advanced {
                         // The migration made progress, so restart the stall timer and probe again without a delay.
                         Ok(()) if has_progress && !steps.is_empty() || self.sent.load(Ordering::Relaxed) != sent => {
                             timer.reset_elapsed();
@@ -280,6 +291,7 @@ impl<'a> ClassicMigration<'a> {
                 }
                 Err(error) => last_error = Some(error),
             }
+            drop(early_guard);
             let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
             let stall_timeout = match destination {
                 Destination::Target => hints::stall_timeout(self.pool, self.job),
@@ -863,8 +875,9 @@ impl<'a> ClassicMigration<'a> {
         let Some(&last) = slots.last() else { return Ok(Vec::new()) };
         let failpoints = &self.pool.settings().failpoints;
         former_primary::forget_leaving_slots(self.pool, self.job, self.from, source, slots).await;
-        let lock = self.migrations.claim_lock(&target.id);
-        let mut announced_at = lock.lock().await;
+        let Some(mut announced_at) = self.lock_claims(target).await else {
+            return Ok(self.postpone(slots, &"waiting for the hand-overs of other actions".into()));
+        };
         let veto = match Veto::prepare(self.pool, self.job, (source, target), last).await {
             Ok(veto) => veto,
             Err(Unready::Epoch(reason)) => {
@@ -882,6 +895,7 @@ impl<'a> ClassicMigration<'a> {
             failpoints.reach("before-own").await;
             self.job.lease.held().await;
             placed = require_recent(target);
+            self.contended_lock = placed.is_err().then(|| self.migrations.claim_lock(&target.id));
         }
         if let Err(error) = placed {
             veto.lift(&[]).await;
@@ -896,6 +910,21 @@ impl<'a> ClassicMigration<'a> {
         let owned = self.record_rejections(slots, results)?;
         failpoints.reach("after-own").await;
         Ok(owned)
+    }
+
+    /// Waits for the other claims of `target`. Returns `None` if its probe would then expire during the claim. Actions
+    /// that tried anyway would keep each other waiting forever.
+    async fn lock_claims(&mut self, target: &NodeProbe) -> Option<OwnedMutexGuard<Option<Instant>>> {
+        let lock = self.migrations.claim_lock(&target.id);
+        if let Some(guard) = self.early_guard.take().filter(|guard| Arc::ptr_eq(OwnedMutexGuard::mutex(guard), &lock)) {
+            return Some(guard);
+        }
+        let guard = Arc::clone(&lock).lock_owned().await;
+        if target.probed_at.elapsed() > MAX_PROBE_AGE / 2 {
+            self.contended_lock = Some(lock);
+            return None;
+        }
+        Some(guard)
     }
 
     /// Raises the epoch of `target` above all that it knows, and spreads it sooner than gossip would.
@@ -1041,6 +1070,7 @@ impl<'a> ClassicMigration<'a> {
         if slots.is_empty() {
             return Ok(());
         }
+        self.early_guard = None;
         let failpoints = self.pool.settings().failpoints.clone();
         failpoints.reach("before-drain").await;
         let mut listings = std::mem::take(&mut self.listings);

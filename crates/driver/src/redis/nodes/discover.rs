@@ -176,7 +176,7 @@ async fn locate(
     let peers = view.nodes.iter().filter(|node| !node.myself && node.role != Role::Handshake);
     let mut missing: BTreeSet<&NodeId> = peers.map(|node| &node.id).filter(|id| !reached.contains(id)).collect();
     let is_covered = list_assigned(view).len() == SLOT_COUNT;
-    let is_whole = missing.is_empty() && is_covered;
+    let is_whole = missing.is_empty() && is_covered && !reached.is_empty();
     let Some(me) = view.myself().filter(|_| !is_whole && !addresses.is_empty()) else { return Ok(Vec::new()) };
     // A node keeps reporting its old address until a peer contacts it.
     if let Some(host) = me.host.clone().filter(|_| reached.is_empty())

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use redis::cmd;
 use slotkeeper_cluster_nodes::View;
-use slotkeeper_core::domain::{ActionKind, Slot, SlotRange};
+use slotkeeper_core::domain::{ActionKind, Slot, SlotRange, Topology};
 use tokio::time::timeout;
 
-use super::fixture::{Cluster, driver, key_in};
+use super::fixture::{Cluster, driver, execute_with_retries, key_in};
 use crate::Driver as _;
 use crate::redis::{Failpoints, Settings};
 
@@ -114,17 +114,35 @@ async fn target_cut_off_from_majority_gets_no_slots() {
     cluster.assert_owned(SLOT, 4);
 }
 
-/// A primary that was replaced in a failover must not receive slots: that would raise its config epoch, and it would
-/// win back all slots of its shard. To simulate the failover, the test records another primary, which has a higher
-/// config epoch, as a replica in the target shard.
-#[tokio::test(flavor = "multi_thread")]
-async fn replaced_primary_gets_no_slots() {
-    let cluster = Cluster::start(3, 1, 0, &[]);
+/// Returns a topology in which server 3, an empty primary with the highest config epoch, is a replica of server 0.
+fn record_as_replica(cluster: &Cluster) -> Arc<Topology> {
     let (mut topology, to, newer) = (cluster.topology(), cluster.shard(0), cluster.shard(3));
     let index = topology.shards.iter().position(|shard| shard.id == newer).unwrap();
     let newer = topology.shards.remove(index).primary;
     topology.shards.iter_mut().find(|shard| shard.id == to).unwrap().replicas.push(newer);
-    let (topology, slot) = (Arc::new(topology), Slot::new(LOST).unwrap());
+    Arc::new(topology)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_was_reset_has_not_replaced_its_primary() {
+    let cluster = Cluster::start(3, 1, 0, &[]);
+    assert!(epoch(&cluster, 3) > epoch(&cluster, 0));
+    let repair = ActionKind::RepairSlot { slot: Slot::new(LOST).unwrap(), owner: cluster.shard(0) };
+    let job = cluster.job_for(&record_as_replica(&cluster), repair);
+    execute_with_retries(&driver(Settings::default()), &job).await.unwrap();
+    cluster.assert_owned(LOST, 0);
+}
+
+/// A primary that was replaced in a failover must not receive slots: that would raise its config epoch, and it would
+/// win back all slots of its shard. To simulate the failover, a recorded replica takes one of those slots.
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_primary_gets_no_slots() {
+    let cluster = Cluster::start(3, 1, 0, &[]);
+    let (topology, to, slot) = (record_as_replica(&cluster), cluster.shard(0), Slot::new(LOST).unwrap());
+    let newer = &cluster.servers[3];
+    newer.call(&["CLUSTER", "SETSLOT", "0", "IMPORTING", cluster.servers[0].id().as_str()]);
+    newer.call(&["CLUSTER", "SETSLOT", "0", "NODE", newer.id().as_str()]);
+    cluster.settle();
     let repair = ActionKind::RepairSlot { slot, owner: to.clone() };
     let assign = ActionKind::AssignSlots { from: None, to, ranges: vec![SlotRange::single(slot)] };
     for kind in [repair, assign] {

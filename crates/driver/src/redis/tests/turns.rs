@@ -104,3 +104,21 @@ async fn new_shard_stays_a_primary_when_its_only_move_rolls_back() {
     cluster.assert_owned(100, SOURCE);
     assert!(cluster.servers[2].is_primary());
 }
+
+/// Each claim holds the target's lock for so long that the probes of the other three actions expire.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_claims_do_not_starve_each_other() {
+    let cluster = Cluster::start(5, 0, 0, &[]);
+    let failpoints = Failpoints::new(|failpoint| {
+        let delay_ms = if failpoint == "before-veto" { 400 } else { 0 };
+        Box::pin(tokio::time::sleep(std::time::Duration::from_millis(delay_ms)))
+    });
+    let driver = driver(Settings { failpoints, ..Settings::default() });
+    let topology = Arc::new(cluster.topology());
+    let moves = [(1, 4000), (2, 7000), (3, 10_000), (4, 14_000)];
+    let jobs = moves.map(|(source, slot)| cluster.job(&topology, source, 0, &[(slot, slot)]));
+    futures::future::try_join_all(jobs.iter().map(|job| driver.execute(job))).await.unwrap();
+    for (_, slot) in moves {
+        cluster.assert_owned(slot, 0);
+    }
+}
