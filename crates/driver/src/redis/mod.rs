@@ -262,11 +262,11 @@ impl Redis {
         loss_check: &LossCheck,
     ) -> Result<(), DriverError> {
         self.recover(job, from, to, slots).await?;
-        let mut result = self.migrate(job, (from, to), slots, loss_check).await;
+        let mut result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
         // so, move those slots to the target and try once more.
         if result.is_err() && self.recover(job, from, to, slots).await? {
-            result = self.migrate(job, (from, to), slots, loss_check).await;
+            result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         }
         // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
         // finish even if the source is unreachable.
@@ -321,7 +321,7 @@ impl Redis {
         };
         let loss_check = LossCheck::default();
         recovery.prepare(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
-        let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
+        let result = Box::pin(self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check)).await;
         result.map_err(|error| incomplete(error.reason()))?;
         let verdict = self.complete(job, (None, &recovery.to), &recovery.slots, &loss_check).await;
         loss_check.transit.finish(job);

@@ -131,15 +131,15 @@ mod tests {
 
     /// Sends 200 batches of up to 100 keys, and returns the median number of keys in the second half.
     fn converge(sizer: &mut BatchSizer, key_weight: u64, mut blocked_us: impl FnMut(u64) -> u64) -> u64 {
-        let mut sizes = Vec::new();
+        let mut counts = Vec::new();
         for _ in 0..200 {
             let keys = (sizer.weight_max(1) / key_weight).clamp(1, 100);
             let blocked = Duration::from_micros(blocked_us(keys));
             sizer.record(BatchSample { keys, weight: keys * key_weight, blocked });
-            sizes.push(keys);
+            counts.push(keys);
         }
-        sizes[100..].sort_unstable();
-        sizes[150]
+        counts[100..].sort_unstable();
+        counts[150]
     }
 
     #[test]

@@ -554,7 +554,8 @@ impl SlotAssignment<'_> {
             let known = self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(&owner));
             (known && is_primary && probe.sees_as_running(&owner)).then_some(owner)
         })?;
-        let reported = probe_reported_owners(self.pool, self.job, &Vec::from_iter(survey.all()), &[slot]).await;
+        let probes: Vec<&NodeProbe> = survey.all().collect();
+        let reported = probe_reported_owners(self.pool, self.job, &probes, &[slot]).await;
         let is_disowned =
             reported.iter().any(|probe| probe.id == suspect) && !reported.iter().any(|probe| probe.owns(slot));
         (!is_disowned).then_some(suspect)
@@ -917,7 +918,7 @@ impl SlotAssignment<'_> {
             sent: &self.sent,
         };
         let mut sizer = BatchSizer::new(self.pool.settings().max_block_time);
-        let outcome = migrator.run(&[slot], &mut Listings::new(), &mut sizer).await?.remove(&slot);
+        let outcome = Box::pin(migrator.run(&[slot], &mut Listings::new(), &mut sizer)).await?.remove(&slot);
         outcome.map_or(Ok(()), |outcome| outcome.into_result(slot))
     }
 }

@@ -277,7 +277,7 @@ impl<'a> ClassicMigration<'a> {
                         self.job.progress.set_waiting(self.job.action.id, None);
                     }
                     self.early_guard = early_guard.take();
-                    let advanced = self.advance(&pair, &steps).await;
+                    let advanced = Box::pin(self.advance(&pair, &steps)).await;
                     self.early_guard = None;
                     match advanced {
                         // The migration made progress, so restart the stall timer and probe again without a delay.
@@ -1091,7 +1091,7 @@ impl<'a> ClassicMigration<'a> {
             max_key_bytes: key_size_limit(self.pool, self.job, mode != Mode::Forward),
             sent: &self.sent,
         };
-        let outcomes = migrator.run(slots, &mut listings, &mut sizer).await;
+        let outcomes = Box::pin(migrator.run(slots, &mut listings, &mut sizer)).await;
         self.migrations.batch_sizes.insert(route, sizer);
         self.record_outcomes(outcomes?);
         failpoints.reach("after-drain").await;

@@ -171,7 +171,7 @@ impl KeyCollection<'_> {
             sent: &self.sent,
         };
         let mut sizer = BatchSizer::new(pool.settings().max_block_time);
-        let outcomes = migrator.run(slots, &mut Listings::new(), &mut sizer).await?;
+        let outcomes = Box::pin(migrator.run(slots, &mut Listings::new(), &mut sizer)).await?;
         let replicas = Replicas::of(pool, job, target);
         if !replicas.is_empty() {
             transit.confirm(job, target, &replicas.confirm_writes().await?);
