@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures::future::join;
-use slotkeeper_core::domain::{Address, ClusterName, Node, Permission};
+use slotkeeper_core::domain::{Address, ClusterName, Node, Permission, Rejection};
 use slotkeeper_driver::nodes::{Depth, Survey};
 use slotkeeper_driver::{LeaseGuard, NodeAdmin, drift};
 use tracing::info;
@@ -52,6 +52,9 @@ pub(super) async fn follow_addresses(
 
 /// During a rollout, reconnects each node to the peers that no longer know its address. A repair plan normally does
 /// this, but no plan can start during a rollout, and the rollout cannot end while its nodes are disconnected.
+///
+/// # Errors
+/// Fails if a replica would then copy a primary that has lost all its keys. Only a reviewed repair may decide that.
 pub(super) async fn reconnect_during_rollout(
     controller: &Controller,
     term: u64,
@@ -63,6 +66,10 @@ pub(super) async fn reconnect_during_rollout(
         return Ok(());
     }
     let topology = cluster.topology();
+    if let Some(replica) = drift::find_last_copy(&topology, survey) {
+        let reason = format!("the primary of {replica} is empty, so that replica would delete its keys");
+        return Err(Rejection::conflict(reason).into());
+    }
     let guard = LeaseGuard { cluster: cluster.name.clone(), lease: controller.lease(term) };
     guard.confirm().await?;
     inspector

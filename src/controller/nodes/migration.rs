@@ -89,7 +89,7 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
             repairs.insert(*slot, owner.clone());
         }
     }
-    probe_repairs(nodes, cluster, &repairs, facts).await;
+    probe_repairs(nodes, cluster, body, &repairs, facts).await;
     // A primary that lacks replicas refuses the probe.
     let waiting = facts.nodes.iter().filter(|(_, node)| {
         node.min_replicas > 0
@@ -119,7 +119,13 @@ pub(super) async fn rehearse(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &Pl
 
 /// Checks that the keys of each slot in `repairs` can be migrated to the shard that should own the slot. Stores any
 /// errors in `facts.repair_errors`.
-async fn probe_repairs(nodes: &dyn NodeAdmin, cluster: &Cluster, repairs: &BTreeMap<Slot, ShardId>, facts: &mut Facts) {
+async fn probe_repairs(
+    nodes: &dyn NodeAdmin,
+    cluster: &Cluster,
+    body: &PlanBody,
+    repairs: &BTreeMap<Slot, ShardId>,
+    facts: &mut Facts,
+) {
     if repairs.is_empty() {
         return;
     }
@@ -128,7 +134,16 @@ async fn probe_repairs(nodes: &dyn NodeAdmin, cluster: &Cluster, repairs: &BTree
     for drift in facts.drift.iter().filter(|drift| drift.kind != DriftKind::Disagreement) {
         let mut shards = cluster.shards.values().map(|shard| &shard.value);
         let Some(source) = shards.find(|shard| drift.node.as_ref() == Some(&shard.primary)) else { continue };
-        let owners = drift.slots.iter().filter_map(|slot| repairs.get(&slot)).filter(|owner| **owner != source.id);
+        let is_collected = body.node_repairs().any(|repair| repair == (NodeRepair::CollectKeys, &source.primary));
+        // Any keys in a slot that only this node has open are stray keys.
+        let is_elsewhere = |slot: Slot| {
+            let mut others =
+                facts.drift.iter().filter(|other| other.node != drift.node && other.kind.affects_ownership());
+            others.any(|other| other.slots.contains(slot))
+        };
+        let has_keys = |slot: &Slot| drift.kind != DriftKind::OpenSlot || is_collected || is_elsewhere(*slot);
+        let owners = drift.slots.iter().filter(has_keys).filter_map(|slot| repairs.get(&slot));
+        let owners = owners.filter(|owner| **owner != source.id);
         routes.extend(owners.map(|owner| (source.id.clone(), owner.clone())));
     }
     facts.repair_errors = nodes.check_repair(&cluster.topology(), &reachable_shards(cluster, facts), &routes).await;

@@ -24,7 +24,7 @@ use slotkeeper_core::domain::{
     TopologyShard, Until,
 };
 
-pub use self::addresses::{address_updates, misaddressed, relocate};
+pub use self::addresses::{address_updates, find_last_copy, misaddressed, relocate};
 use self::index::SurveyIndex;
 pub(crate) use self::index::count_recorded_slots;
 pub use self::lost::{LostMoves, find_lost_moves};

@@ -261,11 +261,11 @@ impl Redis {
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<(), DriverError> {
-        self.recover(job, from, to, slots).await?;
+        Box::pin(self.recover(job, from, to, slots)).await?;
         let mut result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
         // so, move those slots to the target and try once more.
-        if result.is_err() && self.recover(job, from, to, slots).await? {
+        if result.is_err() && Box::pin(self.recover(job, from, to, slots)).await? {
             result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         }
         // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to

@@ -55,7 +55,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
         vec![reachable(&participants, shards, facts), agreement(body, shards, facts), permissions(&participants)];
     findings.extend(other_migration(facts));
     findings.extend(membership(body, facts));
-    findings.extend(repairs::findings(body, facts));
+    findings.extend(repairs::findings(body, shards, facts));
     findings.extend(writable(&participants, body, facts));
     findings.extend(less_durable(&participants, body, facts));
     findings.extend(server_settings(&participants, body, facts));
@@ -637,7 +637,7 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
         bounded = true;
         let after = node.used_bytes.saturating_add(bytes);
         let text = format!("{} would use {} of {}{suffix}", node.address, format_size(after), format_size(capacity));
-        if after > capacity && node.max_bytes > 0 && node.eviction_policy.starts_with("allkeys") {
+        if after > capacity && node.may_evict_any_key() {
             evicted.push(format!("{text} and evict keys (maxmemory-policy)"));
             risks.push(Risk::Eviction(id.clone()));
         } else if after > capacity {

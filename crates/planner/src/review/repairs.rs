@@ -1,14 +1,18 @@
 //! The acknowledgements for what a repair does with keys that clients cannot read.
 
-use slotkeeper_core::domain::{ActionKind, Check, CheckName, Condition, DriftKind, NodeRepair, PlanBody, Risk, plural};
+use slotkeeper_core::domain::{
+    ActionKind, Check, CheckName, Condition, DriftKind, NodeFacts, NodeId, NodeRepair, PlanBody, Risk, Shard, plural,
+};
 
 use super::facts::Facts;
 use super::format_list;
 
-pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Check> {
+pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> impl Iterator<Item = Check> {
     [
         new_identities(facts),
+        replicas_ahead(body, shards, facts),
         hidden_keys(body, facts).or_else(|| stray_keys(body, facts)),
+        evictions(body, shards, facts),
         unwritable_holders(body, facts),
         empty_heirs(body, facts),
     ]
@@ -46,6 +50,34 @@ fn new_identities(facts: &Facts) -> Option<Check> {
     (!names.is_empty()).then(|| Check::ack(CheckName::NewIdentity, text).with_risks(risks))
 }
 
+/// Requires an acknowledgement if the plan connects a replica to a primary that has fewer keys.
+fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
+    let mut descriptions = Vec::new();
+    let mut risks = Vec::new();
+    for (shard, id) in shards.iter().flat_map(|shard| shard.replicas.iter().map(move |id| (shard, id))) {
+        let Some((replica, primary)) = facts.nodes.get(id).zip(facts.nodes.get(&shard.primary)) else { continue };
+        let connects = |(repair, node): (NodeRepair, &NodeId)| match repair {
+            NodeRepair::Meet => node == id || *node == shard.primary,
+            NodeRepair::Reattach => node == id,
+            NodeRepair::CollectKeys | NodeRepair::DiscardKeys | NodeRepair::Forget => false,
+        };
+        if replica.is_ahead_of(primary) && body.node_repairs().any(connects) {
+            let keys = plural(replica.keys, "key");
+            descriptions.push(format!(
+                "{} has {keys} but its primary {} has {}",
+                replica.address, primary.address, primary.keys
+            ));
+            risks.push(Risk::ReplicaAhead(id.clone()));
+        }
+    }
+    let text = format!(
+        "{}; a replica that reconnects loses the keys that its primary lacks, which is harmless only if they have \
+         expired or were deleted; to keep the replica's data instead, stop its primary and repair again",
+        format_list(descriptions.iter().map(String::as_str))
+    );
+    (!risks.is_empty()).then(|| Check::ack(CheckName::ReplicaAhead, text).with_risks(risks))
+}
+
 fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
     let repairs = body.node_repairs().filter(|(repair, _)| repair.clears_keys());
     let holders: Vec<_> = repairs.filter_map(|(repair, id)| Some((repair, id, facts.nodes.get(id)?))).collect();
@@ -68,6 +100,28 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
     );
     let risks = holders.iter().map(|(_, id, _)| Risk::CollectedKeys((*id).clone()));
     Some(Check::ack(CheckName::StrayKeys, text).with_risks(risks))
+}
+
+/// Requires an acknowledgement if the stray keys could make a primary evict others. Their slots are unknown, so any
+/// primary may receive them all.
+fn evictions(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
+    let holders = body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::CollectKeys);
+    let estimate_bytes = |node: &NodeFacts| (node.used_bytes / node.keys.max(1)).saturating_mul(node.stray_keys);
+    let sizes: Vec<(&NodeId, u64)> =
+        holders.filter_map(|(_, id)| Some((id, estimate_bytes(facts.nodes.get(id)?)))).collect();
+    let mut names = Vec::new();
+    let mut risks = Vec::new();
+    for shard in shards {
+        let Some(node) = facts.nodes.get(&shard.primary).filter(|node| node.may_evict_any_key()) else { continue };
+        let incoming_bytes: u64 = sizes.iter().filter(|(id, _)| **id != shard.primary).map(|(_, bytes)| bytes).sum();
+        if incoming_bytes > node.max_bytes.saturating_sub(node.used_bytes) {
+            names.push(node.address.as_str());
+            risks.push(Risk::Eviction(shard.id.clone()));
+        }
+    }
+    let names = format_list(names.into_iter());
+    let text = format!("the stray keys may not fit into {names}, which would then evict keys (maxmemory-policy)");
+    (!risks.is_empty()).then(|| Check::ack(CheckName::Memory, text).with_risks(risks))
 }
 
 /// Fails if a node that should be a replica cannot give up its stray keys, because as a primary it demands replicas.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
     Check, CheckName, Condition, Durability, Exposure, Node, NodeFacts, NodeId, NodeState, Topology, TopologyShard,
+    plural,
 };
 
 use super::preflight::{LAG_MAX_BYTES, summarize};
@@ -31,6 +32,7 @@ pub fn standing_warnings(topology: &Topology, facts: &Facts, reserved: &BTreeSet
         shared_hosts(&shards),
         roles.check_concentration(),
         lockouts(&shards, nodes),
+        unknown_replicas(&shards, nodes),
         maintenance(topology, reserved),
         lag(replicas),
         persistence(primaries),
@@ -68,6 +70,21 @@ fn lockouts(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> O
     let describe = |(primary, replica)| lockout::describe(nodes.get(primary)?, nodes.get(replica)?, true);
     let messages: Vec<String> = pairs.filter_map(describe).collect();
     (!messages.is_empty()).then(|| Check::warn(CheckName::Lockout, summarize(&messages)))
+}
+
+/// Warns about primaries that feed more replicas than their shard has. Such a server may be a node that its peers have
+/// forgotten and that slotkeeper cannot reach at the address that the primary sees. It may also be a backup tool.
+fn unknown_replicas(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Check> {
+    let describe = |shard: &&TopologyShard| {
+        let primary = nodes.get(&shard.primary.id).filter(|node| node.downstream.len() > shard.replicas.len())?;
+        let addresses: Vec<String> = primary.downstream.iter().map(ToString::to_string).collect();
+        let replicas = plural(shard.replicas.len(), "replica");
+        Some(format!("{} has {replicas} in the cluster, but replicates to {}", primary.address, addresses.join(", ")))
+    };
+    let messages: Vec<String> = shards.iter().filter_map(describe).collect();
+    let text =
+        format!("{}; if the nodes have forgotten a replica, repair with --add and its address", summarize(&messages));
+    (!messages.is_empty()).then(|| Check::warn(CheckName::UnknownReplica, text))
 }
 
 fn lag<'a>(replicas: impl Iterator<Item = &'a NodeFacts>) -> Option<Check> {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use rustix::process::Pid;
 
+use super::judge::Consent;
 use super::servers::Servers;
 use crate::operator::advice::{Sequence, Words, find_next, has, list_acks, list_advice, list_values};
 use crate::operator::rest::{ADMIN, APPROVER, OPERATOR, list_cli_options};
@@ -94,8 +95,11 @@ impl<'a> Healer<'a> {
         Self { servers, shell, results: HashMap::new(), failed: BTreeSet::new(), acks: BTreeSet::new(), commands: 0 }
     }
 
-    pub fn may_revive_keys(&self) -> bool {
-        self.acks.iter().any(|ack| REVIVING_ACKS.iter().any(|name| ack.starts_with(name)))
+    pub fn consent(&self) -> Consent {
+        Consent {
+            may_revive_keys: self.acks.iter().any(|ack| REVIVING_ACKS.iter().any(|name| ack.starts_with(name))),
+            may_lose_cut_off_keys: self.acks.contains("replica-ahead"),
+        }
     }
 
     /// Follows the advice of `check` until that exits with 0.

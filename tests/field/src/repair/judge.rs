@@ -20,7 +20,14 @@ pub struct Verdict {
     pub unreadable_keys: usize,
 }
 
-pub fn judge(servers: &Servers, keys: &Keys, may_revive_keys: bool) -> Result<Verdict> {
+/// What the operator has acknowledged.
+#[derive(Clone, Copy)]
+pub struct Consent {
+    pub may_revive_keys: bool,
+    pub may_lose_cut_off_keys: bool,
+}
+
+pub fn judge(servers: &Servers, keys: &Keys, consent: Consent) -> Result<Verdict> {
     let health = retry(SETTLE_TIMEOUT, || read_layout(servers)).and_then(|layout| check_contents(servers, &layout));
     let mut problems = Vec::from_iter(health.err().map(|error| format!("{error:#}")));
     let membership = servers.read_membership()?;
@@ -36,10 +43,10 @@ pub fn judge(servers: &Servers, keys: &Keys, may_revive_keys: bool) -> Result<Ve
     let found = read_as_client(servers, membership.entry, keys.survivors.keys().chain(&keys.deleted))?;
     let is_readable = |key: &String| found.get(key).is_some_and(|value| keys.survivors[key].contains(value));
     let unreadable: Vec<_> = keys.survivors.keys().filter(|key| !is_readable(key)).collect();
-    if let Some(key) = unreadable.first() {
+    if let Some(key) = unreadable.iter().find(|key| !(consent.may_lose_cut_off_keys && keys.cut_off.contains(**key))) {
         problems.push(format!("the surviving {key} in slot {} is unreadable", slot_of(key.as_bytes())));
     }
-    if let Some(key) = keys.deleted.iter().find(|key| found.contains_key(*key) && !may_revive_keys) {
+    if let Some(key) = keys.deleted.iter().find(|key| found.contains_key(*key) && !consent.may_revive_keys) {
         problems.push(format!("the deleted {key} in slot {} is back unasked", slot_of(key.as_bytes())));
     }
     Ok(Verdict { problems, serves_all_slots: served.len() == SLOTS, unreadable_keys: unreadable.len() })

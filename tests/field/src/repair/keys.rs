@@ -29,6 +29,8 @@ pub struct Keys {
     pub deleted: BTreeSet<String>,
     /// The values that running servers had after the break, for each key that was not deleted.
     pub survivors: BTreeMap<String, BTreeSet<String>>,
+    /// The survivors that only disconnected replicas of running primaries had.
+    pub cut_off: BTreeSet<String>,
 }
 
 pub fn first_value(key: &str) -> String {
@@ -60,16 +62,30 @@ impl Keys {
     }
 
     pub fn record_survivors(&mut self, servers: &Servers) -> Result<()> {
+        let mut elsewhere = BTreeSet::new();
         for host in servers.hosts() {
+            let is_cut_off = is_cut_off(servers, host)?;
             for (key, value) in read_held(servers, host)? {
+                if !is_cut_off {
+                    elsewhere.insert(key.clone());
+                }
                 if !self.deleted.contains(&key) {
                     self.survivors.entry(key).or_default().insert(value);
                 }
             }
         }
         ensure!(!self.survivors.is_empty(), "no key has survived");
+        self.cut_off = self.survivors.keys().filter(|key| !elsewhere.contains(*key)).cloned().collect();
         Ok(())
     }
+}
+
+/// Returns whether a server is a replica that has no link to its primary, although that is running.
+fn is_cut_off(servers: &Servers, host: Host) -> Result<bool> {
+    let Some(primary) = servers.read_view(host)?.own.primary else { return Ok(false) };
+    let views = servers.hosts().into_iter().map(|other| servers.read_view(other)).collect::<Result<Vec<_>>>()?;
+    let is_linked = servers.deployment.call(host, "INFO replication")?.text().contains("master_link_status:up");
+    Ok(!is_linked && views.iter().any(|view| view.own.id == primary))
 }
 
 /// Returns all that a server holds. This reads a snapshot, because commands refuse or hide keys in foreign slots.

@@ -113,7 +113,7 @@ fn break_and_repair(
 fn follow_advice(servers: &Servers, keys: &Keys, shell: &Shell) -> Result<(Verdict, usize)> {
     let mut healer = Healer::new(servers, shell);
     let result = healer.heal();
-    let mut verdict = judge(servers, keys, healer.may_revive_keys())?;
+    let mut verdict = judge(servers, keys, healer.consent())?;
     match (result, verdict.problems.is_empty()) {
         (Ok(()), true) => {}
         (Ok(()), false) => verdict.problems.insert(0, "`check` exits with 0".to_owned()),

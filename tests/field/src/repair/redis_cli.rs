@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::judge::{Verdict, judge};
+use super::judge::{Consent, Verdict, judge};
 use super::keys::Keys;
 use super::servers::Servers;
 use crate::draw::Server;
@@ -43,8 +43,8 @@ pub fn fix(servers: &Servers, keys: &Keys, tools: &Path) -> Result<(Verdict, usi
         log(status);
         let output = fs::read_to_string(format!("fix-{attempts}.log"))?;
         let is_satisfied = status.success() && !output.contains("[WARNING]") && !output.contains("[ERR]");
-        // The options are as much of a consent to old keys as this tool can be given.
-        let verdict = judge(servers, keys, true)?;
+        // The options are as much of a consent as this tool can be given.
+        let verdict = judge(servers, keys, Consent { may_revive_keys: true, may_lose_cut_off_keys: true })?;
         if verdict.problems.is_empty() || is_satisfied || attempts == MAX_ATTEMPTS {
             return Ok((verdict, attempts));
         }

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use slotkeeper_test_support::{Flavor, free_port, test_on};
+use slotkeeper_test_support::{Flavor, TIMEOUT, free_port, test_on};
 
 use super::{CLUSTER, Fixture, controller};
 use crate::redis::client::slot_of;
@@ -45,7 +45,10 @@ fn for_each_key(cluster: &Cluster, command: impl Fn(&str) -> Vec<&str>) -> Vec<(
 /// Stops all servers of `moves`, then starts each at the given IP address, port and bus port.
 fn restart_at(fixture: &mut Fixture, moves: &[(usize, (Ipv4Addr, u16, u16))]) {
     for (index, _) in moves {
-        fixture.cluster.servers[*index].kill_9();
+        let server = &mut fixture.cluster.servers[*index];
+        if server.is_running() {
+            server.kill_9();
+        }
     }
     for (index, address) in moves {
         let server = &mut fixture.cluster.servers[*index];
@@ -197,7 +200,8 @@ async fn repair_reconnects_nodes_after_all_addresses_change(flavor: Flavor) {
 }
 
 fn move_all_servers(fixture: &mut Fixture) {
-    restart_at(fixture, &[0, 1, 2].map(|index| (index, new_address(index))));
+    let moves: Vec<_> = (0..fixture.cluster.servers.len()).map(|index| (index, new_address(index))).collect();
+    restart_at(fixture, &moves);
     let check = String::from_utf8(fixture.member.cli(&["check"]).stdout).unwrap();
     assert!(check.contains("--repair --add HOST:PORT"), "{check}");
     for server in &fixture.cluster.servers {
@@ -216,6 +220,30 @@ async fn abort_ends_after_all_addresses_change() {
     std::fs::remove_file(hold).unwrap();
     wait_for_state(&fixture, &path, "aborted").await;
     assert_healthy(&fixture).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollout_does_not_reconnect_a_replica_to_an_emptied_primary() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = setup(dir.path(), Flavor::Redis7, 1).await;
+    let (path, hold) = start_rollout(&mut fixture, dir.path(), Flavor::Redis7, 64).await;
+    fixture.cluster.wait_for_replication(2);
+    fixture.cluster.skip_final_check("the nodes stay disconnected");
+    let keys = fixture.cluster.servers[5].query(&["DBSIZE"]).number();
+    assert!(keys > 0);
+    fixture.cluster.servers.iter_mut().for_each(Server::kill_9);
+    std::fs::remove_dir_all(fixture.cluster.servers[2].dir.join("appendonlydir")).unwrap();
+    move_all_servers(&mut fixture);
+    std::fs::remove_file(hold).unwrap();
+    let has_refused = || async { fixture.member.log_text().contains("that replica would delete its keys") };
+    eventually("the leader refuses to reconnect the nodes", has_refused).await;
+    fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
+    // The abort waits for the cluster to come up, which leaves too little of one timeout on a slow machine.
+    tokio::time::sleep(TIMEOUT / 2).await;
+    wait_for_state(&fixture, &path, "aborted").await;
+    assert_eq!(fixture.cluster.servers[5].query(&["DBSIZE"]).number(), keys);
+    let plan = fixture.propose(json!({"repair": true})).await;
+    assert!(plan["required_acks"].as_array().unwrap().contains(&json!("replica-ahead")), "{plan}");
 }
 
 /// The bus ports are new, so no node reaches another and none can confirm an address.

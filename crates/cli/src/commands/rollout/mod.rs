@@ -347,10 +347,23 @@ const fn progress_counts(rollout: &RolloutView) -> (&'static str, [u32; 3]) {
 
 /// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
 pub fn line(rollout: &RolloutView) -> String {
+    let (unit, [done, _, total]) = progress_counts(rollout);
+    let text = format!("{}, {done}/{total} {unit}{}", describe_state(rollout), describe_progress(rollout));
+    match hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
+        Some(detail) => format!("{text}: {detail}"),
+        None => text,
+    }
+}
+
+fn describe_state(rollout: &RolloutView) -> String {
+    rollout.state.as_str().replace('_', " ")
+}
+
+/// Formats the progress other than the done/total count. Each part starts with a comma.
+fn describe_progress(rollout: &RolloutView) -> String {
     let progress = &rollout.progress;
-    let (unit, [done, in_flight, total]) = progress_counts(rollout);
-    let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{state}, {done}/{total} {unit}");
+    let (_, [_, in_flight, _]) = progress_counts(rollout);
+    let mut text = String::new();
     if rollout.ended_at.is_none() {
         let step = rollout.actions.iter().filter(|_| in_flight == 0).find_map(describe_step);
         let phase = if rollout.overlap_ends_at.is_some() { "moved and in their overlap" } else { "in flight" };
@@ -385,9 +398,6 @@ pub fn line(rollout: &RolloutView) -> String {
     let is_stalled = rollout.state == RolloutState::Running && rollout.cause.is_some();
     if let Some((low, high)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final() && !is_stalled) {
         let _ = write!(text, ", ETA {}", span(low, high));
-    }
-    if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
-        let _ = write!(text, ": {detail}");
     }
     text
 }

@@ -11,7 +11,7 @@ use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{RolloutAction, RolloutView};
 use slotkeeper_render::addresses::Addresses;
 
-use super::{format_warnings, is_failed, line, outcome, progress_counts};
+use super::{describe_progress, describe_state, format_warnings, is_failed, line, outcome, progress_counts};
 use crate::api::Api;
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;
@@ -209,10 +209,7 @@ fn wrap_lines(text: &str) -> String {
 /// Formats the status line below the progress bar. Omits the done/total count, which the bar shows, and the reason for
 /// waiting, which is printed above the bar.
 fn message(rollout: &RolloutView) -> String {
-    let status = line(&RolloutView { cause: None, reason: None, ..rollout.clone() });
-    let (state, rest) = status.split_once(", ").unwrap_or((&status, ""));
-    let rest = rest.split_once(", ").map_or("", |(_, rest)| rest);
-    wrap_lines(&format!("{state}, {rest}"))
+    wrap_lines(&(describe_state(rollout) + &describe_progress(rollout)))
 }
 
 fn with_progress(rollout: &RolloutView, of: &RolloutView) -> RolloutView {

@@ -113,6 +113,20 @@ impl NodeFacts {
         self.stray_keys > 0 && self.link_up.is_some()
     }
 
+    /// Returns whether the node is a disconnected replica with more keys than its running `primary`. It loses the
+    /// difference when it reconnects, for example to a primary that has restarted without persistence.
+    #[must_use]
+    pub fn is_ahead_of(&self, primary: &Self) -> bool {
+        let is_running = |node: &Self| !node.lost && node.outage().is_none();
+        self.link_up == Some(false) && is_running(self) && is_running(primary) && self.keys > primary.keys
+    }
+
+    /// Returns whether the server has a `maxmemory` at which it evicts keys with or without an expiry.
+    #[must_use]
+    pub fn may_evict_any_key(&self) -> bool {
+        self.max_bytes > 0 && self.eviction_policy.starts_with("allkeys")
+    }
+
     /// The entry in [`Self::unknown`] that means that `INFO` did not report the key count.
     pub const KEYSPACE: &'static str = "keyspace";
 

@@ -35,6 +35,8 @@ pub enum Risk {
     DetachedReplica(NodeId),
     /// This server joins with its keys, and gives up the slots that it claims.
     NewIdentity(NodeId),
+    /// This disconnected replica has more keys than its primary, and loses them when it reconnects.
+    ReplicaAhead(NodeId),
     /// The stray keys of this node become visible, including those that clients have deleted.
     CollectedKeys(NodeId),
     /// The keys of this node in these slots, at most this many at the start, are deleted.
@@ -84,6 +86,7 @@ impl Risk {
             Self::Takeover(_) => CheckName::Takeover,
             Self::Lockout(_) => CheckName::Lockout,
             Self::NewIdentity(_) => CheckName::NewIdentity,
+            Self::ReplicaAhead(_) => CheckName::ReplicaAhead,
             Self::DiscardedKeys(..) => CheckName::DiscardKeys,
         }
     }
@@ -105,6 +108,7 @@ impl fmt::Display for Risk {
             Self::Lockout(node) => write!(f, "lockout:{node}"),
             Self::DetachedReplica(node) => write!(f, "detached-replica:{node}"),
             Self::NewIdentity(node) => write!(f, "new-identity:{node}"),
+            Self::ReplicaAhead(node) => write!(f, "replica-ahead:{node}"),
             Self::CollectedKeys(node) => write!(f, "collected-keys:{node}"),
             Self::DiscardedKeys(node, _, keys) => write!(f, "discarded-keys:{node}:{keys}"),
         }

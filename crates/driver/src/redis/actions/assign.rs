@@ -14,6 +14,7 @@ use slotkeeper_cluster_nodes::{Flag, Health, Role};
 use slotkeeper_core::domain::{Advice, NextStep, Node, NodeId, NodeState, Risk, Slot, SlotSet, TopologyShard};
 use tokio::time::{Instant, timeout};
 
+use super::detour;
 use super::loss_check::LossCheck;
 use super::stray_keys::{discard, list_discarded_slots};
 use crate::redis::conn::pool::ConnectionPool;
@@ -21,7 +22,7 @@ use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::send_all;
 use crate::redis::hints;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
-use crate::redis::keys::listing::{Listings, find_big_key, key_size_limit, list_keys};
+use crate::redis::keys::listing::{Listings, key_size_limit};
 use crate::redis::keys::migrate::KeyMigrator;
 use crate::redis::migration_state::MigrationState;
 use crate::redis::ownership::{authorize_claim, probe_reported_owners, withdraw_claim};
@@ -87,9 +88,7 @@ impl SlotAssignment<'_> {
             return Ok(());
         };
         let Some(to) = self.shards().find(|shard| member_ids(shard).contains(&receiver.id)) else { return Ok(()) };
-        // The replicas of a primary that loses its last slot can leave it.
-        let keeps_slots = receiver.owned().next().is_some() && survey.target.owned().nth(1).is_some();
-        if !keeps_slots || self.job.is_ending() || self.has_big_key(slot, [&survey.target, receiver]).await {
+        if self.job.is_ending() || !detour::is_safe(self.pool, self.job, slot, &survey.target, receiver).await {
             return Ok(());
         }
         let detour = SlotAssignment {
@@ -101,23 +100,10 @@ impl SlotAssignment<'_> {
             ..*self
         };
         match detour.retry_until_done(AssignmentKind::Repair(slot)).await {
-            // The receiver may be full, which is often why the migration has stopped.
+            // The receiver may still reject the keys, which is often why the migration has stopped.
             Err(DriverError::Incomplete(_)) => Ok(()),
             result => result,
         }
-    }
-
-    async fn has_big_key(&self, slot: Slot, holders: [&NodeProbe; 2]) -> bool {
-        let Some(limit) = key_size_limit(self.pool, self.job, false) else { return false };
-        for holder in holders {
-            let Ok(conn) = self.pool.shared(&self.job.cluster, &holder.node).await else { continue };
-            let listings =
-                list_keys(&conn, &[slot], self.pool.settings().max_block_time, true).await.unwrap_or_default();
-            if listings.values().any(|listing| find_big_key(listing, limit).is_some()) {
-                return true;
-            }
-        }
-        false
     }
 
     /// Runs one step of the action at a time until it is done. A step returns a transient error if more steps are

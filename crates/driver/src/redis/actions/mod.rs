@@ -7,6 +7,7 @@ mod claims;
 pub(super) mod classic;
 mod clients;
 pub(super) mod completion;
+mod detour;
 mod election;
 pub(super) mod former_primary;
 pub(super) mod loss_check;

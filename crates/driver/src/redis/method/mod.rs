@@ -120,8 +120,21 @@ pub(super) async fn check_repair(
         }
     }
     let capabilities = |shard: &ShardId| Some(&servers.get(shard)?.as_ref().ok()?.capabilities);
-    let error = |(from, to): &Route| select::check_repair(capabilities(from)?, capabilities(to)?).err();
+    let error = |(from, to): &Route| {
+        let (holder, owner) = (capabilities(from)?, capabilities(to)?);
+        let reason = select::check_repair(holder, owner).err()?;
+        if !select::is_one_way(owner, holder) {
+            return Some(reason);
+        }
+        Some(format!("{reason}, or leave the slots on {} by running `cluster import --replace` first", holder.address))
+    };
     routes.iter().filter_map(error).collect()
+}
+
+/// Returns whether keys can migrate from `source` to `target`, and are known to be unable to return.
+pub(super) async fn is_one_way(pool: &ConnectionPool, source: &Address, target: &Address) -> bool {
+    let servers = futures::try_join!(ProbedServer::connect(pool, source), ProbedServer::connect(pool, target));
+    servers.is_ok_and(|(source, target)| select::is_one_way(&source.capabilities, &target.capabilities))
 }
 
 async fn probe_primaries(

@@ -73,6 +73,11 @@ pub(super) fn check_repair(source: &Capabilities, target: &Capabilities) -> Resu
     check_classic(source, target)
 }
 
+/// Returns whether `target` can store the data of `source`, but not the reverse.
+pub(super) fn is_one_way(source: &Capabilities, target: &Capabilities) -> bool {
+    check_data(source, target).is_ok() && check_data(target, source).is_err()
+}
+
 /// Checks that `candidate` can communicate with all `members` and can receive data from at least one.
 pub(super) fn check_membership(candidate: &Capabilities, members: &[Capabilities]) -> Result<(), String> {
     for member in members {

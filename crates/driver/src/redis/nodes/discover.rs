@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream;
-use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, Located, Role, View};
+use slotkeeper_cluster_nodes::{self as cluster_nodes, Flag, Health, ImportedCluster, Located, Role, View};
 use slotkeeper_core::domain::{
-    Address, Durability, Host, NodeFacts, NodeId, SLOT_COUNT, ServerVersion, SlotSet, Topology, inflect,
+    Address, Durability, Host, NodeFacts, NodeId, SLOT_COUNT, ServerVersion, Slot, SlotSet, Topology, inflect, plural,
 };
 use tokio::net::lookup_host;
 
@@ -16,6 +16,7 @@ use super::join::check_duplicate;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, other_migrations};
 use crate::drift::{has_no_peers, owns_slots_alone};
 use crate::nodes::{Discovery, NodesError};
+use crate::redis::method;
 use crate::redis::tasks::list_running_tasks;
 use crate::redis::wait::{Interval, PollTimer};
 
@@ -131,11 +132,50 @@ async fn read_cluster(servers: &Servers, seed: &Address, other_seeds: &[Address]
         statuses.iter().filter(|node| node.facts.keys > 0).filter(has_no_slots).filter_map(NodeStatus::id).cloned(),
     );
     statuses.retain(|node| node.view.myself().is_some_and(|me| me.role == Role::Master));
+    let one_way = find_one_way_moves(servers, &statuses).await;
     let discovery = adopted.map_err(|error| error.to_string()).map(|mut imported| {
+        for (target, slots) in &one_way {
+            record_move(&mut imported, target, slots);
+        }
         imported.notes.extend(operator_notes(&statuses));
         Discovery { imported, keys: statuses.iter().map(|node| node.facts.keys).sum(), running, displaced }
     });
     Ok(Reading { discovery, primaries: statuses.into_iter().map(|node| node.at).collect(), is_complete })
+}
+
+/// Finds the half-moved slots whose keys cannot return, because their target has a newer data format. Returns each
+/// target with such slots.
+async fn find_one_way_moves<'a>(servers: &Servers, primaries: &'a [NodeStatus]) -> Vec<(&'a NodeStatus, SlotSet)> {
+    let has_open_slots = |node: &&NodeStatus| node.view.myself().is_some_and(|me| !me.open.is_empty());
+    let involved: Vec<&NodeStatus> = primaries.iter().filter(has_open_slots).collect();
+    let mut moves = Vec::new();
+    for source in &involved {
+        let open = source.view.myself().into_iter().flat_map(|me| &me.open);
+        // After an interrupted `MIGRATE`, the source names a third node, so only the target's flag shows the route.
+        let migrating: Vec<Slot> =
+            open.filter(|open| matches!(open.flag, Flag::Migrating(_))).map(|open| open.slot).collect();
+        for target in &involved {
+            let is_imported = |slot: &Slot| matches!(target.view.flag(*slot), Some(Flag::Importing(from)) if source.id() == Some(from));
+            let slots: SlotSet = migrating.iter().copied().filter(is_imported).collect();
+            if !slots.is_empty() && method::is_one_way(&servers.links, &source.at, &target.at).await {
+                moves.push((*target, slots));
+            }
+        }
+    }
+    moves
+}
+
+/// Records `target` as the owner of `slots`, so that a repair finishes their move.
+fn record_move(imported: &mut ImportedCluster, target: &NodeStatus, slots: &SlotSet) {
+    let Some(shard) = imported.shards.iter().find(|shard| target.id() == Some(&shard.primary)) else { return };
+    for range in slots.ranges() {
+        imported.table.assign(range, Some(&shard.id)).expect("the table lists every imported shard");
+    }
+    imported.notes.push(format!(
+        "a repair finishes the move of {} to {}, because keys cannot return from its newer data format",
+        plural(slots.len() as u64, "slot"),
+        target.at
+    ));
 }
 
 /// Finds the replicas that still replicate one of the `reached` nodes, although none of those lists them. Returns each

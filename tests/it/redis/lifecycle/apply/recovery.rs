@@ -111,6 +111,40 @@ async fn file_reconnects_nodes_that_all_have_new_addresses(flavor: Flavor) {
 }
 test_on!(file_reconnects_nodes_that_all_have_new_addresses: redis7; matrix: redis8, valkey);
 
+/// Restarts three shards with a replica each at new addresses. The second primary comes back empty.
+fn move_all_and_empty_a_primary(flavor: Flavor) -> User {
+    let extra_args = ["--protected-mode", "no"].map(str::to_owned).to_vec();
+    let mut user = User::with_cluster(3, 1, &Options { extra_args, ..quick_failures(flavor) });
+    (0..3).for_each(|index| user.cluster.wait_for_replication(index));
+    for index in [0, 2, 3, 4, 5] {
+        user.cluster.servers[index].query(&["SAVE"]);
+    }
+    user.cluster.servers.iter_mut().for_each(Server::kill_9);
+    for (host, server) in (2..).zip(&mut user.cluster.servers) {
+        server.ip = Ipv4Addr::new(127, 0, 0, host);
+        server.restart();
+    }
+    user
+}
+
+async fn replica_with_the_last_copy_is_not_reconnected_unasked(flavor: Flavor) {
+    let mut user = move_all_and_empty_a_primary(flavor);
+    let keys = user.cluster.servers[4].query(&["DBSIZE"]).number();
+    user.write_server_list(1);
+    let output = user.run("apply -f cluster.toml --yes", 8);
+    assert_contains(&output, &format!("{} has {keys} keys but its primary {} has 0", user.address(4), user.address(1)));
+
+    user.cluster.servers[1].kill_9();
+    let others = [2, 3, 4, 5].map(|index| format!("--add {}", user.address(index))).join(" ");
+    let repair = format!("apply --seed {} --repair {others} --yes", user.address(0));
+    // The other nodes know the stopped primary only by its old address.
+    let give_up = format!("--lost --drain 127.0.0.1:{}", user.cluster.servers[1].port);
+    assert_contains(&user.run(&repair, 3), &give_up);
+    user.run(&format!("{repair} {give_up} --ack stale-replica"), 0);
+    user.assert_intact();
+}
+test_on!(replica_with_the_last_copy_is_not_reconnected_unasked: redis7; matrix: redis8, valkey);
+
 async fn file_forms_a_cluster_from_one_backup_per_shard(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &options(flavor));
     for server in &mut user.cluster.servers {

@@ -9,6 +9,8 @@ use super::*;
 use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
 use crate::redis::resp::Reply;
 
+const LARGE_SLOT_KEYS: usize = 4000;
+
 impl User {
     #[track_caller]
     fn repair(&self, flags: &str, code: i32) -> String {
@@ -35,6 +37,32 @@ impl User {
             server.query(&["CLUSTER", "SETSLOT", &slot, "STABLE"]);
         }
         moved
+    }
+
+    /// Writes keys of 1 kB to slot 3300 of the first server, and moves `moved` of them to the server at `to`.
+    fn half_move_large_slot(&self, to: usize, moved: usize) {
+        let (source, target) = (&self.cluster.servers[0], &self.cluster.servers[to]);
+        let script = "for number = 1, ARGV[1] do redis.call('SET', '{b}' .. number, string.rep('x', 1000)) end";
+        source.query(&["EVAL", script, "1", "{b}", &LARGE_SLOT_KEYS.to_string()]);
+        target.query(&["CLUSTER", "SETSLOT", "3300", "IMPORTING", &source.id()]);
+        source.query(&["CLUSTER", "SETSLOT", "3300", "MIGRATING", &target.id()]);
+        let port = target.port.to_string();
+        let keys: Vec<String> = (1..=moved).map(|number| format!("{{b}}{number}")).collect();
+        let migrate = ["MIGRATE", "127.0.0.1", &port, "", "0", "10000", "KEYS"];
+        source.query(&migrate.into_iter().chain(keys.iter().map(String::as_str)).collect::<Vec<_>>());
+    }
+
+    fn count_large_slot(&self, index: usize) -> usize {
+        self.list_keys_of(index).iter().filter(|key| key.starts_with("{b}")).count()
+    }
+
+    /// Leaves a server 1 MB of memory before it evicts keys.
+    fn limit_memory(&self, index: usize) {
+        let server = &self.cluster.servers[index];
+        let info = server.query(&["INFO", "memory"]).text();
+        let used_bytes: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
+        let max_bytes = (used_bytes + 1_000_000).to_string();
+        server.query(&["CONFIG", "SET", "maxmemory", &max_bytes, "maxmemory-policy", "allkeys-lru"]);
     }
 
     /// Restarts a server with its keys and without its `nodes.conf`, and waits until its peers have noticed.
@@ -163,6 +191,26 @@ fn replica_that_all_peers_have_forgotten_is_found_through_its_primary() {
 }
 
 #[test]
+fn check_warns_of_a_forgotten_replica_that_it_cannot_reach() {
+    let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
+    let replica = &user.cluster.servers[5];
+    // As behind NAT, the primary reports an address that does not lead to the replica.
+    replica.query(&["CONFIG", "SET", "replica-announce-port", "1"]);
+    replica.query(&["CLIENT", "KILL", "TYPE", "master"]);
+    let read_replication = || user.cluster.servers[2].query(&["INFO", "replication"]).text();
+    until("the replica reconnects", || read_replication().contains("port=1,state=online"));
+    assert!(!user.check_seed(0).contains("unknown-replica"));
+    for server in &user.cluster.servers[..5] {
+        server.query(&["CLUSTER", "FORGET", &replica.id()]);
+    }
+    let warning = format!("{} has 0 replicas in the cluster, but replicates to 127.0.0.1:1", user.address(2));
+    assert_contains(&user.check_seed(0), &warning);
+    user.repair(&format!("--add {} --ack new-identity", user.address(5)), 0);
+    assert!(!user.check_seed(0).contains("unknown-replica"));
+    user.assert_intact();
+}
+
+#[test]
 fn repair_does_not_take_in_another_cluster() {
     let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
     let other = user.add_server();
@@ -191,6 +239,75 @@ fn client_finds_every_key_of_a_half_moved_slot_during_its_repair() {
     run.finish(0);
     assert_eq!(source.query(&["KEYS", "{b}*"]).array().len(), keys.len());
 }
+
+#[test]
+fn half_moved_slot_does_not_pass_through_a_receiver_that_endangers_it() {
+    let lacks_memory = |user: &User| user.limit_memory(1);
+    let lacks_persistence = |user: &User| _ = user.cluster.servers[0].query(&["CONFIG", "SET", "save", "3600 1"]);
+    for endanger in [lacks_memory, lacks_persistence] {
+        let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+        user.half_move_large_slot(1, 10);
+        endanger(&user);
+        let keys = user.list_stored_keys();
+        user.repair("", 0);
+        assert_eq!(user.list_stored_keys(), keys);
+        assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS);
+        let commands = user.cluster.servers[1].query(&["INFO", "commandstats"]).text();
+        assert_contains(&commands, "cmdstat_restore-asking:calls=10,");
+    }
+}
+
+#[test]
+fn stray_keys_that_could_evict_others_need_an_ack() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.half_move_large_slot(1, 3500);
+    for server in &user.cluster.servers[..2] {
+        server.query(&["CLUSTER", "SETSLOT", "3300", "STABLE"]);
+    }
+    user.limit_memory(0);
+    assert_contains(&user.repair("--ack stray-keys", 8), &format!("may not fit into {}", user.address(0)));
+    user.cluster.servers[0].query(&["CONFIG", "SET", "maxmemory", "100mb"]);
+    user.repair("--ack stray-keys", 0);
+    assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS);
+}
+
+/// Returns a Redis 7 cluster with an empty primary that runs a newer server, at index 3.
+fn add_newer_primary(flavor: Flavor) -> User {
+    let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.cluster.servers.push(Server::start(user.home.path(), &options(flavor)));
+    user.cluster.meet_last();
+    user
+}
+
+async fn move_that_cannot_return_is_finished(flavor: Flavor) {
+    let user = add_newer_primary(flavor);
+    user.half_move_large_slot(3, 10);
+    // Nothing has moved in this slot, so it stays.
+    user.cluster.servers[3].query(&["CLUSTER", "SETSLOT", "0", "IMPORTING", &user.cluster.servers[0].id()]);
+    let keys = user.list_stored_keys();
+    assert_contains(&user.check_seed(3), "--repair");
+    user.repair("", 0);
+    user.check_seed(0);
+    assert_eq!(user.list_stored_keys(), keys);
+    assert_eq!(user.count_large_slot(3), LARGE_SLOT_KEYS);
+    assert_eq!(user.layout(0)[0], (1, 0));
+}
+test_on!(move_that_cannot_return_is_finished: redis8; matrix: valkey);
+
+async fn group_finishes_a_move_that_cannot_return_after_an_import(flavor: Flavor) {
+    let user = add_newer_primary(flavor);
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+    user.half_move_large_slot(3, 10);
+    let refused = member.cli(&["plan", "create", "--repair", "--dry-run"]);
+    assert_contains(&String::from_utf8_lossy(&refused.stdout), "`cluster import --replace`");
+    member.cli_ok(&["cluster", "import", "--replace", "--yes", "--seed", &user.address(0)]);
+    let fixture = Fixture { member, cluster: user.cluster };
+    fixture.execute(&fixture.propose(json!({"repair": true})).await).await;
+    fixture.wait_for_drift(&[]).await;
+    assert_eq!(User { cluster: fixture.cluster, home: user.home }.count_large_slot(3), LARGE_SLOT_KEYS);
+}
+test_on!(group_finishes_a_move_that_cannot_return_after_an_import: redis8; matrix: valkey);
 
 #[test]
 fn interrupted_collection_does_not_continue_as_a_discard() {
