@@ -12,6 +12,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> impl
         new_identities(facts),
         replicas_ahead(body, shards, facts),
         hidden_keys(body, facts).or_else(|| stray_keys(body, facts)),
+        keys_lost_on_promotion(body, facts),
         evictions(body, shards, facts),
         unwritable_holders(body, facts),
         empty_heirs(body, facts),
@@ -100,6 +101,23 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
     );
     let risks = holders.iter().map(|(_, id, _)| Risk::CollectedKeys((*id).clone()));
     Some(Check::ack(CheckName::StrayKeys, text).with_risks(risks))
+}
+
+/// Requires an acknowledgement if a replica deletes its stray keys when it takes over. No command can read them before.
+fn keys_lost_on_promotion(body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let promoted = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::Promote { to, .. } => facts.nodes.get(to),
+        _ => None,
+    });
+    let holders = promoted.filter(|node| node.keys_lost_on_promotion > 0);
+    let names: Vec<String> =
+        holders.map(|node| format!("{} on {}", plural(node.keys_lost_on_promotion, "key"), node.address)).collect();
+    let text = format!(
+        "Valkey deletes the stray keys of a replica that takes over: {}; clients cannot read them, but they may be the \
+         only copies, so take a backup of that server first if they matter",
+        format_list(names.iter().map(String::as_str))
+    );
+    (!names.is_empty()).then(|| Check::ack(CheckName::DiscardKeys, text))
 }
 
 /// Requires an acknowledgement if the stray keys could make a primary evict others. Their slots are unknown, so any

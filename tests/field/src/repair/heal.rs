@@ -99,6 +99,7 @@ impl<'a> Healer<'a> {
         Consent {
             may_revive_keys: self.acks.iter().any(|ack| REVIVING_ACKS.iter().any(|name| ack.starts_with(name))),
             may_lose_cut_off_keys: self.acks.contains("replica-ahead"),
+            may_lose_stranded_keys: self.acks.contains("discard-keys"),
         }
     }
 

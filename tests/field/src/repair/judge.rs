@@ -25,6 +25,7 @@ pub struct Verdict {
 pub struct Consent {
     pub may_revive_keys: bool,
     pub may_lose_cut_off_keys: bool,
+    pub may_lose_stranded_keys: bool,
 }
 
 pub fn judge(servers: &Servers, keys: &Keys, consent: Consent) -> Result<Verdict> {
@@ -43,7 +44,11 @@ pub fn judge(servers: &Servers, keys: &Keys, consent: Consent) -> Result<Verdict
     let found = read_as_client(servers, membership.entry, keys.survivors.keys().chain(&keys.deleted))?;
     let is_readable = |key: &String| found.get(key).is_some_and(|value| keys.survivors[key].contains(value));
     let unreadable: Vec<_> = keys.survivors.keys().filter(|key| !is_readable(key)).collect();
-    if let Some(key) = unreadable.iter().find(|key| !(consent.may_lose_cut_off_keys && keys.cut_off.contains(**key))) {
+    let is_given_up = |key: &String| {
+        consent.may_lose_cut_off_keys && keys.cut_off.contains(key)
+            || consent.may_lose_stranded_keys && keys.stranded.contains(key)
+    };
+    if let Some(key) = unreadable.iter().find(|key| !is_given_up(key)) {
         problems.push(format!("the surviving {key} in slot {} is unreadable", slot_of(key.as_bytes())));
     }
     if let Some(key) = keys.deleted.iter().find(|key| found.contains_key(*key) && !consent.may_revive_keys) {

@@ -31,6 +31,8 @@ pub struct Keys {
     pub survivors: BTreeMap<String, BTreeSet<String>>,
     /// The survivors that only disconnected replicas of running primaries had.
     pub cut_off: BTreeSet<String>,
+    /// The survivors that only replicas had, outside the slots of their primaries.
+    pub stranded: BTreeSet<String>,
 }
 
 pub fn first_value(key: &str) -> String {
@@ -62,12 +64,18 @@ impl Keys {
     }
 
     pub fn record_survivors(&mut self, servers: &Servers) -> Result<()> {
-        let mut elsewhere = BTreeSet::new();
+        let mut not_cut_off = BTreeSet::new();
+        let mut not_stranded = BTreeSet::new();
         for host in servers.hosts() {
             let is_cut_off = is_cut_off(servers, host)?;
+            let view = servers.read_view(host)?;
+            let primary = view.own.primary.as_ref().and_then(|id| view.find(id));
             for (key, value) in read_held(servers, host)? {
                 if !is_cut_off {
-                    elsewhere.insert(key.clone());
+                    not_cut_off.insert(key.clone());
+                }
+                if primary.as_ref().is_none_or(|primary| primary.slots.contains(&slot_of(key.as_bytes()))) {
+                    not_stranded.insert(key.clone());
                 }
                 if !self.deleted.contains(&key) {
                     self.survivors.entry(key).or_default().insert(value);
@@ -75,7 +83,9 @@ impl Keys {
             }
         }
         ensure!(!self.survivors.is_empty(), "no key has survived");
-        self.cut_off = self.survivors.keys().filter(|key| !elsewhere.contains(*key)).cloned().collect();
+        let all: BTreeSet<String> = self.survivors.keys().cloned().collect();
+        self.cut_off = &all - &not_cut_off;
+        self.stranded = &all - &not_stranded;
         Ok(())
     }
 }

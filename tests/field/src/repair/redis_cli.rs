@@ -44,7 +44,11 @@ pub fn fix(servers: &Servers, keys: &Keys, tools: &Path) -> Result<(Verdict, usi
         let output = fs::read_to_string(format!("fix-{attempts}.log"))?;
         let is_satisfied = status.success() && !output.contains("[WARNING]") && !output.contains("[ERR]");
         // The options are as much of a consent as this tool can be given.
-        let verdict = judge(servers, keys, Consent { may_revive_keys: true, may_lose_cut_off_keys: true })?;
+        let verdict = judge(
+            servers,
+            keys,
+            Consent { may_revive_keys: true, may_lose_cut_off_keys: true, may_lose_stranded_keys: true },
+        )?;
         if verdict.problems.is_empty() || is_satisfied || attempts == MAX_ATTEMPTS {
             return Ok((verdict, attempts));
         }

@@ -52,6 +52,12 @@ impl ServerVersion {
         }
     }
 
+    /// Returns whether a replica can delete its stray keys when it is promoted. Valkey 9.1 does, and 8.0 does not.
+    #[must_use]
+    pub const fn deletes_stray_keys_on_promotion(self) -> bool {
+        self.is_valkey && self.number.0 >= 9
+    }
+
     /// Returns whether this release is too old to have `ACL DRYRUN`.
     #[must_use]
     pub const fn lacks_acl_dry_run(self) -> bool {

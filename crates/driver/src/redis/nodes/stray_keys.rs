@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, NodeId, Slot, SlotSet, Topology, ranges_of};
+use slotkeeper_cluster_nodes::Role;
+use slotkeeper_core::domain::{Address, NodeId, ServerVersion, Slot, SlotSet, Topology, ranges_of};
 
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
 use crate::drift::list_foreign_slots;
-use crate::nodes::{Depth, Survey};
+use crate::nodes::{Depth, NodeReport, Survey};
 use crate::redis::conn::reply::{command, field, number, text};
 use crate::redis::tasks::list_running_tasks;
 use crate::redis::wait::delay;
@@ -24,6 +25,22 @@ end
 return keys";
 /// The time between two counts. Keys in a slot that another tool is migrating appear in at most one of them.
 const RECOUNT_DELAY: Duration = Duration::from_millis(300);
+
+/// Returns the slots whose keys a promotion would delete, for each replica of an unreachable primary. These have another
+/// owner and are not being imported. See `verifyClusterConfigWithData` in Valkey.
+fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
+    let list = |report: &NodeReport| {
+        let version = ServerVersion::parse(&report.facts.server, &report.facts.version)?;
+        let Role::ReplicaOf(primary) = &report.view.myself()?.role else { return None };
+        if !version.deletes_stray_keys_on_promotion() || report.facts.keys == 0 || survey.report(primary).is_some() {
+            return None;
+        }
+        let others = report.view.nodes.iter().filter(|node| node.id != *primary);
+        let foreign = others.flat_map(|node| &node.ranges).flat_map(|range| range.slots());
+        Some(foreign.filter(|slot| report.view.flag(*slot).is_none()).collect())
+    };
+    survey.reports().filter_map(|(node, report)| Some((node.clone(), list(report)?))).collect()
+}
 
 impl Servers {
     /// Returns a full survey with the stray keys of each node.
@@ -61,6 +78,14 @@ impl Servers {
             report.facts.foreign_slots = foreign_slots;
             match counts[&node] {
                 Some(keys) => report.facts.stray_keys = keys,
+                None => report.facts.unknown.push("stray keys"),
+            }
+        }
+        let endangered = list_slots_lost_on_promotion(&survey);
+        for (node, keys) in self.count_all(&survey, &endangered).await {
+            let Some(Ok(report)) = survey.nodes.get_mut(&node).map(|node| &mut node.report) else { continue };
+            match keys {
+                Some(keys) => report.facts.keys_lost_on_promotion = keys,
                 None => report.facts.unknown.push("stray keys"),
             }
         }

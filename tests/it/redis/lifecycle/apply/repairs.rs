@@ -271,6 +271,24 @@ fn stray_keys_that_could_evict_others_need_an_ack() {
     assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS);
 }
 
+async fn promotion_that_deletes_stray_keys_needs_an_ack(flavor: Flavor) {
+    let mut options = quick_failures(flavor);
+    options.extra_args.extend(["--cluster-replica-no-failover", "yes"].map(str::to_owned));
+    let mut user = User::with_cluster(3, 1, &options);
+    user.half_move_large_slot(2, 20);
+    for index in [0, 2] {
+        user.cluster.servers[index].query(&["CLUSTER", "SETSLOT", "3300", "STABLE"]);
+        user.cluster.wait_for_replication(index);
+    }
+    user.kill_and_wait_for_failure(2);
+    let give_up = format!("--lost --drain {} --ack stale-replica", user.address(2));
+    assert_contains(&user.repair(&give_up, 8), &format!("takes over: 20 keys on {}", user.address(5)));
+    user.repair(&format!("{give_up} --ack discard-keys"), 0);
+    assert_eq!(user.count_large_slot(5), 0);
+    assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS - 20);
+}
+test_on!(promotion_that_deletes_stray_keys_needs_an_ack: valkey);
+
 /// Returns a Redis 7 cluster with an empty primary that runs a newer server, at index 3.
 fn add_newer_primary(flavor: Flavor) -> User {
     let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
