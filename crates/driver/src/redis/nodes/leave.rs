@@ -237,7 +237,7 @@ pub(super) fn check_after(
 ) -> Result<(), NodesError> {
     let address = &address_of(topology, id)?;
     check_others(topology, survey, id, removed)?;
-    let is_lost = topology.nodes().any(|node| node.id == *id && node.state == NodeState::Lost);
+    let is_lost = |id: &NodeId| topology.nodes().any(|node| node.id == *id && node.state == NodeState::Lost);
     // Ignore the node's own view if it has joined another cluster.
     let in_cluster = is_member(topology, survey, id);
     if let Some(report) = survey.report(id).filter(|_| in_cluster) {
@@ -262,7 +262,7 @@ pub(super) fn check_after(
         let mut open = primary.into_iter().flat_map(|me| &me.open);
         let involves_node =
             |flag: &Flag| matches!(flag, Flag::Importing(other) | Flag::Migrating(other) if other == id);
-        let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost);
+        let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost(id));
         if let Some(open) = open {
             let hint = if survey.report(id).is_some() {
                 "repair the cluster first (--repair)"
@@ -273,10 +273,11 @@ pub(super) fn check_after(
                 format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);
             return Err(NodesError::Refused(reason));
         }
-        // Ignore the replicas that leave first, and failed ones that are no longer in the topology.
+        // Ignore the replicas that leave first, and failed ones that are no longer in the topology. A lost replica never
+        // follows the successor of its primary, so ignore it too.
         let is_gone = |node: &NodeEntry| {
             let has_failed = matches!(node.health, Health::Failed | Health::Addressless);
-            has_failed && !survey.nodes.contains_key(&node.id) || removed.contains(&&node.id)
+            has_failed && !survey.nodes.contains_key(&node.id) || removed.contains(&&node.id) || is_lost(&node.id)
         };
         let is_its_replica =
             |node: &NodeEntry| matches!(&node.role, Role::ReplicaOf(primary) if primary == id) && !is_gone(node);

@@ -226,6 +226,21 @@ fn primary_whose_replica_has_taken_over_is_removed() {
     user.assert_intact();
 }
 
+/// The primary has the lower ID, so it is removed while the servers still list the dead replica as following it.
+#[test]
+fn dead_primary_is_removed_together_with_a_dead_replica() {
+    let mut options = quick_failures(Flavor::Redis7);
+    options.extra_args.extend(["--cluster-replica-no-failover", "yes"].map(str::to_owned));
+    let mut user = User::with_cluster(3, 2, &options);
+    user.cluster.wait_for_replication(2);
+    user.cluster.servers[8].kill_9();
+    user.kill_and_wait_for_failure(2);
+    let dead = format!("{} {}", user.address(2), user.address(8));
+    user.run(&format!("apply --seed {} --repair --lost --drain {dead} --yes --ack stale-replica", user.address(0)), 0);
+    assert_eq!(user.cluster.view(0).len(), 7);
+    user.assert_intact();
+}
+
 #[test]
 fn roll_that_would_lock_someone_out_restarts_nothing() {
     let access = Access { password: Some(PASSWORD.to_owned()), ..Access::default() };
