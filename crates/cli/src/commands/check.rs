@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
-use slotkeeper_core::domain::{Condition, DriftKind, NodeId, Remedy, RolloutState, Serving, Topology, Zone};
+use slotkeeper_core::domain::{
+    Advice, CheckName, Condition, DriftKind, NextStep, NodeId, Remedy, RolloutState, Serving, Topology, Zone,
+};
 use slotkeeper_core::wire::{CauseView, DriftItem, DriftView, NodeRole, NodeStatusView, NodeView, RolloutView};
 use slotkeeper_render::addresses::Addresses;
 
@@ -25,6 +27,8 @@ use crate::term::table::{left, render, right};
 const MAX_ITEMS: usize = 5;
 /// Maximum number of unassigned slot ranges that are listed.
 const MAX_RANGES: usize = 8;
+const FORGOTTEN_REPLICA: &str =
+    "the shards have different numbers of replicas, and a primary has one that no node lists";
 const CHECKING: &str = "checking the nodes";
 /// How long a controller in this process may take for its first poll of the nodes.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +46,8 @@ pub fn run(args: &CheckArgs, settings: &Settings, start: StartLocal) -> Result<(
     session.infers_replicas = true;
     session.read_cluster()?;
     session.local.iter().for_each(|local| local.start_monitor());
-    let health = Health::read(&session.api)?;
+    let mut health = Health::read(&session.api)?;
+    health.lacks_replica = session.local.is_some() && health.has_forgotten_replica();
     // A controller group shows the nodes with `node list`.
     let nodes = session.local.as_ref().map(|_| read_nodes(&session.api)).transpose()?;
     health.report(nodes.as_deref(), &health.name_servers(&session.settings))?;
@@ -76,6 +81,8 @@ pub struct Health {
     violations: Vec<String>,
     /// The active rollout, if the driver queries nodes.
     rollout: Option<RolloutView>,
+    /// Whether the topology, which was read from the servers, lacks a replica that they have forgotten.
+    lacks_replica: bool,
 }
 
 impl Health {
@@ -88,11 +95,19 @@ impl Health {
         violations.extend_from_slice(health_problems(&view));
         let active = view.active_plan.as_ref().filter(|_| is_monitored);
         let rollout = active.map(|plan| api.call(api.cluster.plan(plan).rollout())).transpose()?;
-        Ok(Self { topology, drift, violations, rollout })
+        Ok(Self { topology, drift, violations, rollout, lacks_replica: false })
     }
 
     pub fn is_ok(&self) -> bool {
-        self.violations.is_empty() && self.items().is_empty() && self.find_blockage().is_none()
+        self.violations.is_empty() && self.items().is_empty() && self.find_blockage().is_none() && !self.lacks_replica
+    }
+
+    /// Returns whether an unknown replica is probably a node. Beside equal replica counts, it is more likely a tool.
+    fn has_forgotten_replica(&self) -> bool {
+        let mut warnings = self.drift.iter().flat_map(|drift| &drift.warnings);
+        let owners = self.topology.shards.iter().filter(|shard| self.topology.table.count_of(&shard.id) > 0);
+        let replica_counts: BTreeSet<usize> = owners.map(|shard| shard.replicas.len()).collect();
+        replica_counts.len() > 1 && warnings.any(|warning| warning.name == CheckName::UnknownReplica)
     }
 
     /// Returns what blocks the rollout. Its open slots are no drift, so nothing else would report them.
@@ -125,6 +140,11 @@ impl Health {
             let text = format!("FAIL  the rollout is blocked: {}", escape(&cause.to_string()));
             report.append(Report::entry(&text, cause.to_advice(), settings));
         }
+        if self.lacks_replica {
+            let hint =
+                Advice::from("if the nodes have forgotten that replica, ").and(NextStep::TakeBack { lost: Vec::new() });
+            report.append(Report::entry(&format!("FAIL  {FORGOTTEN_REPLICA}"), Some(hint), settings));
+        }
         report.render(settings)
     }
 
@@ -135,7 +155,9 @@ impl Health {
     fn report(&self, nodes: Option<&[NodeView]>, settings: &Settings) -> Result<(), CliError> {
         let warnings = self.drift.as_ref().map_or(&[][..], |drift| &drift.warnings);
         if !settings.output.is_human_readable() {
-            let (ok, violations, drift) = (self.is_ok(), &self.violations, self.items());
+            let mut violations = self.violations.clone();
+            violations.extend(self.lacks_replica.then(|| FORGOTTEN_REPLICA.to_owned()));
+            let (ok, drift) = (self.is_ok(), self.items());
             let mut report = json!({"ok": ok, "violations": violations, "drift": drift, "warnings": warnings});
             if let Some(cause) = self.find_blockage() {
                 report["blocked"] = json!(cause);

@@ -191,7 +191,7 @@ fn replica_that_all_peers_have_forgotten_is_found_through_its_primary() {
 }
 
 #[test]
-fn check_warns_of_a_forgotten_replica_that_it_cannot_reach() {
+fn check_reports_a_forgotten_replica_that_it_cannot_reach() {
     let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
     let replica = &user.cluster.servers[5];
     // As behind NAT, the primary reports an address that does not lead to the replica.
@@ -204,7 +204,9 @@ fn check_warns_of_a_forgotten_replica_that_it_cannot_reach() {
         server.query(&["CLUSTER", "FORGET", &replica.id()]);
     }
     let warning = format!("{} has 0 replicas in the cluster, but replicates to 127.0.0.1:1", user.address(2));
-    assert_contains(&user.check_seed(0), &warning);
+    let report = user.check_seed(3);
+    assert_contains(&report, &warning);
+    assert_contains(&report, "--repair --add HOST:PORT");
     user.repair(&format!("--add {} --ack new-identity", user.address(5)), 0);
     assert!(!user.check_seed(0).contains("unknown-replica"));
     user.assert_intact();
