@@ -148,14 +148,19 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
         shards.filter(|shard| !index.is_shard_lost(shard) && index.foreign_replication(shard).is_none()).collect();
     let is_forgotten = |node: &NodeId| index.is_lost(node) && !index.claims.has(node);
     let forgotten: Vec<_> = topology.shards.iter().filter(|shard| is_forgotten(&shard.primary.id)).collect();
+    let misaddressed = misaddressed(topology, survey);
     let mut destinations = BTreeMap::new();
     for drift in found.iter().filter(|drift| drift.kind.affects_ownership() || drift.kind == DriftKind::Disagreement) {
         let view = drift.node.as_ref().and_then(|node| index.view(node));
         // A node learns the slots of a peer when they meet, and a promotion claims those of a forgotten primary.
         let needs_action = |slot: &Slot| match drift.kind {
-            DriftKind::Disagreement => {
-                index.claims.of(*slot).iter().all(|owner| view.is_some_and(|view| view.node(owner).is_some()))
-            }
+            DriftKind::Disagreement => view.is_some_and(|view| {
+                let has_met = |owner: &&NodeId| {
+                    let is_cut_off = misaddressed.contains_key(*owner) && view.owner(*slot).is_none();
+                    view.node(owner).is_some() && !is_cut_off
+                };
+                index.claims.of(*slot).iter().all(has_met)
+            }),
             DriftKind::Uncovered => !forgotten.iter().any(|shard| drift.shard.as_ref() == Some(&shard.id)),
             _ => true,
         };

@@ -1,5 +1,7 @@
 //! Tests which reports from other nodes are sufficient to accept that a node has changed its address.
 
+use slotkeeper_core::domain::Endpoints;
+
 use super::*;
 
 /// Returns the new address that `relocate` chooses for primary P1 when P1 is unreachable and `peers` list it at
@@ -40,4 +42,22 @@ fn server_at_the_new_address_must_report_the_node_id() {
     let other = survey.nodes[&id(P2)].report.clone();
     survey.nodes.get_mut(&id(P1)).unwrap().report = other;
     assert_eq!(address_updates(&topology, &survey), []);
+}
+
+#[test]
+fn node_that_has_missed_a_moved_owner_needs_no_slot_repairs() {
+    let topology = topology();
+    let count_repairs = |line_of_p1: &str| {
+        let mut texts = NodeOutputs::of(HEALTHY);
+        let known = texts.0[P2].lines().find(|line| line.starts_with(P1)).unwrap().to_owned();
+        texts.edit(&[P2], &known, &format!("{P1} {line_of_p1}"));
+        let mut survey = texts.survey(&topology, &[]);
+        let address = at(21000);
+        let bus_ip = address.host.as_str().parse().unwrap();
+        let endpoints = Endpoints { hosts: [address.host].into(), bus_ip, bus_port: None, preferred: None };
+        survey.nodes.get_mut(&id(P1)).unwrap().report.as_mut().unwrap().facts.endpoints = Some(endpoints);
+        repairs(&topology, &survey, &ExpectedChanges::default()).len()
+    };
+    assert_eq!(count_repairs("10.0.0.9:7@10007 master - 0 0 1 disconnected"), 0);
+    assert_eq!(count_repairs("127.0.0.1:21000@31000 master - 0 0 1 connected"), 5461);
 }
