@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use slotkeeper_core::domain::Host;
+use slotkeeper_core::domain::{Host, PlanState};
 use slotkeeper_core::wire::ImportRequest;
 
 use crate::api::Api;
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
 use crate::shared::prompt::confirm;
@@ -56,7 +56,9 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         let name = api.cluster.name();
         confirm(settings, &format!("Replace the topology of cluster {name} with the imported one?"))?;
     }
-    let response = api.call_while("importing the cluster", api.cluster.import(&body))?;
+    let response = api.call_while("importing the cluster", api.cluster.import(&body));
+    let response =
+        response.map_err(|error| if args.replace { add_withdrawal_hint(error, api, settings) } else { error })?;
     if !settings.output.is_human_readable() {
         return settings.output.json(&response);
     }
@@ -85,6 +87,18 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         return Ok(());
     }
     show_problems(api, settings).map_err(|error| error.context("the cluster was imported, but it could not be checked"))
+}
+
+/// Adds the command that withdraws a waiting plan to a conflict, because no topology is replaced while there is one.
+fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
+    let CliError::Exit(Exit::Conflict, message) = &error else { return error };
+    let plans = api.call(api.cluster.plans()).unwrap_or_default();
+    let mut waiting = plans.iter().filter(|plan| matches!(plan.state, PlanState::Proposed | PlanState::Approved));
+    let Some(plan) = waiting.next() else { return error };
+    let command = format!("slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id);
+    CliError::conflict(format!(
+        "{message}\n  hint: if the waiting plan is not needed, run `{command}` and import again"
+    ))
 }
 
 /// Prints the drift of the imported cluster and the commands that fix it.

@@ -319,9 +319,15 @@ async fn group_finishes_a_move_that_cannot_return_after_an_import(flavor: Flavor
     let member = controller(user.home.path(), "").await;
     member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
     user.half_move_large_slot(3, 10);
-    let refused = member.cli(&["plan", "create", "--repair", "--dry-run"]);
+    let refused = member.cli(&["plan", "create", "--repair"]);
     assert_contains(&String::from_utf8_lossy(&refused.stdout), "`cluster import --replace`");
-    member.cli_ok(&["cluster", "import", "--replace", "--yes", "--seed", &user.address(0)]);
+    let seed = user.address(0);
+    let import = ["cluster", "import", "--replace", "--yes", "--seed", &seed];
+    // The refused repair is in the way, and the error has the command that withdraws it.
+    let conflict = String::from_utf8(member.cli(&import).stderr).unwrap();
+    let plan = conflict.split_once("plan withdraw ").unwrap().1.split_once('`').unwrap().0;
+    member.cli_ok(&["plan", "withdraw", plan, "--yes"]);
+    member.cli_ok(&import);
     let fixture = Fixture { member, cluster: user.cluster };
     fixture.execute(&fixture.propose(json!({"repair": true})).await).await;
     fixture.wait_for_drift(&[]).await;
