@@ -39,7 +39,8 @@ fn file_fills_the_shard_that_a_killed_run_has_added() {
     let exported = user.run(&format!("cluster export -q --seed {}", user.address(0)), 0);
     let new = user.add_server();
     user.write_file(&format!("{exported}\n[[shard]]\nnodes = ['{new}']\n"));
-    user.kill_and_lose_state("apply -f cluster.toml --yes", "after-drain:3");
+    // Three sources move at once, so only a later turn proves that the new shard has received slots.
+    user.kill_and_lose_state("apply -f cluster.toml --yes", "after-drain:12");
     assert_contains(&user.run("apply -f cluster.toml --yes", 0), "continues the moves");
     assert_eq!(user.layout(0), [(4096, 0); 4]);
     user.assert_intact();
