@@ -54,8 +54,8 @@ pub(crate) struct SlotAssignment<'a> {
     pub(crate) loss_check: Arc<LossCheck>,
 }
 
-/// Maximum slots per `CLUSTER ADDSLOTS`. It is sent through a Lua script, which can pass only a few thousand arguments.
-const ADDSLOTS_MAX: usize = 1000;
+/// Maximum slots per command. It is sent through a Lua script, which can pass only a few thousand arguments.
+const BULK_SLOTS_MAX: usize = 1000;
 /// Maximum `CLUSTER SETSLOT NODE` commands sent to one node at a time. A longer pipeline can stall the server.
 const NOTIFY_MAX: usize = 64;
 
@@ -242,12 +242,15 @@ impl SlotAssignment<'_> {
         self.check_not_replaced(target, &others)?;
         let lost = if self.lost.is_some() { self.list_lost_nodes() } else { Vec::new() };
         let mut unassigned = Vec::new();
+        let mut released = Vec::new();
         let mut claims = Vec::new();
         for slot in slots {
             let state = target.slot_state(*slot);
             match &state.owner {
                 Some(owner) if *owner == state.me && (state.flag.is_none() || self.lost.is_some()) => {}
                 Some(owner) if *owner == state.me => claims.push(vec![set_slot(*slot, SetSlot::Stable)]),
+                // Valkey waits for its replicas in each `SETSLOT`, so take such slots in bulk.
+                Some(owner) if lost.contains(owner) && state.flag.is_none() && state.keys == 0 => released.push(*slot),
                 Some(owner) if lost.contains(owner) => claims.push(claim_commands(*slot, owner, &state.me)),
                 Some(owner) => {
                     let reason = format!("{} reports that {owner} owns slot {slot}", target.node);
@@ -256,11 +259,13 @@ impl SlotAssignment<'_> {
                 None => unassigned.push(*slot),
             }
         }
+        unassigned.extend(&released);
         if unassigned.is_empty() && claims.is_empty() {
             return self.check_propagated(target, slots, others).await;
         }
         self.check_not_partitioned(target)?;
         let mut commands: Vec<Cmd> = claims.into_iter().flatten().collect();
+        commands.extend(bulk_commands("DELSLOTS", &released));
         if !unassigned.is_empty() {
             // Keys in a slot that the other nodes list for a lost owner were hidden before.
             let is_ownerless = |slot: &Slot| others.iter().all(|other| other.view.owner(*slot).is_none());
@@ -271,13 +276,7 @@ impl SlotAssignment<'_> {
             // The last slot is therefore imported. If that fails, it is the only one left, and the next step adds it.
             let source = others.first().filter(|_| unassigned.len() > 1);
             let announced = source.and_then(|source| Some(claim_commands(unassigned.pop()?, &source.id, &target.id)));
-            for chunk in unassigned.chunks(ADDSLOTS_MAX) {
-                let mut add = command(&["CLUSTER", "ADDSLOTS"]);
-                for slot in chunk {
-                    add.arg(slot.get());
-                }
-                commands.push(add);
-            }
+            commands.extend(bulk_commands("ADDSLOTS", &unassigned));
             // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
             // remember.
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
@@ -794,7 +793,7 @@ impl SlotAssignment<'_> {
         // other slots may still need. Prevent that by first removing the slot from it with `DELSLOTS`.
         let is_last = owner.is_some_and(|owner| owner.owned().count() == 1);
         if is_last {
-            self.execute(from, vec![del_slot(slot)]).await?;
+            self.execute(from, bulk_commands("DELSLOTS", &[slot])).await?;
         }
         self.execute(claimant, claim_commands(slot, &from.id, &claimant.id)).await?;
         if let Some(owner) = owner.filter(|_| !is_last) {
@@ -909,9 +908,14 @@ impl SlotAssignment<'_> {
     }
 }
 
-/// Returns the command that drops a node's claim without deleting its keys.
-fn del_slot(slot: Slot) -> Cmd {
-    let mut del_slot = command(&["CLUSTER", "DELSLOTS"]);
-    del_slot.arg(slot.get());
-    del_slot
+/// Returns the commands `CLUSTER SUBCOMMAND SLOT...` for `slots`. Neither `ADDSLOTS` nor `DELSLOTS` deletes keys.
+fn bulk_commands(subcommand: &str, slots: &[Slot]) -> Vec<Cmd> {
+    let build = |chunk: &[Slot]| {
+        let mut bulk = command(&["CLUSTER", subcommand]);
+        for slot in chunk {
+            bulk.arg(slot.get());
+        }
+        bulk
+    };
+    slots.chunks(BULK_SLOTS_MAX).map(build).collect()
 }
