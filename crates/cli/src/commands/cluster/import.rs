@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use slotkeeper_core::domain::{Host, PlanState};
+use slotkeeper_core::domain::Host;
 use slotkeeper_core::wire::ImportRequest;
 
 use crate::api::Api;
@@ -12,6 +12,7 @@ use crate::settings::Settings;
 use crate::shared::args::ReasonArgs;
 use crate::shared::prompt::confirm;
 use crate::shared::seed::SeedArg;
+use crate::shared::session::is_open;
 use crate::shared::zones::ZoneArgs;
 use crate::term::output::plural;
 use crate::term::{input, table};
@@ -93,7 +94,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
 fn add_withdrawal_hint(error: CliError, api: &Api, settings: &Settings) -> CliError {
     let CliError::Exit(Exit::Conflict, message) = &error else { return error };
     let plans = api.call(api.cluster.plans()).unwrap_or_default();
-    let mut waiting = plans.iter().filter(|plan| matches!(plan.state, PlanState::Proposed | PlanState::Approved));
+    let mut waiting = plans.iter().filter(|plan| is_open(plan.state));
     let Some(plan) = waiting.next() else { return error };
     let command = format!("slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id);
     CliError::conflict(format!(

@@ -6,15 +6,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use slotkeeper_cluster_nodes as cluster_nodes;
 use slotkeeper_core::domain::{Node, plural};
 use tokio::time::Instant;
 use tracing::info;
 
+use crate::redis::conn::connection::Connection;
 use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::hold::name::Entry;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{client_field, command, text};
+use crate::redis::conn::reply::{bytes, client_field, command, text};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Job};
 
@@ -37,13 +39,6 @@ const ADMINISTRATIVE_COMMANDS: [&str; 11] = [
     "slowlog",
 ];
 
-/// Whether applications are connected to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Clients {
-    Gone,
-    Remaining,
-}
-
 /// Waits until no application is connected to `node`, or until the redirect timeout after `redirecting_since`.
 ///
 /// # Errors
@@ -53,26 +48,27 @@ pub(super) async fn wait_for_departure(
     job: &Job,
     node: &Node,
     redirecting_since: Instant,
-) -> Result<Clients, DriverError> {
+) -> Result<(), DriverError> {
     let time_limit = pool.settings().action_timeouts.redirect;
     let mut timer = PollTimer::start_at(redirecting_since, POLL_INTERVAL);
-    let clients = loop {
-        let hosts = match list_application_hosts(pool, job, node).await {
-            Ok(hosts) if hosts.is_empty() => break Clients::Gone,
+    loop {
+        let listing = async { list_application_hosts(&*pool.shared(&job.cluster, node).await?).await };
+        let hosts = match listing.await {
+            Ok(hosts) if hosts.is_empty() => break,
             Ok(hosts) => hosts,
             // The node is down or was already reset, so it redirects nobody.
-            Err(ConnectionError::Unreachable { .. } | ConnectionError::OtherNode { .. }) => break Clients::Gone,
+            Err(ConnectionError::Unreachable { .. } | ConnectionError::OtherNode { .. }) => break,
             Err(error) if error.is_transient() && !job.is_ending() && !timer.has_lasted(time_limit) => {
                 timer.pause().await;
                 continue;
             }
             // The removal reports why the node cannot be used.
-            Err(_) => break Clients::Gone,
+            Err(_) => break,
         };
         let connections = describe_connections(&hosts);
         if timer.has_lasted(time_limit) {
             info!(cluster = %job.cluster, %node, connections, "removing a node that still has clients");
-            break Clients::Remaining;
+            break;
         }
         if job.is_ending() {
             return Err(DriverError::Failed(format!("{node} was not removed: it still has {connections}").into()));
@@ -81,9 +77,22 @@ pub(super) async fn wait_for_departure(
         let reason = format!("{node} redirects its clients for up to {limit_s} s before its removal: {connections}");
         job.progress.set_waiting(job.action.id, Some(reason.into()));
         timer.pause().await;
-    };
+    }
     job.progress.set_waiting(job.action.id, None);
-    Ok(clients)
+    Ok(())
+}
+
+/// Returns a connection to the server at the address of `node` if it was reset and still has applications. The server
+/// itself is the evidence, so the retry of an interrupted removal finds them too.
+pub(super) async fn find_stranded(pool: &ConnectionPool, job: &Job, node: &Node) -> Option<Connection> {
+    let conn = pool.connect(&job.cluster, node).await.ok()?;
+    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await.ok()?;
+    let view = cluster_nodes::view(bytes(&nodes)?, Some(&node.host)).ok()?;
+    let is_reset = matches!(view.nodes.as_slice(), [me] if me.ranges.is_empty());
+    if !is_reset || list_application_hosts(&conn).await.ok()?.is_empty() {
+        return None;
+    }
+    Some(conn)
 }
 
 /// Closes the connections of a server that was reset, and lets the attempts to reconnect fail for [`OUTAGE_DURATION`].
@@ -91,12 +100,7 @@ pub(super) async fn wait_for_departure(
 ///
 /// # Errors
 /// Fails if the server is unreachable or denies a command.
-pub(super) async fn imitate_outage(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<(), ConnectionError> {
-    let conn = pool.connect(&job.cluster, node).await?;
-    let nodes = conn.call(&command(&["CLUSTER", "NODES"])).await?;
-    if text(&nodes).is_none_or(|nodes| nodes.lines().count() > 1) {
-        return Ok(());
-    }
+pub(super) async fn imitate_outage(job: &Job, conn: Connection) -> Result<(), ConnectionError> {
     let close = command(&["CLIENT", "KILL", "TYPE", "normal"]);
     let pause = command(&["CLIENT", "PAUSE", &OUTAGE_DURATION.as_millis().to_string()]);
     job.lease.held().await;
@@ -108,8 +112,7 @@ pub(super) async fn imitate_outage(pool: &ConnectionPool, job: &Job, node: &Node
 }
 
 /// Returns the client's host for each connection of an application.
-async fn list_application_hosts(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Vec<String>, ConnectionError> {
-    let conn = pool.shared(&job.cluster, node).await?;
+async fn list_application_hosts(conn: &Connection) -> Result<Vec<String>, ConnectionError> {
     let reply = conn.call(&command(&["CLIENT", "LIST"])).await?;
     let clients = text(&reply).ok_or_else(|| conn.unexpected("list of clients"))?;
     let addresses = clients.lines().filter(|line| is_application(line)).filter_map(|line| client_field(line, "addr"));

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{Ack, Advice, NextStep, NodeId, NodeState, Risk, ShardId, Topology};
+use slotkeeper_core::domain::{Ack, Advice, NextStep, Node, NodeId, NodeState, Risk, ShardId, Topology};
 use tokio::time::Instant;
 
-use super::clients::{self, Clients};
+use super::clients;
 use super::replica_migration::recall_replicas;
 use super::roles;
 use crate::drift::runs;
 use crate::nodes::{Depth, LeaseGuard, NodesError};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
-use crate::redis::nodes::{Servers, Standing};
+use crate::redis::nodes::{Servers, Standing, start_removal};
 use crate::redis::probe::{probe_primary, shard};
 use crate::redis::wait::{Interval, PollTimer};
 use crate::{DriverError, Hint, Job, Reason};
@@ -139,13 +139,11 @@ pub(in crate::redis) async fn remove(
     redirecting_since: Instant,
 ) -> Result<(), DriverError> {
     let topology = mark_lost_nodes(job, Topology::clone(&job.topology));
-    let running = topology.nodes().find(|other| other.id == *node && other.state != NodeState::Lost);
-    let clients = match running {
-        Some(server) => clients::wait_for_departure(pool, job, server, redirecting_since).await?,
-        None => Clients::Gone,
-    };
+    if let Some(server) = find_running(&topology, node) {
+        clients::wait_for_departure(pool, job, server, redirecting_since).await?;
+    }
     recall_replicas(pool, job, node).await?;
-    match servers.forget(&guard(job), &topology, node).await {
+    match Box::pin(reset_and_forget(pool, servers, job, &topology, node)).await {
         Ok(warnings) => {
             for warning in warnings {
                 job.warn(&warning);
@@ -156,16 +154,36 @@ pub(in crate::redis) async fn remove(
         }
         Err(error) => return Err(error.into()),
     }
-    if let (Some(server), Clients::Remaining) = (running, clients)
-        && let Err(error) = clients::imitate_outage(pool, job, server).await
-    {
-        job.warn(&format!("cannot make the clients of {server} reload their slot maps: {error}; stop that server"));
-    }
     // A replica counts as a spare until it has forgotten the node. The removal itself is final.
     if let Err(error) = recall_replicas(pool, job, node).await {
         job.warn(&format!("a replica has migrated to another shard: {error}; check the cluster"));
     }
     Ok(())
+}
+
+fn find_running<'t>(topology: &'t Topology, id: &NodeId) -> Option<&'t Node> {
+    topology.nodes().find(|node| node.id == *id && node.state != NodeState::Lost)
+}
+
+/// Returns warnings for the operator.
+async fn reset_and_forget(
+    pool: &ConnectionPool,
+    servers: &Servers,
+    job: &Job,
+    topology: &Topology,
+    node: &NodeId,
+) -> Result<Vec<String>, NodesError> {
+    let guard = guard(job);
+    let removal = start_removal(servers, &guard, topology, node).await?;
+    let Some(server) = find_running(topology, node) else { return removal.finish().await };
+    let Some(conn) = clients::find_stranded(pool, job, server).await else { return removal.finish().await };
+    // The outage starts first, because no retry returns to a forgotten node. The other nodes forget it during the
+    // outage, so that the slot map that its clients then load does not list it.
+    let (outage, warnings) = futures::join!(clients::imitate_outage(job, conn), removal.finish());
+    if let Err(error) = outage {
+        job.warn(&format!("cannot make the clients of {server} reload their slot maps: {error}; stop that server"));
+    }
+    warnings
 }
 
 /// Returns how to continue if a node is down. No removal succeeds until that node is back or given up.

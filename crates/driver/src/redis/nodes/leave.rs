@@ -21,13 +21,31 @@ const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
 
-/// Removes a node that owns no slots. Returns warnings for the operator.
-async fn forget(
-    servers: &Servers,
-    guard: &LeaseGuard,
-    topology: &Topology,
-    id: &NodeId,
-) -> Result<Vec<String>, NodesError> {
+/// A removal in which the other nodes have yet to forget the node.
+pub(in crate::redis) struct Removal<'a> {
+    servers: &'a Servers,
+    guard: &'a LeaseGuard,
+    topology: &'a Topology,
+    id: &'a NodeId,
+    survey: Survey,
+    warnings: Vec<String>,
+}
+
+impl Removal<'_> {
+    /// Makes all other nodes forget the node. Returns warnings for the operator.
+    pub(in crate::redis) async fn finish(self) -> Result<Vec<String>, NodesError> {
+        forget_everywhere(self.servers, self.guard, self.topology, &self.survey, self.id).await?;
+        Ok(self.warnings)
+    }
+}
+
+/// Resets a node that owns no slots, if it is reachable. Idempotent.
+pub(in crate::redis) async fn start_removal<'a>(
+    servers: &'a Servers,
+    guard: &'a LeaseGuard,
+    topology: &'a Topology,
+    id: &'a NodeId,
+) -> Result<Removal<'a>, NodesError> {
     let address = address_of(topology, id)?;
     let mut survey = wait_until_removable(servers, guard, topology, id).await?;
     let mut warnings = Vec::new();
@@ -68,8 +86,7 @@ async fn forget(
             None => format!("{address} was left unchanged because it no longer knows this cluster"),
         });
     }
-    forget_everywhere(servers, guard, topology, &survey, id).await?;
-    Ok(warnings)
+    Ok(Removal { servers, guard, topology, id, survey, warnings })
 }
 
 /// Returns the first survey in which nothing depends on the node. The nodes may not have heard yet of the move or the
@@ -119,7 +136,7 @@ impl Servers {
         topology: &Topology,
         id: &NodeId,
     ) -> Result<Vec<String>, NodesError> {
-        forget(self, guard, topology, id).await
+        start_removal(self, guard, topology, id).await?.finish().await
     }
 
     /// Like [`Self::forget`], but refuses a primary that holds keys. A replica may hold keys, because they are copies.
@@ -137,7 +154,7 @@ impl Servers {
             let keys = plural(report.facts.keys, "key");
             return Err(NodesError::Refused(format!("{node} cannot leave the cluster: it holds {keys}")));
         }
-        forget(self, guard, topology, &node.id).await
+        self.forget(guard, topology, &node.id).await
     }
 
     /// Sends `CLUSTER FORGET` for a dead node that the servers still list but the topology does not. Fails if the node
@@ -180,18 +197,26 @@ async fn forget_everywhere(
         let results = others.map(|other| async move { servers.client(&other).forget(guard, id).await });
         let results: Vec<_> = stream::iter(results).buffer_unordered(CONCURRENCY).collect().await;
         results.into_iter().collect::<Result<(), _>>()?;
-        let latest = servers.survey_cluster(topology, Depth::Views).await;
-        let knows = |node: &NodeId| {
-            latest.report(node).is_some_and(|report| has_expected_id(node, report) && report.view.node(id).is_some())
-        };
-        let Some((_, at)) = nodes_of(topology).find(|(node, _)| *node != id && knows(node)) else {
-            return Ok(());
-        };
+        let Some(at) = find_node_that_knows(servers, topology, id).await else { return Ok(()) };
         if timer.has_lasted(FORGET_TIMEOUT) {
             return Err(NodesError::Unavailable(format!("{at} still knows node {id}")));
         }
         timer.pause().await;
     }
+}
+
+/// Returns the address of a node that still lists node `id`. That node itself is not asked, because it may have paused
+/// its clients.
+async fn find_node_that_knows(servers: &Servers, topology: &Topology, id: &NodeId) -> Option<Address> {
+    let mut queries = Vec::new();
+    for (node, address) in nodes_of(topology).filter(|(node, _)| *node != id) {
+        queries.push(servers.query_node(node.clone(), address, Depth::Views, false, None));
+    }
+    let replies: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    replies.into_iter().find_map(|(node, reply)| {
+        let report = reply.report.ok()?;
+        (has_expected_id(&node, &report) && report.view.node(id).is_some()).then_some(reply.address)
+    })
 }
 
 /// Checks that no slot or replica depends on the node, and that all other nodes are reachable or lost.

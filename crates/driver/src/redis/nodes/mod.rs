@@ -34,6 +34,7 @@ use tokio::time::{Instant, timeout};
 use self::client::NodeClient;
 pub(super) use self::condition::diagnose_memory;
 pub(super) use self::join::Standing;
+pub(super) use self::leave::start_removal;
 pub(super) use self::vitals::read_vitals;
 use super::config::MethodSetting;
 use super::conn::connection::diagnose_timeout;

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::nodes::Depth;
-use crate::redis::{ActionTimeouts, ConnectionPool, Redis, Settings};
+use crate::redis::{ActionTimeouts, ConnectionPool, Failpoints, Redis, Settings};
 use crate::{Driver as _, DriverError, Job};
 
 const SLOT: u16 = 100;
@@ -156,6 +156,32 @@ async fn wait_for_clients_ends_with_an_abort_or_at_its_limit() {
     assert!(cmd("PING").exec(&mut client).unwrap_err().is_io_error(), "the connection is closed");
     assert!(cluster.servers[DRAINED].text(&["INFO", "commandstats"]).contains("client|pause:calls=1,"));
     assert_eq!(cluster.servers[DRAINED].view().nodes.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_are_disconnected_before_the_node_is_forgotten() {
+    let (cluster, job, mut client) = prepare_removal();
+    let failpoints = Failpoints::new(|name| match name {
+        "before-forget" => Box::pin(std::future::pending()),
+        _ => Box::pin(std::future::ready(())),
+    });
+    let action_timeouts = ActionTimeouts { redirect: Duration::ZERO, ..ActionTimeouts::default() };
+    let driver = driver(Settings { failpoints, action_timeouts, ..Settings::default() });
+    client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let closed = tokio::task::spawn_blocking(move || client.recv_response().unwrap_err());
+    tokio::select! {
+        result = driver.execute(&job) => panic!("the removal ended: {result:?}"),
+        error = closed => assert!(!error.unwrap().is_timeout(), "the connection stayed open"),
+    }
+    drop(cluster);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_disconnects_the_clients_of_a_reset_node() {
+    let (cluster, job, mut client) = prepare_removal();
+    cluster.servers[DRAINED].call(&["CLUSTER", "RESET", "HARD"]);
+    cluster.execute(&Job { resumed: true, ..job }).await.unwrap();
+    assert!(cmd("PING").exec(&mut client).unwrap_err().is_io_error(), "the connection is closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
