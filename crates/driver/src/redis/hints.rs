@@ -94,9 +94,9 @@ fn for_condition(condition: Condition) -> Hint {
 /// Returns the hint for an unexpected slot state.
 pub(crate) fn for_obstacle(obstacle: &Obstacle<NodeId>) -> Hint {
     match obstacle {
-        Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } | Obstacle::Unowned { .. } => {
-            Hint::alternative(abort_and_repair())
-        }
+        // An action sees only its own slots. If the other owner has taken many, an import is much faster than a repair.
+        Obstacle::OwnedElsewhere { .. } => abort_and_check(),
+        Obstacle::Imported { .. } | Obstacle::Unowned { .. } => Hint::alternative(abort_and_repair()),
         Obstacle::OpenElsewhere { .. } => for_other_tool(),
         Obstacle::Stray { .. } => Hint::alternative(
             Advice::from(NextStep::Abort).and(", which returns the slot to the node that has those keys"),

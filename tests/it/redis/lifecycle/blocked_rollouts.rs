@@ -48,6 +48,8 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
         cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns the slot")),
         "{blocked}"
     );
+    let way_out = "run `rollout abort`, then run `check`";
+    let printed = way_out.replace("run `", &format!("run `slotkeeper --endpoint {} ", fixture.member.url));
     assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(way_out), "{blocked}");
     let shown = fixture.member.cli_ok(&["rollout", "show"]);
     assert!(shown.contains(&format!("\n      hint: {printed}")), "{shown}");

@@ -221,7 +221,7 @@ impl<'a> ClassicMigration<'a> {
         match result {
             Ok(()) if self.arrived => Ok(()),
             Ok(()) => {
-                let hint = if self.foreign.is_empty() { Hint::default() } else { Hint::fix(NextStep::Repair) };
+                let hint = if self.foreign.is_empty() { Hint::default() } else { Hint::fix(NextStep::Check) };
                 Err(DriverError::Failed(Reason::new(reason, hint)))
             }
             Err(stall) if stall.clean => Err(self.fail_cleanly(reason.into())),

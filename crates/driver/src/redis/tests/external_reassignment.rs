@@ -56,13 +56,13 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
         reason.contains(&format!("slot {SLOT}: ")) && reason.contains(&format!("{} owns the slot", address(1))),
         "{reason}"
     );
-    assert_eq!(hint, "run `rollout abort`, then run `plan create --repair`");
+    assert_eq!(hint, "run `rollout abort`, then run `check`");
 
     // After an abort both slots are closed. The third node keeps `SLOT` and the source keeps `OTHER`.
     let ending = Job { ending: true, ..job };
     let result = cluster.execute(&ending).await;
     assert!(
-        matches!(&result, Err(DriverError::Failed(reason)) if reason.hint.to_string() == "run `plan create --repair`"),
+        matches!(&result, Err(DriverError::Failed(reason)) if reason.hint.to_string() == "run `check`"),
         "{result:?}"
     );
     cluster.assert_owned(SLOT, 1);

@@ -166,7 +166,7 @@ async fn clients_are_disconnected_before_the_node_is_forgotten() {
         _ => Box::pin(std::future::ready(())),
     });
     let action_timeouts = ActionTimeouts { redirect: Duration::ZERO, ..ActionTimeouts::default() };
-    let driver = driver(Settings { failpoints, action_timeouts, ..Settings::default() });
+    let driver = driver(Settings { action_timeouts, failpoints, ..Settings::default() });
     client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let closed = tokio::task::spawn_blocking(move || client.recv_response().unwrap_err());
     tokio::select! {
