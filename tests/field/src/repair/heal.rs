@@ -230,8 +230,9 @@ impl<'a> Healer<'a> {
         let find = |spec: &str| self.servers.find_by_address(spec.split(',').next()?);
         let added: Vec<_> = list_values(words, "--add").into_iter().filter_map(find).collect();
         for host in self.servers.hosts().into_iter().filter(|host| !names.is_empty() && !added.contains(host)) {
-            let id = self.servers.read_view(host)?.own.id;
-            if names.iter().any(|name| id.starts_with(name) || find(name) == Some(host)) {
+            let view = self.servers.read_view(host)?;
+            let is_its_address = |name: &str| find(name) == Some(host) && !self.servers.is_former_id(host, &view, name);
+            if names.iter().any(|name| view.own.id.starts_with(name) || is_its_address(name)) {
                 log(format_args!("{host} is running, so the operator refuses `slotkeeper {}`", words.join(" ")));
                 return Ok(true);
             }

@@ -126,6 +126,15 @@ impl Servers {
         })
     }
 
+    /// Returns whether `address` names the ID that `host` had before it was reset, moved and joined again. The server
+    /// then lists that ID at its former address, and giving it up does not affect the server.
+    pub fn is_former_id(&self, host: Host, view: &View, address: &str) -> bool {
+        self.running[&host].former_host.filter(|_| !self.has_address(host, address)).is_some_and(|former| {
+            let (ip, port) = self.deployment.peer_endpoint(former);
+            view.text.lines().any(|line| line.contains(&format!(" {ip}:{port}@")) && !line.contains("myself"))
+        })
+    }
+
     pub fn has_address(&self, host: Host, address: &str) -> bool {
         let ways = [Deployment::peer_endpoint, Deployment::public_endpoint, Deployment::operator_endpoint];
         ways.iter().map(|way| way(&self.deployment, host)).any(|(name, port)| format!("{name}:{port}") == address)
