@@ -48,8 +48,9 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
         cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns the slot")),
         "{blocked}"
     );
-    let way_out = "run `rollout abort`, then run `check`";
-    let printed = way_out.replace("run `", &format!("run `slotkeeper --endpoint {} ", fixture.member.url));
+    let way_out = "run `rollout abort`, then run `slotkeeper check`";
+    let command = format!("slotkeeper --endpoint {}", fixture.member.url);
+    let printed = format!("run `{command} rollout abort`, then run `{command} check`");
     assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(way_out), "{blocked}");
     let shown = fixture.member.cli_ok(&["rollout", "show"]);
     assert!(shown.contains(&format!("\n      hint: {printed}")), "{shown}");

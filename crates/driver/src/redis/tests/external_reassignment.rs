@@ -56,15 +56,12 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
         reason.contains(&format!("slot {SLOT}: ")) && reason.contains(&format!("{} owns the slot", address(1))),
         "{reason}"
     );
-    assert_eq!(hint, "run `rollout abort`, then run `check`");
+    assert_eq!(hint, "run `rollout abort`, then run `slotkeeper check`");
 
     // After an abort both slots are closed. The third node keeps `SLOT` and the source keeps `OTHER`.
     let ending = Job { ending: true, ..job };
-    let result = cluster.execute(&ending).await;
-    assert!(
-        matches!(&result, Err(DriverError::Failed(reason)) if reason.hint.to_string() == "run `check`"),
-        "{result:?}"
-    );
+    let Err(DriverError::Failed(reason)) = cluster.execute(&ending).await else { panic!("expected Failed") };
+    assert_eq!(reason.hint.to_string(), "run `slotkeeper check`");
     cluster.assert_owned(SLOT, 1);
     cluster.assert_owned(OTHER, 0);
     assert_eq!(cluster.servers[0].keys_in(OTHER), 10);
