@@ -11,6 +11,7 @@ use slotkeeper_core::domain::{
     Check, CheckLevel, CheckName, ClusterName, Maintenance, MaintenanceKey, MaintenanceState, MaintenanceTarget,
     NodeId, Permission, Plan, PlanState, Rejection, Rollout, RolloutState, plural,
 };
+use slotkeeper_driver::nodes::Depth;
 use slotkeeper_planner::{Refusal, Roles};
 use tokio::time::{Instant, timeout_at};
 
@@ -163,7 +164,7 @@ impl<'a> Request<'a> {
         cluster.ensure_no_rollout()?;
         let hold = self.controller.take_hold(&cluster, None).await;
         let _hold = hold.map_err(|holder| refuse(Refusal { shard: None, reason: holder.to_string() }))?;
-        let observations = self.controller.observe_nodes(&cluster).await?;
+        let observations = self.controller.observe_nodes(&cluster, Depth::Keys).await?;
         let reserved = &cluster.reserved_nodes() | &nodes;
         let roles = Roles { topology: &cluster.topology(), facts: Some(&observations.facts), reserved: &reserved };
         let promotions = roles.evacuate(&nodes).map_err(refuse)?;
@@ -196,7 +197,7 @@ impl<'a> Request<'a> {
         }
         let mut released = cluster.clone();
         released.maintenance.retain(|other| other.key != self.key);
-        let observations = self.controller.observe_nodes(cluster).await?;
+        let observations = self.controller.observe_nodes(cluster, Depth::Full).await?;
         let reserved = released.reserved_nodes();
         // The nodes of a maintenance that was never granted have not been stopped.
         if maintenance.state == MaintenanceState::Granted {

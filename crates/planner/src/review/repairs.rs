@@ -103,18 +103,22 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
     Some(Check::ack(CheckName::StrayKeys, text).with_risks(risks))
 }
 
-/// Requires an acknowledgement if a replica deletes its stray keys when it takes over. No command can read them before.
+/// Requires an acknowledgement if a replica deletes its stray keys when it takes over.
 fn keys_lost_on_promotion(body: &PlanBody, facts: &Facts) -> Option<Check> {
-    let promoted = body.actions.iter().filter_map(|action| match &action.kind {
-        ActionKind::Promote { to, .. } => facts.nodes.get(to),
-        _ => None,
-    });
-    let holders = promoted.filter(|node| node.keys_lost_on_promotion > 0);
-    let names: Vec<String> =
-        holders.map(|node| format!("{} on {}", plural(node.keys_lost_on_promotion, "key"), node.address)).collect();
+    let mut names = Vec::new();
+    let mut remedy = "run a repair first to keep them";
+    for action in &body.actions {
+        let ActionKind::Promote { from, to, .. } = &action.kind else { continue };
+        let Some(node) = facts.nodes.get(to).filter(|node| node.keys_lost_on_promotion > 0) else { continue };
+        names.push(format!("{} on {}", plural(node.keys_lost_on_promotion, "key"), node.address));
+        // No command can read the stray keys of a replica.
+        if facts.nodes.get(from).is_none_or(|primary| primary.stray_keys == 0) {
+            remedy = "take a backup of that server first if they matter";
+        }
+    }
     let text = format!(
         "Valkey deletes the stray keys of a replica that takes over: {}; clients cannot read them, but they may be the \
-         only copies, so take a backup of that server first if they matter",
+         only copies, so {remedy}",
         format_list(names.iter().map(String::as_str))
     );
     (!names.is_empty()).then(|| Check::ack(CheckName::DiscardKeys, text))

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::future::join3;
 use slotkeeper_core::domain::{
     Action, ActionKind, Check, CheckName, ClusterName, Condition, Drift, DriftKind, DriverKind, Goal, Instant,
-    LoadMetric, NodeFacts, NodeId, NodeState, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet, Statistics,
-    Topology, Version,
+    LoadMetric, NodeFacts, NodeId, NodeState, PlanBody, PlanId, Rejection, Rollout, Sample, ShardId, Slot, SlotSet,
+    Statistics, Topology, Version,
 };
 use slotkeeper_driver::drift::{self, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey, missed_s};
@@ -159,7 +159,8 @@ impl Controller {
         let hold = self.take_hold(cluster, Some(&record.plan.id)).await;
         let hold = hold.map_err(|holder| refuse(vec![format!("{}: {holder}", CheckName::OtherMigration)]))?;
         let body = &record.plan.body;
-        let mut observations = collect_observations(&inspector, cluster, &body.moved_slots(), body.has_repairs()).await;
+        let scope = Scope::of(Some(body), body.has_repairs());
+        let mut observations = collect_observations(&inspector, cluster, scope).await;
         add_returning(cluster, record.plan.list_returning_servers(), &mut observations.facts);
         if record.plan.intent.independent {
             omit_unjoined(cluster, &mut observations);
@@ -178,9 +179,13 @@ impl Controller {
     }
 
     /// Queries the state of every node that has joined.
-    pub(in crate::controller) async fn observe_nodes(&self, cluster: &Cluster) -> Result<Observations, ControlError> {
-        let mut observations =
-            collect_observations(&self.require_inspector(cluster)?, cluster, &SlotSet::new(), false).await;
+    pub(in crate::controller) async fn observe_nodes(
+        &self,
+        cluster: &Cluster,
+        depth: Depth,
+    ) -> Result<Observations, ControlError> {
+        let scope = Scope { slots: SlotSet::new(), repairs: false, depth };
+        let mut observations = collect_observations(&self.require_inspector(cluster)?, cluster, scope).await;
         omit_unjoined(cluster, &mut observations);
         Ok(observations)
     }
@@ -222,9 +227,9 @@ impl Controller {
             draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, observations).ok()?.plan
         };
         let first = try_plan(None);
-        let moved = first.as_ref().map(|plan| plan.body.moved_slots());
         let repairs = propose.repair || propose.repair_options.changes_topology || has_lost_primary(&after);
-        let mut observations = collect_observations(&inspector, &after, &moved.unwrap_or_default(), repairs).await;
+        let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
+        let mut observations = collect_observations(&inspector, &after, scope).await;
         if is_independent(&after, propose) {
             omit_unjoined(&after, &mut observations);
         }
@@ -240,14 +245,29 @@ impl Controller {
     }
 }
 
-/// Queries the state of every node and samples the keys in `slots`. If `repairs` is set, also determines which slots
-/// and nodes need repair.
-async fn collect_observations(
-    inspector: &NodeInspector,
-    cluster: &Cluster,
-    slots: &SlotSet,
+/// What to observe on the nodes.
+struct Scope {
+    /// The slots whose keys are sampled.
+    slots: SlotSet,
+    /// Whether to determine which slots and nodes need repair.
     repairs: bool,
-) -> Observations {
+    depth: Depth,
+}
+
+impl Scope {
+    /// Returns what the checks of a plan need. Stray keys matter if the plan repairs, moves slots or promotes.
+    fn of(body: Option<&PlanBody>, repairs: bool) -> Self {
+        let slots = body.map(PlanBody::moved_slots).unwrap_or_default();
+        let mut actions = body.iter().flat_map(|body| &body.actions);
+        let promotes = actions.any(|action| matches!(action.kind, ActionKind::Promote { .. }));
+        let depth = if repairs || promotes || !slots.is_empty() { Depth::Keys } else { Depth::Full };
+        Self { slots, repairs, depth }
+    }
+}
+
+/// Queries the state of every node.
+async fn collect_observations(inspector: &NodeInspector, cluster: &Cluster, scope: Scope) -> Observations {
+    let Scope { slots, repairs, depth } = scope;
     let topology = Arc::new(cluster.topology());
     let expected_changes = Arc::new(expected_changes(cluster));
     let lost = draft::lost_shards(cluster);
@@ -256,12 +276,7 @@ async fn collect_observations(
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Send these queries concurrently, because each may wait for unreachable nodes.
-    let surveyed = survey(
-        inspector,
-        &topology,
-        &expected_changes,
-        if repairs || !slots.is_empty() { Depth::Keys } else { Depth::Full },
-    );
+    let surveyed = survey(inspector, &topology, &expected_changes, depth);
     let ((survey, drift), sample, other_migrations) =
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;

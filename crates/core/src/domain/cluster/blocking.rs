@@ -118,6 +118,8 @@ impl Drift {
             | DriftKind::Failover
             | DriftKind::ForeignClaim
             | DriftKind::OpenSlot
+            // Valkey deletes them in a switchover and at a restart.
+            | DriftKind::StrayKeys
             | DriftKind::TwoOwners => true,
             DriftKind::MarkedFailed => {
                 topology.shards.iter().any(|shard| self.node.as_ref() == Some(&shard.primary.id))
@@ -132,8 +134,7 @@ impl Drift {
             | DriftKind::UnknownNode
             | DriftKind::MissingNode
             | DriftKind::Disagreement
-            | DriftKind::OpenAtReplica
-            | DriftKind::StrayKeys => false,
+            | DriftKind::OpenAtReplica => false,
         }
     }
 

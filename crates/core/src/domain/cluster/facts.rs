@@ -52,7 +52,7 @@ pub struct NodeFacts {
     pub foreign_slots: SlotSet,
     /// The number of its keys in `foreign_slots`.
     pub stray_keys: u64,
-    /// The stray keys that this replica would delete if it replaced its unreachable primary. 0 unless they were counted.
+    /// The stray keys that this replica would delete if it replaced its primary. 0 unless they were counted.
     pub keys_lost_on_promotion: u64,
     /// The commands per second, averaged by the server over about two seconds.
     pub ops_per_second: u64,

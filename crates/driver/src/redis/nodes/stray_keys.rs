@@ -26,13 +26,14 @@ return keys";
 /// The time between two counts. Keys in a slot that another tool is migrating appear in at most one of them.
 const RECOUNT_DELAY: Duration = Duration::from_millis(300);
 
-/// Returns the slots whose keys a promotion would delete, for each replica of an unreachable primary. These have another
-/// owner and are not being imported. See `verifyClusterConfigWithData` in Valkey.
+/// Returns the slots whose keys a promotion would delete, for each replica whose primary is unreachable or has stray
+/// keys. These slots have another owner and are not being imported. See `verifyClusterConfigWithData` in Valkey.
 fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
     let list = |report: &NodeReport| {
-        let version = ServerVersion::parse(&report.facts.server, &report.facts.version)?;
         let Role::ReplicaOf(primary) = &report.view.myself()?.role else { return None };
-        if !version.deletes_stray_keys_on_promotion() || report.facts.keys == 0 || survey.report(primary).is_some() {
+        let has_clean_primary = survey.report(primary).is_some_and(|primary| primary.facts.stray_keys == 0);
+        let version = ServerVersion::parse(&report.facts.server, &report.facts.version)?;
+        if !version.deletes_stray_keys_on_promotion() || report.facts.keys == 0 || has_clean_primary {
             return None;
         }
         let others = report.view.nodes.iter().filter(|node| node.id != *primary);

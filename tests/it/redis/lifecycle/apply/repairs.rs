@@ -291,6 +291,30 @@ async fn promotion_that_deletes_stray_keys_needs_an_ack(flavor: Flavor) {
 }
 test_on!(promotion_that_deletes_stray_keys_needs_an_ack: valkey);
 
+async fn switchover_and_maintenance_do_not_delete_stray_keys_unasked(flavor: Flavor) {
+    let user = User::with_cluster(3, 1, &options(flavor));
+    user.half_move_large_slot(2, 20);
+    for index in [0, 2] {
+        user.cluster.servers[index].query(&["CLUSTER", "SETSLOT", "3300", "STABLE"]);
+        user.cluster.wait_for_replication(index);
+    }
+    let member = controller(user.home.path(), "").await;
+    member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+    let refused = member.cli(&["maintenance", "begin", "--node", &user.address(2)]);
+    assert!(!refused.status.success());
+    assert_contains(&String::from_utf8_lossy(&refused.stderr), "holds 20 keys that clients cannot read");
+
+    let drain = format!("apply --seed {} --drain {} --yes --ack single-node-shard", user.address(0), user.address(2));
+    let output = user.run(&drain, 8);
+    assert_contains(&output, &format!("takes over: 20 keys on {}", user.address(5)));
+    assert_contains(&output, "run a repair first");
+    assert_eq!(user.count_large_slot(5), 20);
+    // The acknowledgement tells the truth.
+    user.run(&format!("{drain} --ack discard-keys"), 0);
+    assert_eq!(user.count_large_slot(5), 0);
+}
+test_on!(switchover_and_maintenance_do_not_delete_stray_keys_unasked: valkey);
+
 /// Returns a Redis 7 cluster with an empty primary that runs a newer server, at index 3.
 fn add_newer_primary(flavor: Flavor) -> User {
     let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
