@@ -32,6 +32,9 @@ pub struct ServeArgs {
     /// URL at which users open the web console, without a path; used in review links and to check form origins
     #[arg(long, value_name = "URL")]
     pub public_url: Option<String>,
+    /// Most clients that may wait for a topology on this member; by default derived from the open file limit
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_clients: Option<u32>,
     /// Certificate chain (PEM) for serving the API over TLS; reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub tls_cert_file: Option<PathBuf>,

@@ -28,6 +28,8 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The URL of the web console, in the form that browsers send in the `Origin` header.
     pub public_url: Option<String>,
+    /// The limit on long polls and event streams for topologies. `None` derives it from the open file limit.
+    pub max_clients: Option<u32>,
     /// TLS on the API port.
     pub tls: Option<TlsConfig>,
     /// Mutual TLS between members.
@@ -123,6 +125,7 @@ impl Config {
             data_dir,
             listen,
             public_url: args.public_url.as_deref().map(public_url).transpose()?,
+            max_clients: args.max_clients,
             tls,
             peer_tls,
             peer_listen,
@@ -341,11 +344,14 @@ fn check_peers(
     if joins && peer_listen.is_none() {
         return inconsistent("--join needs --peer-listen");
     }
-    if peer_address.is_some() && (peer_listen.is_none() || has_initial_members || joins) {
+    if peer_address.is_some() && (has_initial_members || joins) {
         return inconsistent(
-            "--advertise-peer-address requires --peer-listen on a standalone member; other members get their \
-             address from --initial-members or `member add`",
+            "--advertise-peer-address is only for a standalone member; other members get their address from \
+             --initial-members or `member add`",
         );
+    }
+    if peer_address.is_some() && peer_listen.is_none() {
+        return inconsistent("--advertise-peer-address needs --peer-listen");
     }
     if let Some(address) = peer_address.filter(|address| !is_peer_address(address)) {
         return Err(ConfigError::Inconsistent(format!("--advertise-peer-address {address:?} is not HOST:PORT")));
@@ -418,7 +424,7 @@ mod tests {
                 a.join_token_file = Some("t".into());
             }),
             ("--join needs --join-token-file", |a| a.join = vec!["http://a:1".into()]),
-            ("requires --peer-listen on a standalone member", |a| a.advertise_peer_address = Some("a:1".into())),
+            ("is only for a standalone member", |a| a.advertise_peer_address = Some("a:1".into())),
             ("is not HOST:PORT", |a| {
                 (a.initial_members, a.member_id, a.advertise_peer_address) = (vec![], None, Some("nonsense".into()));
             }),

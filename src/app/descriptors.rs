@@ -1,40 +1,72 @@
-//! Limits client connections so that Raft and the store do not run out of file descriptors.
+//! Derives the limits on clients and connections from the open file limit, so that Raft, the store and the drivers do
+//! not run out of file descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tracing::{info, warn};
+use tracing::warn;
 
-/// Descriptors reserved for the store, peers and other internal use.
-const RESERVED: u64 = 512;
-/// Always allow this many client connections, even if fewer than `RESERVED` descriptors then remain.
-const CONNECTIONS_MIN: u64 = 64;
+use super::validation::ConfigError;
 
-/// Raises the open file limit to the hard limit. Returns the number of client connections to allow, at most `wanted`.
-pub fn connections(wanted: usize) -> usize {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current != maximum
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
-    {
-        warn!(%error, "failed to raise the open file limit");
-    }
-    let limit = getrlimit(Resource::Nofile).current;
-    let connections = client_limit(limit, wanted);
-    if connections < wanted {
-        info!(limit, connections, "connection limit reduced to fit the open file limit");
-    }
-    connections
+/// The fewest descriptors that are kept for the store, peers and data nodes. By default, an eighth of all are kept.
+const RESERVED_MIN: usize = 512;
+/// Allow this many connections even if fewer than [`RESERVED_MIN`] descriptors then remain, up to half of all.
+const CONNECTIONS_MIN: usize = 64;
+/// The connections that `--max-clients` must leave for other requests, or a fifth of its value if that is less.
+const SPARE_CONNECTIONS: usize = 256;
+/// The largest open file limit that is used. Some container runtimes set one of a billion.
+const OPEN_FILES_MAX: usize = 1 << 20;
+
+/// What the listeners of a member may hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacity {
+    /// Connections to the API.
+    pub connections: usize,
+    /// Long polls and event streams for topologies. The remaining connections let a full member answer with 429.
+    pub clients: usize,
+    /// Other long polls and event streams.
+    pub watchers: usize,
+    /// Unauthenticated connections to the peer port.
+    pub unauthenticated_peers: usize,
 }
 
-/// Returns how many unauthenticated connections the peer port may hold: a quarter of the file descriptors that remain
-/// after subtracting `client_connections` from the open file limit.
-pub fn unauthenticated_peer_connections(client_connections: usize) -> usize {
-    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-    (limit.unwrap_or(usize::MAX).saturating_sub(client_connections) / 4).clamp(8, 4096)
-}
+impl Capacity {
+    /// Raises the open file limit to the hard limit, and divides it.
+    ///
+    /// # Errors
+    /// Fails if `max_clients` does not fit.
+    pub fn claim(max_clients: Option<u32>) -> Result<Self, ConfigError> {
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        if current != maximum
+            && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        {
+            warn!(%error, "failed to raise the open file limit");
+        }
+        let open_files = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+        let max_clients = max_clients.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+        Self::divide(open_files.unwrap_or(usize::MAX), max_clients)
+    }
 
-/// Returns how many client connections fit in the open file limit `limit` (`None` means unlimited), at most `wanted`.
-fn client_limit(limit: Option<u64>, wanted: usize) -> usize {
-    let available = limit.map_or(u64::MAX, |limit| limit.saturating_sub(RESERVED).max(CONNECTIONS_MIN));
-    usize::try_from(available).map_or(wanted, |available| available.min(wanted))
+    fn divide(open_files: usize, max_clients: Option<usize>) -> Result<Self, ConfigError> {
+        let usable = open_files.min(OPEN_FILES_MAX);
+        let mut connections = usable.saturating_sub(RESERVED_MIN.max(usable / 8)).max(CONNECTIONS_MIN.min(usable / 2));
+        let mut clients = connections * 5 / 6;
+        if let Some(wanted) = max_clients {
+            if wanted > clients {
+                let spare = SPARE_CONNECTIONS.min(wanted.div_ceil(5));
+                let needed = wanted.saturating_add(spare + RESERVED_MIN);
+                if needed > open_files {
+                    return Err(ConfigError::Inconsistent(format!(
+                        "--max-clients {wanted} needs an open file limit of at least {needed}, but the limit is \
+                         {open_files}"
+                    )));
+                }
+                connections = connections.max(wanted + spare);
+            }
+            clients = wanted;
+        }
+        let watchers = (connections - clients) / 2;
+        let unauthenticated_peers = (open_files.saturating_sub(connections) / 4).clamp(8, 4096);
+        Ok(Self { connections, clients, watchers, unauthenticated_peers })
+    }
 }
 
 #[cfg(test)]
@@ -42,16 +74,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_limit_excludes_reserved_descriptors() {
-        assert_eq!(client_limit(None, 12_000), 12_000);
-        assert_eq!(client_limit(Some(1 << 20), 12_000), 12_000);
-        assert_eq!(client_limit(Some(4096), 12_000), 4096 - 512);
-        assert_eq!(client_limit(Some(256), 12_000), 64);
+    fn limits_follow_the_open_file_limit() {
+        for (open_files, connections, clients) in
+            [(64, 32, 26), (256, 64, 53), (4096, 3584, 2986), (65_536, 57_344, 47_786), (usize::MAX, 917_504, 764_586)]
+        {
+            let capacity = Capacity::divide(open_files, None).unwrap();
+            assert_eq!((capacity.connections, capacity.clients), (connections, clients), "{open_files}");
+        }
+    }
+
+    #[test]
+    fn setting_overrides_the_limit_on_clients_if_it_fits() {
+        for (wanted, connections) in [(1, 57_344), (50_000, 57_344), (64_768, 65_024)] {
+            let capacity = Capacity::divide(65_536, Some(wanted)).unwrap();
+            assert_eq!((capacity.connections, capacity.clients), (connections, wanted));
+            assert!(capacity.watchers >= 128, "{capacity:?}");
+        }
+        let error = Capacity::divide(65_536, Some(64_769)).unwrap_err().to_string();
+        assert!(error.contains("at least 65537, but the limit is 65536"), "{error}");
+        assert!(Capacity::divide(1111, Some(500)).unwrap_err().to_string().contains("at least 1112"));
+        assert_eq!(Capacity::divide(1112, Some(500)).unwrap().clients, 500);
     }
 
     #[test]
     fn soft_limit_is_raised_to_hard_limit() {
-        connections(1);
+        Capacity::claim(None).unwrap();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, maximum);
     }

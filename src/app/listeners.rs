@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use super::config::Config;
-use super::descriptors;
+use super::descriptors::Capacity;
 use crate::controller::Controller;
 use crate::raft::OpenError;
 use crate::server::listener::{self, Limits};
@@ -19,6 +19,8 @@ use crate::tls::{Tls, TlsConfig};
 
 /// Grace period for in-flight peer requests at shutdown.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+/// The length of the queue of new connections. Linux limits it to `net.core.somaxconn`.
+const BACKLOG: i32 = 4096;
 
 /// A bound port that is not served yet.
 pub(super) struct Listener {
@@ -30,12 +32,12 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Binds the API port on the current runtime and the peer port, if there is one, on the `raft` runtime.
-    pub async fn bind_all(config: &Config, raft: &Runtime) -> anyhow::Result<(Self, Option<Self>)> {
+    pub async fn bind_all(config: &Config, capacity: Capacity, raft: &Runtime) -> anyhow::Result<(Self, Option<Self>)> {
         let defaults = Limits::default();
-        let connections_max = descriptors::connections(defaults.connections_max);
+        let connections_max = capacity.connections;
         let api = Self::bind(config.listen, config.tls.clone(), Limits { connections_max, ..defaults }).await?;
         let Some(address) = config.peer_listen else { return Ok((api, None)) };
-        let unauthenticated_max = descriptors::unauthenticated_peer_connections(connections_max);
+        let unauthenticated_max = capacity.unauthenticated_peers;
         let limits = Limits { drain: PEER_DRAIN_TIMEOUT, unauthenticated_max, ..defaults };
         Ok((api, Some(raft.spawn(Self::bind(address, config.peer_tls.clone(), limits)).await??)))
     }
@@ -43,6 +45,8 @@ impl Listener {
     async fn bind(address: SocketAddr, tls: Option<TlsConfig>, limits: Limits) -> anyhow::Result<Self> {
         let tls = tls.map(Tls::load).transpose().map_err(|error| OpenError::Config(error.to_string()))?;
         let socket = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+        // The clients of a failed member arrive at once, and each one that the queue has no room for waits a second.
+        rustix::net::listen(&socket, BACKLOG).with_context(|| format!("cannot listen on {address}"))?;
         Ok(Self { address: socket.local_addr()?, socket, limits, tls })
     }
 

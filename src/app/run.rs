@@ -21,6 +21,7 @@ use tracing::{Level, error, info, warn};
 
 use super::args::{DevArgs, LogFormat};
 use super::config::{Config, InitialToken, is_special};
+use super::descriptors::Capacity;
 use super::dev_welcome::print_banner;
 use super::listeners::{Listener, wait_for_stop};
 use super::options;
@@ -32,6 +33,7 @@ use crate::executor;
 use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
+use crate::tls::Tls;
 
 /// Exit code for an invalid configuration or data directory.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -92,6 +94,11 @@ fn config_failure(format: LogFormat, error: &dyn std::fmt::Display) -> ExitCode 
 
 fn run(config: Config, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
     let format = config.log_format;
+    // A connection writes only to the start of its buffers. With huge pages, the rest would be resident too.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::debug!(%error, "failed to disable transparent huge pages");
+    }
     let runtimes = match Runtimes::start() {
         Ok(runtimes) => runtimes,
         Err(error) => return fail(format, &anyhow::Error::new(error).context("failed to start the async runtime")),
@@ -105,6 +112,23 @@ fn run(config: Config, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCod
 fn fail(format: LogFormat, error: &anyhow::Error) -> ExitCode {
     telemetry::report(format, Level::ERROR, &format!("{error:#}"));
     error.downcast_ref::<OpenError>().map_or(ExitCode::FAILURE, |error| ExitCode::from(error.exit_code()))
+}
+
+fn server_config(
+    config: &Config,
+    capacity: Capacity,
+    api_tls: Option<Arc<Tls>>,
+    peer_tls: Option<Arc<Tls>>,
+) -> ServerConfig {
+    ServerConfig {
+        insecure_dev: config.insecure_dev,
+        is_local: false,
+        public_url: config.public_url.clone(),
+        clients_max: capacity.clients,
+        watchers_max: capacity.watchers,
+        api_tls,
+        peer_tls,
+    }
 }
 
 /// Runs the controller until a signal arrives, then stops the listeners and finally Raft.
@@ -122,18 +146,19 @@ async fn run_controller(
     let links = Arc::new(ConnectionPool::new(redis));
     // The task ends with the runtime.
     tokio::spawn(config.redis.clone().watch_files(Arc::clone(&links), Arc::clone(&prober)));
+    let capacity = Capacity::claim(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
     // Bind first so that a second process on the same ports fails before it opens the store.
-    let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
+    let (api_listener, peer_listener) = Listener::bind_all(&config, capacity, &runtimes.raft).await?;
     let address = api_listener.address;
-    let api_tls = api_listener.tls.clone();
     let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
+    let server_config = server_config(&config, capacity, api_listener.tls.clone(), peer_tls.clone());
     let webhook = webhook(&config, &api_listener)?;
     let joined = tokio::select! {
         joined = join(&config) => joined?,
         // No task has started yet, so there is nothing to shut down.
         () = signals.recv() => return Ok(()),
     };
-    let raft_config = raft::Config { tls: peer_tls.clone(), ..raft_config(&config, joined) };
+    let raft_config = raft::Config { tls: peer_tls, ..raft_config(&config, joined) };
     let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
     let mut removed = raft.removed();
     let controller = Controller::new(raft);
@@ -158,12 +183,9 @@ async fn run_controller(
             None => wait_for_stop(peers_stopping).await,
         }
     });
-    let public_url = config.public_url.clone();
-    let server_config =
-        ServerConfig { insecure_dev: config.insecure_dev, public_url, api_tls, peer_tls, ..ServerConfig::default() };
     let router = server::router(controller.clone(), server_config);
     tasks.push(tokio::spawn(api_listener.serve(router, controller.clone(), stopping)));
-    info!(%address, "serving");
+    info!(%address, max_clients = capacity.clients, "serving");
 
     let end = tokio::select! {
         () = signals.recv() => ExitReason::Signal,

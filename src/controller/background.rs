@@ -13,18 +13,9 @@ use tracing::{info, warn};
 
 use super::nodes::takeover;
 use super::tokens::{self, Bearer, FIRST_TOKEN};
-use super::{Caller, ControlError, Controller, Op, clock, eta, events, members};
-use crate::raft::off_thread;
+use super::{Caller, ControlError, Controller, Op, clock, eta, events, members, publishing};
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
-/// Minimum time between publishing one topology update to clients and publishing the next.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Extra delay between topology updates for each client that is waiting in a long poll, added to `PUBLISH_INTERVAL`.
-/// This limits CPU use, because every update costs about 20 µs per waiting client.
-const DELAY_PER_WAITER: Duration = Duration::from_micros(50);
-const WAITER_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Minimum time until the next check for topology changes, after a check that found none.
-const IDLE_INTERVAL: Duration = Duration::from_millis(1);
 /// How often the leader checks for expired plans, tokens and idempotency records.
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an expired token stays listed, and how many expired tokens are kept. They are purged because they count
@@ -34,7 +25,6 @@ const EXPIRED_LISTED_MAX: usize = 256;
 /// How long nothing is deleted after the group time has jumped, so that an operator can correct wrong clocks.
 const JUMP_HOLD: Duration = Duration::from_secs(3600);
 const TOKEN_BATCH_SIZE: usize = 8;
-const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The initial configuration of a new group.
 #[derive(Clone, Debug)]
@@ -55,7 +45,7 @@ impl Controller {
         tokio::spawn(async move {
             tokio::select! {
                 () = wait_for_stop(stop) => {}
-                () = publish_loop(&controller) => {}
+                () = publishing::publish_loop(&controller) => {}
                 () = events::leader_drift_loop(controller.group(), &controller.inner.leader_drift) => {}
                 () = clock::sync_loop(&controller) => {}
                 () = eta::measure_loop(&controller) => {}
@@ -163,56 +153,6 @@ async fn initialize(
         }
     }
     Ok(())
-}
-
-/// Waits until this member has caught up, then publishes new topology versions, coalescing rapid changes.
-async fn publish_loop(controller: &Controller) {
-    while !controller.status().recovered {
-        sleep(RECOVERY_POLL_INTERVAL).await;
-    }
-    info!("ready to serve client requests");
-    let mut applied = controller.applied();
-    loop {
-        applied.borrow_and_update();
-        tokens::notify_token_watchers(controller);
-        let waiting = u32::try_from(controller.publisher().waiting()).unwrap_or(u32::MAX);
-        let waiter_delay = (DELAY_PER_WAITER * waiting).min(WAITER_DELAY_MAX);
-        let pause = if publish_changed(controller).await { PUBLISH_INTERVAL + waiter_delay } else { IDLE_INTERVAL };
-        sleep(pause).await;
-        if applied.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Publishes changed clusters and unpublishes deleted ones. Returns whether anything changed. Rendering runs on a
-/// blocking thread so that it does not delay requests.
-async fn publish_changed(controller: &Controller) -> bool {
-    let clusters = controller.clusters();
-    let publisher = controller.publisher();
-    let deleted: Vec<ClusterName> = publisher
-        .published()
-        .into_iter()
-        .filter(|name| clusters.binary_search_by(|cluster| cluster.name.cmp(name)).is_err())
-        .collect();
-    for name in &deleted {
-        publisher.forget(name);
-    }
-    let newer: Vec<_> = clusters
-        .into_iter()
-        .filter(|cluster| publisher.version(&cluster.name).is_none_or(|published| published < cluster.version()))
-        .collect();
-    if newer.is_empty() {
-        return !deleted.is_empty();
-    }
-    let publisher = publisher.clone();
-    let rendering = off_thread(move || {
-        for cluster in newer {
-            publisher.publish(&cluster.name, cluster.topology());
-        }
-    });
-    rendering.await.expect("rendering a topology does not fail");
-    true
 }
 
 /// On the leader, periodically submits `Op::Expire` if it has something to do, and removes old expired tokens.

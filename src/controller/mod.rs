@@ -14,6 +14,7 @@ mod maintenance;
 mod members;
 mod nodes;
 mod planning;
+mod publishing;
 mod request;
 mod telemetry;
 #[cfg(feature = "test-util")]

@@ -6,7 +6,7 @@ mod changes;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use axum::http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY};
@@ -49,6 +49,8 @@ pub struct Rendered {
     pub headers: HeaderMap,
     /// Response headers for `json_gzip`.
     pub headers_gzip: HeaderMap,
+    version: Version,
+    event: OnceLock<Bytes>,
 }
 
 /// Maximum cached deltas per snapshot. Polling clients are usually only a few epochs behind.
@@ -122,7 +124,27 @@ impl Rendered {
         let headers = headers(topology, &etag, &json);
         let mut headers_gzip = self::headers(topology, &etag_gzip, &json_gzip);
         headers_gzip.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        Self { json: json.into(), json_gzip: json_gzip.into(), etag, etag_gzip, headers, headers_gzip }
+        let (json, json_gzip) = (json.into(), json_gzip.into());
+        Self {
+            json,
+            json_gzip,
+            etag,
+            etag_gzip,
+            headers,
+            headers_gzip,
+            version: topology.version,
+            event: OnceLock::new(),
+        }
+    }
+
+    /// Returns the body as a server-sent event, which all streams share.
+    #[must_use]
+    pub fn event(&self) -> Bytes {
+        let encode = || {
+            let head = format!("event: topology\nid: {}\ndata: ", self.version);
+            [head.as_bytes(), &self.json, b"\n\n"].concat().into()
+        };
+        self.event.get_or_init(encode).clone()
     }
 }
 

@@ -25,8 +25,10 @@ use std::sync::{Arc, LazyLock};
 use axum::Router;
 pub use conn::listener;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tower::layer::layer_fn;
 
+use self::api::WaiterLimit;
 use self::metrics::Metrics;
 use self::service::RouteService;
 use crate::controller::Controller;
@@ -42,8 +44,11 @@ pub struct ServerConfig {
     pub is_local: bool,
     /// The origin at which users open the console, such as `https://slots.example.org`.
     pub public_url: Option<String>,
-    /// Maximum number of concurrent long polls and event streams.
-    pub waiters_max: usize,
+    /// Maximum number of concurrent long polls and event streams for topologies.
+    pub clients_max: usize,
+    /// Maximum number of other long polls and event streams. They are counted separately, so that operators can follow
+    /// a rollout on a member that is full of clients.
+    pub watchers_max: usize,
     /// The API port's TLS configuration, used to export its certificate's expiry time as a metric.
     pub api_tls: Option<Arc<Tls>>,
     /// The Raft peer port's TLS configuration, used to export its certificates' expiry times as metrics.
@@ -56,7 +61,8 @@ impl Default for ServerConfig {
             insecure_dev: false,
             is_local: false,
             public_url: None,
-            waiters_max: 10_000,
+            clients_max: 10_000,
+            watchers_max: 1000,
             api_tls: None,
             peer_tls: None,
         }
@@ -74,16 +80,26 @@ struct App {
     metrics: Metrics,
     /// Enforces [`NODE_QUERIES_MAX`].
     node_queries: Arc<Semaphore>,
-    /// Enforces [`ServerConfig::waiters_max`].
-    waiters: Arc<Semaphore>,
+    clients: WaiterLimit,
+    watchers: WaiterLimit,
+    /// The origin of the ticks at which streams send heartbeats.
+    started: Instant,
 }
 
 impl App {
     fn new(controller: Controller, config: ServerConfig) -> Self {
         let mut metrics = Metrics::new(controller.clone());
         metrics.register_certificates(config.api_tls.clone(), config.peer_tls.clone());
-        let waiters = Arc::new(Semaphore::new(config.waiters_max));
-        Self { controller, config, metrics, waiters, node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)) }
+        metrics.register_client_limit(config.clients_max);
+        Self {
+            clients: WaiterLimit::new(config.clients_max),
+            watchers: WaiterLimit::new(config.watchers_max),
+            node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)),
+            started: Instant::now(),
+            controller,
+            config,
+            metrics,
+        }
     }
 }
 

@@ -90,6 +90,34 @@ async fn publications_are_at_least_50_ms_apart() {
     assert_eq!(fixture.cluster().version(), latest, "the last one is published too");
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_routine_changes_of_the_same_cluster_wait_for_the_interval() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let (controller, other): (_, ClusterName) = (&fixture.controller, id("other"));
+    let (driver, policy) = (DriverKind::Cache, fixture.cluster().policy.clone());
+    let create = Op::CreateCluster { name: other.clone(), id: controller.fresh_cluster_id(), driver, policy };
+    fixture.submit(create).await.unwrap();
+    fixture.submit(crate::state::fixture::import("other", &[("x", "0-16383")])).await.unwrap();
+    let (_stop, stopped) = watch::channel(false);
+    let _background = controller.spawn_background(stopped);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let is_delayed = async |cluster: &ClusterName, change: Change| {
+        let (before, started) = (controller.cluster(cluster).unwrap().version(), tokio::time::Instant::now());
+        fixture.submit(Op::Change { cluster: cluster.clone(), changes: vec![change], plan: None }).await.unwrap();
+        controller.publisher().wait_newer(cluster, before, DEADLINE).await.unwrap();
+        started.elapsed() > Duration::from_millis(10)
+    };
+    let set = |node: &str, zone: &str, port| {
+        let zone = Some(Some(id(zone)));
+        Change::SetNode { node: id(node), if_match: None, host: None, port, zone, verified: false }
+    };
+    assert!(!is_delayed(&main(), set("node-a", "z1", None)).await, "an isolated change");
+    assert!(!is_delayed(&other, set("node-x", "z1", None)).await, "a change of another cluster");
+    assert!(is_delayed(&main(), set("node-a", "z2", None)).await, "a consecutive change");
+    assert!(!is_delayed(&main(), set("node-a", "z2", Some(7500))).await, "a new address of a primary");
+}
+
 #[tokio::test]
 async fn proposed_plan_expires_after_its_ttl() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;

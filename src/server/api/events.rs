@@ -14,16 +14,18 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use futures::future::OptionFuture;
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use slotkeeper_core::domain::{ClusterName, Rejection, Version, parse_duration};
 use slotkeeper_core::wire::Problem;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep_until};
 use utoipa::{IntoParams, ToSchema};
 
 use super::ClusterPath;
-use super::waiting::STALE_MAX;
+use super::waiting::{STALE_MAX, WAIT_MAX, WaiterLimit};
 use crate::controller::{Event, EventKind};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
@@ -33,11 +35,18 @@ use crate::server::middleware::auth;
 use crate::server::{App, Shared, views};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-const HEARTBEAT: &[u8] = b": heartbeat\n\n";
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Heartbeats are due at multiples of this time, so that one wakeup of a thread serves many streams.
+const HEARTBEAT_TICK: Duration = Duration::from_millis(50);
+const HEARTBEAT: Bytes = Bytes::from_static(b": heartbeat\n\n");
 
-/// One encoded server-sent event. It is a list of buffers, so that all streams can send the same topology JSON without
-/// copying it.
-type Frame = Vec<Bytes>;
+/// When a stream sends heartbeats, and when it ends.
+#[derive(Clone, Copy)]
+struct Timing {
+    heartbeat: Duration,
+    max_stale: Option<TimeLimit>,
+    timeout: Option<TimeLimit>,
+}
 
 /// A duration such as `10s`.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
@@ -65,6 +74,10 @@ pub struct TopologyEventsQuery {
     after: Option<Version>,
     /// Send a delta when it is smaller than the full topology. Defaults to `true`.
     delta: Option<bool>,
+    /// Send an event or a comment at least this often, so that the client can detect a hung member. Defaults to `10s`, and is
+    /// limited to between `100ms` and `55s`.
+    #[param(inline)]
+    heartbeat: Option<TimeLimit>,
     /// End the stream when the responding member's state may be out of date by more than this duration. By default
     /// there is no limit.
     #[param(inline)]
@@ -117,7 +130,9 @@ pub async fn stream_topology(
         let (frame, version) = next_topology(&app, &cluster, after, delta).await?;
         Ok(Some((frame, (app, cluster, version))))
     });
-    respond(app, context, query.max_stale, query.timeout, frames)
+    let heartbeat = query.heartbeat.map_or(HEARTBEAT_INTERVAL, |limit| limit.0.clamp(HEARTBEAT_INTERVAL_MIN, WAIT_MAX));
+    let timing = Timing { heartbeat, max_stale: query.max_stale, timeout: query.timeout };
+    respond(&app, &app.clients, context, timing, frames)
 }
 
 async fn next_topology(
@@ -125,16 +140,16 @@ async fn next_topology(
     cluster: &ClusterName,
     after: Version,
     delta: bool,
-) -> Result<(Frame, Version), ApiError> {
+) -> Result<(Bytes, Version), ApiError> {
     loop {
         let snapshot = app.wait_until_published(cluster).await?;
         let version = snapshot.topology.version;
         if version > after {
             let delta = delta.then(|| snapshot.since(after)).flatten();
-            let data = delta.as_deref().unwrap_or(&snapshot.full).json.clone();
-            return Ok((vec![format!("event: topology\nid: {version}\ndata: ").into(), data, "\n\n".into()], version));
+            return Ok((delta.as_deref().unwrap_or(&snapshot.full).event(), version));
         }
-        app.controller.publisher().wait_newer(cluster, after, HEARTBEAT_INTERVAL).await;
+        drop(snapshot);
+        app.controller.publisher().wait_newer(cluster, after, WAIT_MAX).await;
     }
 }
 
@@ -178,10 +193,11 @@ pub async fn stream_events(
         let is_selected = scope.allows(&event.cluster) && cluster.as_ref().is_none_or(|name| *name == event.cluster);
         ready(if is_selected { encode(&shared, event).map(Ok) } else { None })
     });
-    respond(app, context, max_stale.or(Some(TimeLimit(STALE_MAX))), timeout, frames)
+    let timing = Timing { heartbeat: HEARTBEAT_INTERVAL, max_stale: max_stale.or(Some(TimeLimit(STALE_MAX))), timeout };
+    respond(&app, &app.watchers, context, timing, frames)
 }
 
-fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Frame> {
+fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Bytes> {
     let (name, field, value) = match kind {
         EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
         EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&record))),
@@ -195,39 +211,37 @@ fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Frame> {
     Some(frame(name, &json!({"cluster": cluster, field: value})))
 }
 
-fn frame(name: &str, data: &Value) -> Frame {
-    vec![format!("event: {name}\ndata: {data}\n\n").into()]
+fn frame(name: &str, data: &Value) -> Bytes {
+    format!("event: {name}\ndata: {data}\n\n").into()
 }
 
-/// Builds a response that streams `frames`, with heartbeats while idle. The stream ends at the first error, after
-/// `timeout`, at shutdown, when the caller's token becomes invalid, or when this member's state is older than
-/// `max_stale`.
+/// Builds a response that streams `frames` and heartbeats. The stream ends at the first error, after its timeout, at
+/// shutdown, when the caller's token becomes invalid, or when this member's state is older than `max_stale`.
 fn respond(
-    app: Shared,
+    app: &Shared,
+    limit: &WaiterLimit,
     context: Context,
-    max_stale: Option<TimeLimit>,
-    timeout: Option<TimeLimit>,
-    frames: impl Stream<Item = Result<Frame, ApiError>> + Send + 'static,
+    timing: Timing,
+    frames: impl Stream<Item = Result<Bytes, ApiError>> + Send + 'static,
 ) -> Result<Response, ApiError> {
-    let max_stale = max_stale.map(|limit| limit.0);
+    let max_stale = timing.max_stale.map(|limit| limit.0);
     if let Some(max_stale) = max_stale {
         app.time_until_stale(max_stale)?;
     }
-    let permit = app.admit_waiter()?;
-    let deadline = timeout.map(|timeout| Instant::now() + timeout.0);
-    let body = stream::unfold(Some((app, context, frames.boxed(), permit)), move |state| async move {
-        let (app, context, mut frames, permit) = state?;
-        let next = tokio::select! {
-            biased;
-            interrupt = app.wait_for_interrupt(&context, max_stale) => Err(interrupt.err()?),
-            // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
-            // be sent before this task is notified of the revocation.
-            frame = frames.next() => auth::recheck_token(&app, Some(&context)).and(frame?),
-            Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
-            () = sleep(HEARTBEAT_INTERVAL) => Ok(vec![HEARTBEAT.into()]),
-        };
-        Some(match next {
-            Ok(frame) => (frame, Some((app, context, frames, permit))),
+    let open = Box::new(OpenStream {
+        _permit: limit.admit()?,
+        app: Arc::clone(app),
+        context,
+        frames: frames.boxed(),
+        max_stale,
+        deadline: timing.timeout.map(|timeout| Instant::now() + timeout.0),
+        heartbeat: timing.heartbeat,
+        heartbeat_at: round_down_to_tick(app, Instant::now() + timing.heartbeat),
+    });
+    let body = stream::unfold(Some(open), |open| async move {
+        let mut open = open?;
+        Some(match open.next().await? {
+            Ok(frame) => (frame, Some(open)),
             Err(error) => {
                 let problem = error.into_pending().0;
                 (frame("problem", &json!({"code": problem.code, "detail": problem.detail})), None)
@@ -235,7 +249,48 @@ fn respond(
         })
     });
     // Start with a heartbeat, because some proxies and clients hold back the response headers until the body starts.
-    let body = stream::iter([Bytes::from(HEARTBEAT)]).chain(body.flat_map(stream::iter));
+    let body = stream::iter([HEARTBEAT]).chain(body);
     let headers = [("content-type", EVENT_STREAM), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
     Ok((headers, Body::from_stream(body.map(Ok::<_, Infallible>))).into_response())
+}
+
+struct OpenStream {
+    _permit: OwnedSemaphorePermit,
+    app: Shared,
+    context: Context,
+    frames: BoxStream<'static, Result<Bytes, ApiError>>,
+    max_stale: Option<Duration>,
+    deadline: Option<Instant>,
+    heartbeat: Duration,
+    heartbeat_at: Instant,
+}
+
+impl OpenStream {
+    /// Returns the next event or heartbeat, or `None` if the stream ends without an error.
+    async fn next(&mut self) -> Option<Result<Bytes, ApiError>> {
+        let (app, context) = (&self.app, &self.context);
+        tokio::select! {
+            biased;
+            interrupt = app.wait_for_interrupt(context, self.max_stale) => interrupt.err().map(Err),
+            // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
+            // be sent before this task is notified of the revocation.
+            frame = self.frames.next() => {
+                // The event stands in for a heartbeat. Without the random part, all streams would send the next at once.
+                let delay = self.heartbeat.mul_f64(1.0 - app.controller.random_fraction() / 2.0);
+                self.heartbeat_at = self.heartbeat_at.max(round_down_to_tick(app, Instant::now() + delay));
+                Some(auth::recheck_token(app, Some(context)).and(frame?))
+            }
+            Some(()) = OptionFuture::from(self.deadline.map(sleep_until)) => None,
+            () = sleep_until(self.heartbeat_at) => {
+                self.heartbeat_at = round_down_to_tick(app, Instant::now() + self.heartbeat);
+                Some(Ok(HEARTBEAT))
+            }
+        }
+    }
+}
+
+/// Rounds `time` down to a multiple of [`HEARTBEAT_TICK`].
+fn round_down_to_tick(app: &App, time: Instant) -> Instant {
+    let since_tick_ns = (time - app.started).as_nanos() % HEARTBEAT_TICK.as_nanos();
+    time - Duration::from_nanos(u64::try_from(since_tick_ns).expect("a tick is shorter than a second"))
 }

@@ -39,6 +39,7 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub(super) use self::waiting::WaiterLimit;
 use super::error::ApiError;
 use super::extract::query::{ListQuery, ReadQuery};
 use super::routes::Route;

@@ -165,7 +165,7 @@ pub async fn show_rollout(
     Extension(context): Extension<Context>,
 ) -> Result<Json<RolloutView>, ApiError> {
     if let Some(wait) = query.wait {
-        let _permit = app.admit_waiter()?;
+        let _permit = app.watchers.admit()?;
         // End the wait with an error if this member's state becomes stale. A member that is cut off from the leader
         // sees no updates, so it would wrongly report that the rollout has not changed.
         let max_stale = (query.consistency != Consistency::Local).then_some(STALE_MAX);

@@ -79,10 +79,14 @@ pub async fn topology(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     Query(query): Query<TopologyQuery>,
-    request: Request,
+    mut request: Request,
 ) -> Result<Response, ApiError> {
-    let headers = request.headers();
-    let wait = query.wait.or_else(|| preferred_wait(headers)).unwrap_or_default();
+    let wait = query.wait.or_else(|| preferred_wait(request.headers())).unwrap_or_default();
+    let conditions = Conditions::new(request.headers());
+    let context = request.extensions_mut().remove::<Context>();
+    let context = context.ok_or_else(|| ApiError::internal("the request has no context"))?;
+    // The request refers to the connection's read buffer, and hyper needs a second buffer for as long as it lives.
+    drop(request);
     let delta = query.delta;
     if delta && query.after.is_none() {
         return Err(ApiError::malformed("delta=true requires `after`").field("delta"));
@@ -91,33 +95,42 @@ pub async fn topology(
     if let Some(max_stale) = query.max_stale {
         app.time_until_stale(max_stale)?;
     }
-    if let Some(consistency @ (Consistency::Linearizable | Consistency::Lease)) = query.consistency {
-        let context = request.extensions().get();
-        consistency.ensure(&app, context).await?;
-        let version = app.controller.cluster(&cluster)?.version();
-        app.wait_for_version(&cluster, version).await?;
-    }
-    if let Some(version) = query.min_version {
-        app.wait_for_version(&cluster, version).await?;
+    if query.consistency.is_some() || query.min_version.is_some() {
+        // Boxed, so that the future of every waiting client does not have its size.
+        Box::pin(app.catch_up(&cluster, &query, &context)).await?;
     }
     let newest = app.wait_until_published(&cluster).await?;
-    let Some(after) = query.after else { return Ok(app.respond_full(&newest, headers, true)) };
+    let Some(after) = query.after else { return Ok(app.respond_full(&newest, &conditions)) };
     if newest.topology.version > after {
-        return Ok(app.respond_newer(&newest, after, delta, headers));
+        return Ok(app.respond_newer(&newest, after, delta, &conditions));
     }
-    // Drop the request body before the long wait.
-    let (parts, _) = request.into_parts();
-    let context = parts.extensions.get().ok_or_else(|| ApiError::internal("the request has no context"))?;
-    let found = app.wait_newer(&cluster, after, wait, context, query.max_stale).await?;
-    if let Some(snapshot) = found {
-        return Ok(app.respond_newer(&snapshot, after, delta, &parts.headers));
-    }
-    let newest = app.newest(&cluster)?;
+    drop(newest);
+    let found = app.wait_newer(&cluster, after, wait, &context, query.max_stale).await?;
     // A new version may have been published just as the wait ended.
+    let newest = found.map_or_else(|| app.newest(&cluster), Ok)?;
     if newest.topology.version > after {
-        return Ok(app.respond_newer(&newest, after, delta, &parts.headers));
+        return Ok(app.respond_newer(&newest, after, delta, &conditions));
     }
-    Ok(app.respond_unchanged(&newest, &parts.headers))
+    Ok(app.respond_unchanged(&newest, &conditions))
+}
+
+/// The request headers that select a response.
+struct Conditions {
+    gzip: bool,
+    /// The values of `If-None-Match`, separated by commas.
+    cached_tags: String,
+}
+
+impl Conditions {
+    fn new(headers: &HeaderMap) -> Self {
+        let values = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+        Self { gzip: accepts_gzip(headers), cached_tags: values.flat_map(|value| [value, ","]).collect() }
+    }
+
+    fn has_cached(&self, etag: &str) -> bool {
+        let mut tags = self.cached_tags.split(',').map(|tag| tag.trim().strip_prefix("W/").unwrap_or(tag.trim()));
+        tags.any(|tag| tag == etag || tag == "*")
+    }
 }
 
 impl App {
@@ -132,7 +145,20 @@ impl App {
         let cluster = ClusterName::new(name).ok()?;
         self.controller.ready().ok()?;
         let newest = self.controller.publisher().newest(&cluster)?;
-        Some(self.respond_full(&newest, request.headers(), true))
+        Some(self.respond_full(&newest, &Conditions::new(request.headers())))
+    }
+
+    /// Waits until the published topology satisfies `consistency` and `min_version`.
+    async fn catch_up(&self, cluster: &ClusterName, query: &TopologyQuery, context: &Context) -> Result<(), ApiError> {
+        if let Some(consistency @ (Consistency::Linearizable | Consistency::Lease)) = query.consistency {
+            consistency.ensure(self, Some(context)).await?;
+            let version = self.controller.cluster(cluster)?.version();
+            self.wait_for_version(cluster, version).await?;
+        }
+        if let Some(version) = query.min_version {
+            self.wait_for_version(cluster, version).await?;
+        }
+        Ok(())
     }
 
     fn newest(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
@@ -186,7 +212,7 @@ impl App {
         if wait.is_zero() {
             return Ok(None);
         }
-        let _permit = self.admit_waiter()?;
+        let _permit = self.clients.admit()?;
         // Shorten the wait randomly so that clients that started together do not poll again together.
         let wait = wait.min(WAIT_MAX);
         let wait = wait.saturating_sub(wait.mul_f64(self.controller.random_fraction() / 16.0));
@@ -197,19 +223,16 @@ impl App {
     }
 
     /// Responds with a delta if the client accepts one and it is available, otherwise with the full topology.
-    fn respond_newer(&self, snapshot: &Snapshot, after: Version, delta: bool, headers: &HeaderMap) -> Response {
-        match delta.then(|| snapshot.since(after)).flatten() {
-            Some(delta) => self.body(&delta, accepts_gzip(headers)),
-            None => self.respond_full(snapshot, headers, false),
-        }
+    fn respond_newer(&self, snapshot: &Snapshot, after: Version, delta: bool, conditions: &Conditions) -> Response {
+        let delta = delta.then(|| snapshot.since(after)).flatten();
+        self.body(delta.as_deref().unwrap_or(&snapshot.full), conditions.gzip)
     }
 
-    /// Responds with the full topology, or with 304 if `revalidate` is set and `If-None-Match` matches the topology's
-    /// `ETag`.
-    fn respond_full(&self, snapshot: &Snapshot, headers: &HeaderMap, revalidate: bool) -> Response {
-        let gzip = accepts_gzip(headers);
+    /// Responds with the full topology, or with 304 if `If-None-Match` matches its `ETag`.
+    fn respond_full(&self, snapshot: &Snapshot, conditions: &Conditions) -> Response {
+        let gzip = conditions.gzip;
         let etag = if gzip { &snapshot.full.etag_gzip } else { &snapshot.full.etag };
-        if revalidate && if_none_match(headers, etag) {
+        if conditions.has_cached(etag) {
             return self.without_body(snapshot, gzip, StatusCode::NOT_MODIFIED);
         }
         self.body(&snapshot.full, gzip)
@@ -224,11 +247,11 @@ impl App {
 
     /// Tells the client that there is no newer topology: with 304 if `If-None-Match` matches the current `ETag`,
     /// otherwise with 204.
-    fn respond_unchanged(&self, snapshot: &Snapshot, headers: &HeaderMap) -> Response {
+    fn respond_unchanged(&self, snapshot: &Snapshot, conditions: &Conditions) -> Response {
         let etag_matches =
-            [&snapshot.full.etag, &snapshot.full.etag_gzip].iter().any(|etag| if_none_match(headers, etag));
+            [&snapshot.full.etag, &snapshot.full.etag_gzip].iter().any(|etag| conditions.has_cached(etag));
         let status = if etag_matches { StatusCode::NOT_MODIFIED } else { StatusCode::NO_CONTENT };
-        self.without_body(snapshot, accepts_gzip(headers), status)
+        self.without_body(snapshot, conditions.gzip, status)
     }
 
     fn without_body(&self, snapshot: &Snapshot, gzip: bool, status: StatusCode) -> Response {
@@ -306,14 +329,6 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     gzip.or(any).unwrap_or(false)
 }
 
-fn if_none_match(headers: &HeaderMap, etag: &str) -> bool {
-    let values = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
-    values
-        .flat_map(|value| value.split(','))
-        .map(|tag| tag.trim().strip_prefix("W/").unwrap_or(tag.trim()))
-        .any(|tag| tag == etag || tag == "*")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -369,8 +384,8 @@ mod tests {
         for no in ["", "identity", "gzip;q=0", "gzip;q=0, *", "br"] {
             assert!(!accepts_gzip(&with("accept-encoding", no)), "{no}");
         }
-        assert!(if_none_match(&with("if-none-match", "\"a\", W/\"b\""), "\"b\""));
-        assert!(!if_none_match(&with("if-none-match", "\"a\""), "\"b\""));
+        assert!(Conditions::new(&with("if-none-match", "\"a\", W/\"b\"")).has_cached("\"b\""));
+        assert!(!Conditions::new(&with("if-none-match", "\"a\"")).has_cached("\"b\""));
     }
 
     #[test]

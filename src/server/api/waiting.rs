@@ -1,11 +1,12 @@
 //! Limits the number of long polls and event streams, and ends them at shutdown, on token revocation or when this
 //! member's state becomes stale.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures::future::OptionFuture;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use crate::server::App;
@@ -21,17 +22,29 @@ pub const STALE_MAX: Duration = Duration::from_secs(10);
 /// Minimum interval between staleness checks.
 const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-impl App {
-    /// Reserves capacity for one long poll or event stream, or fails with 429 at the limit. The caller must keep the
-    /// permit until the request ends.
-    pub(super) fn admit_waiter(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.waiters.clone().try_acquire_owned().map_err(|_| {
-            let limit = self.config.waiters_max;
-            let detail = format!("too many long polls and event streams (limit {limit}); retry later");
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail)
-        })
+/// Limits the number of concurrent long polls and event streams.
+pub struct WaiterLimit {
+    permits: Arc<Semaphore>,
+    max: usize,
+}
+
+impl WaiterLimit {
+    pub fn new(max: usize) -> Self {
+        Self { permits: Arc::new(Semaphore::new(max)), max }
     }
 
+    /// Reserves capacity for one long poll or event stream, or fails with 429 at the limit. The caller must keep the
+    /// permit until the request ends.
+    pub(super) fn admit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| {
+            let detail = format!("too many long polls and event streams (limit {}); try another member", self.max);
+            // Closing frees a file descriptor, and lets a load balancer pick another member.
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail).close()
+        })
+    }
+}
+
+impl App {
     /// Resolves when a waiting request must end: with `Ok` at shutdown, and with an error when its token becomes
     /// invalid or this member's staleness exceeds `max_stale`.
     pub(super) async fn wait_for_interrupt(

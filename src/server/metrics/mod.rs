@@ -159,6 +159,12 @@ impl Metrics {
         self.registry.register_collector(Box::new(CertificateCollector([("api", api), ("peer", peer)])));
     }
 
+    /// Exports the limit on clients that wait for a topology.
+    pub fn register_client_limit(&mut self, clients_max: usize) {
+        let help = "Most clients that may wait for a topology change";
+        self.registry.register("slotkeeper_topology_waiters_limit", help, ConstGauge::new(clients_max as u64));
+    }
+
     pub fn record_panic(&self) {
         self.panics.inc();
     }
@@ -203,7 +209,7 @@ impl Collector for ControllerCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let status = self.controller.status();
         let waiting = self.controller.publisher().waiting() as u64;
-        gauge(&mut encoder, "topology_waiters", "Pending topology long polls", waiting)?;
+        gauge(&mut encoder, "topology_waiters", "Clients that wait for a topology change", waiting)?;
         gauge(&mut encoder, "raft_term", "Current term", status.term)?;
         gauge(&mut encoder, "raft_committed_index", "Highest log index known to be committed", status.committed)?;
         gauge(&mut encoder, "raft_applied_index", "Last applied entry", status.applied)?;

@@ -147,8 +147,24 @@ async fn min_version_returns_own_writes_or_503() {
 }
 
 #[tokio::test]
+async fn full_member_closes_the_connection_and_still_serves_watchers() {
+    let config = crate::server::ServerConfig { clients_max: 0, ..crate::server::ServerConfig::default() };
+    let server = Server::start_with(config, slotkeeper_core::domain::DriverKind::Cache).await;
+    server.import_published().await;
+    let token = server.token(slotkeeper_core::domain::Role::Client);
+    let keep_alive =
+        format!("GET {PATH}/events HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {token}\r\n\r\n", server.address);
+    let refused = server.raw(keep_alive.as_bytes()).await;
+    assert_eq!((refused.status, refused.header("connection")), (429, Some("close")));
+    assert_eq!(200, server.get("/v1/events?timeout=0s").await.status);
+    let metrics = server.get("/metrics").await.body;
+    assert!(String::from_utf8_lossy(&metrics).contains("\nslotkeeper_topology_waiters_limit 0\n"));
+}
+
+#[tokio::test]
 async fn waiters_are_capped() {
-    let config = crate::server::ServerConfig { waiters_max: 0, ..crate::server::ServerConfig::default() };
+    let config =
+        crate::server::ServerConfig { clients_max: 0, watchers_max: 0, ..crate::server::ServerConfig::default() };
     let server = Server::start_with(config, slotkeeper_core::domain::DriverKind::Cache).await;
     let (g, e) = server.import_published().await;
     let response = server.get(&format!("{PATH}?after={g}.{e}&wait=1s")).await;

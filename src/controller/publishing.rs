@@ -1,0 +1,164 @@
+//! Decides when a new topology is published. Each cluster has its own pace, and a failover ignores it. See
+//! `docs/decisions/0065-fan-out.md`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use slotkeeper_core::domain::{Address, ClusterName, Node, NodeState, Topology, TopologyShard};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::info;
+
+use super::{Controller, tokens};
+use crate::raft::off_thread;
+use crate::state::Cluster;
+
+/// Bounds of the pause after a publication. Within them, it is as long as the clients took to be served, so a rollout
+/// leaves half of the time to new connections and other clusters.
+const REST_MIN: Duration = Duration::from_millis(50);
+const REST_MAX: Duration = Duration::from_millis(1500);
+/// Minimum time between two checks for changes, because most log entries change no topology.
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Waits until this member has caught up, then publishes changed clusters and unpublishes deleted ones.
+pub(super) async fn publish_loop(controller: &Controller) {
+    while !controller.status().recovered {
+        sleep(RECOVERY_POLL_INTERVAL).await;
+    }
+    info!("ready to serve client requests");
+    let publisher = controller.publisher();
+    let mut applied = controller.applied();
+    let mut publications = FuturesUnordered::new();
+    let mut busy = BTreeSet::new();
+    loop {
+        applied.borrow_and_update();
+        tokens::notify_token_watchers(controller);
+        let clusters = controller.clusters();
+        for name in publisher.published() {
+            if clusters.binary_search_by(|cluster| cluster.name.cmp(&name)).is_err() {
+                publisher.forget(&name);
+            }
+        }
+        for cluster in clusters {
+            let is_newer = publisher.version(&cluster.name).is_none_or(|published| published < cluster.version());
+            if is_newer && busy.insert(cluster.name.clone()) {
+                publications.push(publish_and_rest(controller, cluster));
+            }
+        }
+        tokio::select! {
+            biased;
+            Some(name) = publications.next() => { busy.remove(&name); }
+            changed = wait_for_entries(&mut applied) => if changed.is_err() { return },
+        }
+    }
+}
+
+async fn wait_for_entries(applied: &mut watch::Receiver<u64>) -> Result<(), watch::error::RecvError> {
+    sleep(CHECK_INTERVAL).await;
+    applied.changed().await
+}
+
+/// Publishes a cluster, and returns its name once the next version may follow.
+async fn publish_and_rest(controller: &Controller, cluster: Arc<Cluster>) -> ClusterName {
+    let name = cluster.name.clone();
+    let publisher = controller.publisher().clone();
+    let rendering = off_thread(move || {
+        publisher.publish(&cluster.name, cluster.topology());
+        // This task runs after those of the clients that were just woken. It does not wait for a client to read.
+        let published_at = Instant::now();
+        tokio::spawn(async move { published_at.elapsed() })
+    });
+    let delivery = rendering.await.expect("rendering a topology does not fail");
+    let rest = async { sleep(delivery.await.unwrap_or_default().clamp(REST_MIN, REST_MAX)).await };
+    tokio::select! {
+        biased;
+        () = rest => {}
+        () = wait_for_urgent_change(controller, &name) => {}
+    }
+    name
+}
+
+/// Waits until the cluster is deleted or has a failover that is not published.
+async fn wait_for_urgent_change(controller: &Controller, name: &ClusterName) {
+    let Some(published) = controller.publisher().newest(name) else { return };
+    let mut checked = published.topology.version;
+    let mut applied = controller.applied();
+    loop {
+        applied.borrow_and_update();
+        let Ok(cluster) = controller.cluster(name) else { return };
+        if cluster.version() > checked {
+            checked = cluster.version();
+            let published = Arc::clone(&published);
+            let comparison = off_thread(move || has_failover(&published.topology, &cluster.topology()));
+            if comparison.await.expect("comparing topologies does not fail") {
+                return;
+            }
+        }
+        if wait_for_entries(&mut applied).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns whether a client that has `old` may be sending commands to a server that no longer serves them.
+fn has_failover(old: &Topology, new: &Topology) -> bool {
+    let identify = |node: &Node| (node.id.clone(), Address::from(node), node.state == NodeState::Lost);
+    let has_lost_copy = |shard: &TopologyShard| {
+        shard.nodes().any(|node| old.keys.nodes.contains_key(&node.id) && !new.keys.nodes.contains_key(&node.id))
+    };
+    let new_counts = new.table.counts();
+    old.shards.iter().zip(old.table.counts()).filter(|(_, slots)| *slots > 0).any(|(before, slots)| {
+        let Ok(index) = new.shards.binary_search_by(|shard| shard.id.cmp(&before.id)) else { return true };
+        let primary = &new.shards[index].primary;
+        let is_reassigned = primary.state == NodeState::Lost && new_counts[index] < slots;
+        identify(&before.primary) != identify(primary) || is_reassigned || has_lost_copy(before)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use slotkeeper_core::wire::TopologyBody;
+
+    use super::*;
+
+    /// Returns the topology of shards `a` and `b`, in which `b` owns the slots from `boundary`.
+    fn topology(boundary: u16) -> Topology {
+        let shard = |name: &str, port: u16, range: [u16; 2]| {
+            let node = |id: String, port: u16| json!({"id": id, "host": "h", "port": port, "ownership": 1});
+            json!({"id": name, "weight": 1, "state": "active", "primary": node(format!("{name}1"), port),
+                "replicas": [node(format!("{name}2"), port + 1)], "ranges": [range]})
+        };
+        let body = json!({"kind": "full", "cluster_id": "c", "generation": 1, "epoch": 1, "slots": 16384,
+            "key_hash": "crc16-xmodem", "hash_tag": "{}", "unassigned": [], "moving": [], "ownership": [[0, 16383, 1]],
+            "shards": [shard("a", 10, [0, boundary - 1]), shard("b", 20, [boundary, 16383])]});
+        serde_json::from_value::<TopologyBody>(body).unwrap().try_into().unwrap()
+    }
+
+    #[test]
+    fn failover_is_a_change_that_leaves_a_failed_server() {
+        let old = topology(100);
+        assert!(!has_failover(&old, &topology(50)), "a move between running shards");
+
+        let mut promoted = old.clone();
+        let shard = &mut promoted.shards[0];
+        std::mem::swap(&mut shard.primary, &mut shard.replicas[0]);
+        assert!(has_failover(&old, &promoted));
+
+        let mut without_copy = old.clone();
+        without_copy.keys.nodes.remove(&old.shards[0].replicas[0].id);
+        assert!(has_failover(&old, &without_copy));
+
+        let lose_first = |mut topology: Topology| {
+            topology.shards[0].primary.state = NodeState::Lost;
+            topology
+        };
+        let lost = lose_first(old.clone());
+        assert!(has_failover(&old, &lost) && has_failover(&lost, &lose_first(topology(50))));
+        assert!(!has_failover(&lost, &lost));
+    }
+}
