@@ -1,7 +1,7 @@
 //! A read-through cache on standalone Redis servers that keeps its hit rate while slots move.
 //!
 //! Usage: `cargo run --example read_through -- KEY...`, with the controller's URL in `SLOTKEEPER_ENDPOINT`.
-//! `docs/how-to/cache-fleet.md` sets up a cluster, and `docs/reference/client-protocol.md` explains the command order.
+//! `docs/how-to/cache-fleet.md` sets up a cluster, and `docs/reference/cache-protocol.md` explains the command order.
 
 use std::error::Error;
 use std::num::NonZeroU32;

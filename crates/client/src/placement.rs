@@ -1,4 +1,4 @@
-//! Where a cache cluster stores the value of a key. `docs/reference/client-protocol.md` specifies these rules.
+//! Where a cache cluster stores the value of a key. `docs/reference/cache-protocol.md` specifies these rules.
 
 use std::num::NonZeroU32;
 use std::time::Duration;

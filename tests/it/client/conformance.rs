@@ -101,3 +101,13 @@ fn hot_keys_follow_the_specified_tree() {
         assert_eq!(to_json(&path.copies), case["path"], "{case}");
     }
 }
+
+#[test]
+fn examples_of_the_specification_are_valid() {
+    let page = include_str!("../../../docs/reference/client-protocol.md");
+    let mut examples = page.split("```json").skip(1).map(|block| block.split_once("```").unwrap().0);
+    let body: TopologyBody = serde_json::from_str(examples.next().unwrap()).unwrap();
+    let delta: TopologyDelta = serde_json::from_str(examples.next().unwrap()).unwrap();
+    let topology = delta.apply(&Topology::try_from(body).unwrap()).unwrap();
+    assert_eq!(topology.table.counts(), [8160, 8192, 32]);
+}

@@ -7,7 +7,7 @@ use slotkeeper_core::domain::{ClusterId, ClusterName, Version};
 use slotkeeper_test_support::use_idle_clock;
 use tokio::time::Instant;
 
-use crate::support::mock_server::{DEADLINE, MockServer, topology, unused_address, within};
+use crate::support::mock_server::{DEADLINE, MockServer, PendingRequest, topology, unused_address, within};
 
 fn cache<const N: usize>(endpoints: [&str; N]) -> TopologyCache {
     let client = Client::new(endpoints).unwrap();
@@ -387,4 +387,91 @@ async fn initial_load_succeeds_if_all_members_are_stale() {
     assert_eq!(second.target, "/v1/clusters/default/topology");
     second.reply(200, &topology("c", 7, 5, 1));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.5"));
+}
+
+/// Lets the pending long poll end without a change, and returns the next request.
+async fn stay_idle(server: &mut MockServer, poll: PendingRequest) -> PendingRequest {
+    assert!(poll.target.contains("/topology?after="), "{}", poll.target);
+    tokio::time::sleep(Duration::from_millis(1600)).await;
+    poll.reply_unchanged();
+    server.next_request().await
+}
+
+/// Returns the request for the stream of a cache at version 7.5.
+async fn await_stream(server: &mut MockServer) -> PendingRequest {
+    let poll = server.next_request().await;
+    let request = stay_idle(server, poll).await;
+    assert_eq!(request.target, "/v1/clusters/default/topology/events?after=7.5&max_stale=10s&heartbeat=3000ms");
+    assert_eq!(request.header("accept"), "text/event-stream");
+    request
+}
+
+fn event(id: &str, data: &serde_json::Value) -> String {
+    format!("event: topology\nid: {id}\ndata: {data}\n\n")
+}
+
+#[tokio::test]
+async fn idle_cache_follows_the_stream_and_polls_after_an_unusable_event() {
+    use_idle_clock();
+    let (cache, mut server) = ready_cache().await;
+    let stream = await_stream(&mut server).await.reply_stream();
+    stream.send("event: unknown\ndata: {}\n\n: heartbeat\n\n".to_owned()).unwrap();
+    for piece in event("7.6", &delta(5, 6, 2)).as_bytes().chunks(7) {
+        stream.send(String::from_utf8(piece.to_vec()).unwrap()).unwrap();
+    }
+    wait_for_version(&cache, "7.6").await;
+    assert_eq!(port(&cache), 2);
+    stream.send(event("7.4", &topology("c", 7, 4, 9)) + &event("7.8", &topology("c", 7, 8, 3))).unwrap();
+    wait_for_version(&cache, "7.8").await;
+    assert!(!server.has_request());
+
+    let mut stream = stream;
+    for unusable in [
+        event("7.10", &delta(9, 10, 9)),
+        event("9.1", &topology("other", 9, 1, 9)),
+        "event: problem\ndata: {}\n\n".to_owned(),
+    ] {
+        stream.send(format!(": heartbeat\n\n{unusable}")).unwrap();
+        let poll = server.next_request().await;
+        assert!(poll.target.contains("after=7.8"), "{}", poll.target);
+        assert_eq!((port(&cache), cache.status().error), (3, None));
+        let request = stay_idle(&mut server, poll).await;
+        assert!(request.target.contains("/events?after=7.8"), "{}", request.target);
+        stream = request.reply_stream();
+    }
+}
+
+#[tokio::test]
+async fn cache_keeps_polling_a_member_that_refuses_the_stream() {
+    use_idle_clock();
+    let (cache, mut server) = ready_cache().await;
+    await_stream(&mut server).await.reply_problem(400, "malformed");
+    let poll = server.next_request().await;
+    let next = stay_idle(&mut server, poll).await;
+    assert!(next.target.contains("/topology?after=7.5"), "{}", next.target);
+    assert_eq!(cache.status().error, None);
+}
+
+#[tokio::test]
+async fn cache_streams_again_after_a_new_stream_was_closed() {
+    use_idle_clock();
+    let (_cache, mut server) = ready_cache().await;
+    drop(await_stream(&mut server).await.reply_stream());
+    await_stream(&mut server).await;
+}
+
+#[tokio::test]
+async fn silent_stream_sends_the_cache_to_the_next_member() {
+    use_idle_clock();
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
+    let cache = cache([&first.address, &second.address]);
+    first.next_request().await.reply(200, &topology("c", 7, 5, 1));
+    let stream = await_stream(&mut first).await.reply_stream();
+    let opened = Instant::now();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    stream.send(": heartbeat\n\n".to_owned()).unwrap();
+    let poll = second.next_request().await;
+    assert!(opened.elapsed() >= Duration::from_millis(6500), "a heartbeat restarts the timeout");
+    assert!(poll.target.contains("/topology?after=7.5"), "{}", poll.target);
+    assert!(matches!(cache.status().error, Some(CacheError::Client(ClientError::Timeout { .. }))));
 }

@@ -1,10 +1,12 @@
 //! A mock controller. Each request stays pending until the test responds to it.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Request, Response};
+use futures::StreamExt as _;
 use serde_json::{Value, json};
 use slotkeeper_core::wire::Problem;
 use tokio::net::TcpListener;
@@ -77,6 +79,15 @@ impl PendingRequest {
     /// Responds like a long poll that timed out without a change.
     pub fn reply_unchanged(self) {
         let _ = self.reply.send(Response::builder().status(204).body(Body::empty()).unwrap());
+    }
+
+    /// Starts an event stream with a heartbeat. Dropping the sender closes the stream.
+    pub fn reply_stream(self) -> mpsc::UnboundedSender<String> {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        sender.send(": heartbeat\n\n".to_owned()).unwrap();
+        let chunks = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok::<_, Infallible>);
+        let _ = self.reply.send(Response::new(Body::from_stream(chunks)));
+        sender
     }
 
     pub fn reply_problem(self, status: u16, code: &str) {

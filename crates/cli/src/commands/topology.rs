@@ -1,12 +1,16 @@
 //! `slotkeeper topology`: shows the topology that is published to clients.
 
+use std::collections::HashSet;
 use std::fmt::Write as _;
+use std::mem::{Discriminant, discriminant};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use slotkeeper_client::{CacheError, CacheOptions, TopologyCache, read_topology_file, write_topology_file};
+use slotkeeper_client::{
+    CacheError, CacheOptions, ClientError, TopologyCache, read_topology_file, write_topology_file,
+};
 use slotkeeper_core::domain::{ShardState, Topology};
 use slotkeeper_core::wire::TopologyBody;
 use slotkeeper_render::short_ids::ShortIds;
@@ -102,7 +106,7 @@ fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliErro
         let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
         let mut versions = cache.watch();
         cache.ready(settings.timeout).await.map_err(cache_error)?;
-        let mut is_healthy = true;
+        let mut reported = HashSet::new();
         loop {
             // Mark the current version as seen before reading the routes, so that a version that arrives in between
             // still wakes the loop below.
@@ -124,17 +128,28 @@ fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliErro
                         break;
                     }
                     () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {
-                        let error = cache.status().error;
-                        if let Some(error) = error.as_ref().filter(|_| is_healthy) {
-                            settings.output.note(&format!("topology refresh failed, retrying: {error}"));
-                        }
-                        is_healthy = error.is_none();
+                        report_new_error(cache.status().error, &mut reported, settings);
                         needs_retry = needs_retry && !args.run_command(topology).await;
                     }
                 }
             }
         }
     })
+}
+
+/// The variant of a [`CacheError`], and the status of the response that caused it.
+type ErrorKind = (Discriminant<CacheError>, Option<u16>);
+
+/// Prints each kind of error once until the cache recovers.
+fn report_new_error(error: Option<CacheError>, reported: &mut HashSet<ErrorKind>, settings: &Settings) {
+    let Some(error) = error else { return reported.clear() };
+    let status = match &error {
+        CacheError::Client(ClientError::Problem(problem)) => Some(problem.status),
+        _ => None,
+    };
+    if reported.insert((discriminant(&error), status)) {
+        settings.output.note(&format!("topology refresh failed, retrying: {error}"));
+    }
 }
 
 fn cache_error(error: CacheError) -> CliError {

@@ -1,6 +1,6 @@
 //! The newest topology of a cluster, kept up to date in the background.
 //!
-//! A background task long-polls the controllers. Lookups never block, and they keep using the cached topology while the
+//! A background task follows the controllers. Lookups never block, and they keep using the cached topology while the
 //! controllers are unreachable. The cached version never decreases.
 
 mod poller;
@@ -33,7 +33,7 @@ pub struct TopologyCache {
 /// Options of a [`TopologyCache`].
 #[derive(Clone, Debug)]
 pub struct CacheOptions {
-    /// How long a controller may hold each long poll open, at most 55 s. The cache leaves a hung controller
+    /// The duration of a long poll and the interval of heartbeats, at most 55 s. The cache leaves a hung controller
     /// after this time plus 1.5 s. The timeout of any proxy in between must be longer than this.
     pub wait: Duration,
     /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
@@ -54,7 +54,7 @@ pub struct CacheStatus {
     pub version: Option<Version>,
     /// Most recently polled endpoint.
     pub endpoint: String,
-    /// Time of the last successful poll.
+    /// Time of the last successful poll or heartbeat.
     pub confirmed: Option<Instant>,
     /// Number of consecutive failed polls.
     pub failures: u64,

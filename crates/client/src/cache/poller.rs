@@ -1,5 +1,9 @@
-//! The cache's background task: long polling with endpoint rotation and backoff.
+//! The cache's background task: long polls and streams, with endpoint rotation and backoff.
+//!
+//! Long polls catch up and report errors. Once one ends without a change, a stream replaces the following ones, because
+//! a heartbeat costs a member much less than a request.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +14,7 @@ use tokio::time::Instant;
 use super::current::{CacheError, OfferOutcome};
 use super::{CacheOptions, Shared};
 use crate::backoff::{Backoff, MAX_DELAY};
-use crate::http::Failure;
+use crate::http::{Failure, StreamEnd};
 use crate::{PollResponse, Routes};
 
 /// If a member answers "unchanged" in less than this time, it did not hold the long poll open. The poller then backs
@@ -22,9 +26,12 @@ const CONNECTED_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum duration of a long poll once every endpoint has failed and the poller accepts stale topologies. It is short
 /// so that the poller soon looks for an up-to-date controller again.
 const STALE_POLL_WAIT: Duration = Duration::from_secs(2);
-/// The poller shuffles its endpoints after this many "unchanged" responses, on average. With the default 3 s polls, a
+/// The clients of a member whose streams have closed wait for a random part of this time, so that they do not all reach
+/// the other members at once.
+const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
+/// The poller shuffles its endpoints after this many heartbeats or idle polls. With the default of 3 s, a
 /// restarted controller therefore regains its share of the clients in about ten minutes.
-const RESHUFFLE_POLLS: u32 = 200;
+const RESHUFFLE_POLLS: Range<u32> = 100..300;
 
 /// Polls until the task is aborted.
 pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
@@ -40,13 +47,50 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         let has_topology = versions.borrow().is_some();
         let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
         let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
-        let delay = rotation.next(&outcome, elapsed, retry_after);
+        let is_idle = matches!(outcome, Ok(false)) && elapsed >= options.wait / 2 && rotation.requires_fresh();
+        let mut delay = rotation.next(&outcome, elapsed, retry_after);
         shared.record_poll(&shared.endpoints[endpoint], outcome.map(drop));
+        if is_idle && delay.is_zero() && rotation.may_stream && rotation.endpoints[0] == endpoint {
+            delay = match follow_stream(&shared, &mut rotation, options.wait).await {
+                Ok(()) | Err(StreamEnd::Unusable) => Duration::ZERO,
+                Err(StreamEnd::Closed) => RECONNECT_SPREAD.mul_f64(rand::random()),
+                Err(StreamEnd::Silent(error)) => {
+                    let outcome = Err(CacheError::Client(error));
+                    let delay = rotation.next(&outcome, CONNECTED_THRESHOLD, Duration::ZERO);
+                    shared.record_poll(&shared.endpoints[endpoint], outcome.map(drop));
+                    delay
+                }
+            };
+            versions.mark_unchanged();
+        }
         if !rotation.requires_fresh() {
             shared.current.fall_back_to_saved();
         }
         // Sleep for `delay`, but wake early if `TopologyCache::refresh` stores a new topology meanwhile.
         let _ = tokio::time::timeout(delay, versions.changed()).await;
+    }
+}
+
+/// Follows the current endpoint's stream until it ends, or until the endpoints are shuffled.
+async fn follow_stream(shared: &Shared, rotation: &mut EndpointRotation, heartbeat: Duration) -> Result<(), StreamEnd> {
+    let endpoint = rotation.endpoints[0];
+    let cached = || shared.current.routes().ok_or(StreamEnd::Unusable);
+    rotation.may_stream = false;
+    let after = cached()?.version();
+    let mut stream = shared.cluster.open_stream(endpoint, after, heartbeat).await?;
+    loop {
+        let item = stream.next().await;
+        // A member that stops does not show that streams fail.
+        rotation.may_stream |= matches!(item, Ok(_) | Err(StreamEnd::Closed));
+        let item = item?;
+        let cached = cached()?;
+        let response = item.apply(cached.topology())?;
+        let changed = apply_response(shared, endpoint, Some(cached.version()), Ok(response));
+        let changed = changed.map_err(|_| StreamEnd::Unusable)?;
+        shared.record_poll(&shared.endpoints[endpoint], Ok(()));
+        if !changed && rotation.count_idle_poll() {
+            return Ok(());
+        }
     }
 }
 
@@ -58,12 +102,22 @@ struct EndpointRotation {
     spread: bool,
     consecutive_failures: usize,
     backoff: Backoff,
+    /// False from a stream that was refused or stayed silent until the next shuffle. A member of 0.1.0 refuses the stream, and a
+    /// proxy may buffer it.
+    may_stream: bool,
+    polls_until_reshuffle: u32,
 }
 
 impl EndpointRotation {
     fn new(count: usize, spread: bool) -> Self {
-        let mut rotation =
-            Self { endpoints: (0..count).collect(), spread, consecutive_failures: 0, backoff: Backoff::new() };
+        let mut rotation = Self {
+            endpoints: (0..count).collect(),
+            spread,
+            consecutive_failures: 0,
+            backoff: Backoff::new(),
+            may_stream: true,
+            polls_until_reshuffle: 0,
+        };
         rotation.reshuffle();
         rotation
     }
@@ -72,6 +126,18 @@ impl EndpointRotation {
         if self.spread {
             self.endpoints.shuffle(&mut rand::rng());
         }
+        self.may_stream = true;
+        self.polls_until_reshuffle = rand::random_range(RESHUFFLE_POLLS);
+    }
+
+    /// Counts a heartbeat or an idle poll. Returns whether it was time to shuffle the endpoints.
+    fn count_idle_poll(&mut self) -> bool {
+        self.polls_until_reshuffle -= 1;
+        let is_due = self.polls_until_reshuffle == 0;
+        if is_due {
+            self.reshuffle();
+        }
+        is_due
     }
 
     /// Whether the next poll sends `max_stale`, which makes a controller with stale state reject the poll. Returns
@@ -101,8 +167,8 @@ impl EndpointRotation {
         match outcome {
             Ok(_) if !is_normal => return self.backoff.next(),
             Ok(changed) => {
-                if !changed && rand::random_ratio(1, RESHUFFLE_POLLS) {
-                    self.reshuffle();
+                if !changed {
+                    self.count_idle_poll();
                 }
                 return Duration::ZERO;
             }

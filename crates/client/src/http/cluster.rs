@@ -13,6 +13,7 @@ use slotkeeper_core::wire::{
 use tokio::time::Instant;
 
 use super::send::Failure;
+use super::stream::{StreamEnd, TopologyStream};
 use super::{Client, RawResponse, Request};
 use crate::ClientError;
 
@@ -373,7 +374,24 @@ impl Cluster {
         if require_fresh {
             request = with_max_stale(request);
         }
-        self.client.attempt(endpoint, &request, wait + self.client.inner.timeout.min(POLL_GRACE_PERIOD)).await
+        self.client.attempt(endpoint, &request, self.silence_limit(wait)).await
+    }
+
+    /// Opens one endpoint's stream of the versions after `after`, with a heartbeat every `heartbeat`.
+    pub(crate) async fn open_stream(
+        &self,
+        endpoint: usize,
+        after: Version,
+        heartbeat: Duration,
+    ) -> Result<TopologyStream, StreamEnd> {
+        let request = with_max_stale(since(Request::get(self.path("/topology/events")), after));
+        let request = request.query("heartbeat", format!("{}ms", heartbeat.as_millis()));
+        TopologyStream::open(&self.client, endpoint, request, self.silence_limit(heartbeat)).await
+    }
+
+    /// Returns the time after which a member counts as hung if it should respond within `wait`.
+    fn silence_limit(&self, wait: Duration) -> Duration {
+        wait + self.client.inner.timeout.min(POLL_GRACE_PERIOD)
     }
 
     /// Fetches the shard that owns `slot` and the address of that shard's primary.
@@ -417,7 +435,7 @@ fn since(request: Request, version: Version) -> Request {
 
 /// Parses a topology response. If it holds only the changes since an earlier version (a delta), applies them to
 /// `cached`. Returns `None` if that fails; the caller must then fetch the full topology.
-fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollResponse>, ClientError> {
+pub(super) fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollResponse>, ClientError> {
     match read_delta(received)? {
         Some(delta) => Ok(delta.apply(cached).ok().map(|newer| PollResponse::Newer(Box::new(newer)))),
         None => read_poll_response(received).map(Some),

@@ -6,6 +6,7 @@ mod failures;
 mod plans;
 mod send;
 mod snapshot;
+mod stream;
 mod tls;
 
 use std::fmt;
@@ -20,6 +21,7 @@ pub(crate) use send::Failure;
 pub use send::{RawResponse, Request};
 use slotkeeper_core::domain::ClusterName;
 pub use snapshot::Download;
+pub(crate) use stream::StreamEnd;
 
 use super::ClientError;
 

@@ -19,7 +19,7 @@ use crate::ClientError;
 use crate::backoff::Backoff;
 
 /// Maximum response body size.
-const RESPONSE_MAX_BYTES: usize = 64 << 20;
+pub(super) const RESPONSE_MAX_BYTES: usize = 64 << 20;
 /// Maximum number of rounds for one request. A round tries each endpoint once.
 const ROUNDS_MAX: u32 = 4;
 /// Minimum timeout for one attempt on one endpoint. An attempt gets less only if the request's deadline comes first.
@@ -31,6 +31,7 @@ pub struct Request {
     method: Method,
     path: String,
     query: String,
+    accept: &'static str,
     body: Option<Vec<u8>>,
     if_match: Option<String>,
     idempotency_key: Option<String>,
@@ -77,6 +78,7 @@ impl Request {
             method,
             path: path.into(),
             query,
+            accept: "application/json",
             body: None,
             if_match: None,
             idempotency_key: None,
@@ -142,6 +144,11 @@ impl Request {
                 write!(self.query, "%{byte:02X}").expect("writing to a String cannot fail");
             }
         }
+        self
+    }
+
+    pub(super) const fn accept(mut self, media_type: &'static str) -> Self {
+        self.accept = media_type;
         self
     }
 
@@ -287,7 +294,7 @@ impl Client {
     /// Sends the request and waits for the response headers.
     pub(super) async fn begin(&self, endpoint: &str, request: &Request) -> Result<reqwest::Response, Failure> {
         let url = format!("{endpoint}{}{}", request.path, request.query);
-        let mut outgoing = self.inner.http.request(request.method.clone(), url).header(ACCEPT, "application/json");
+        let mut outgoing = self.inner.http.request(request.method.clone(), url).header(ACCEPT, request.accept);
         if let Some(authorization) = &self.inner.authorization {
             outgoing = outgoing.header(AUTHORIZATION, authorization.clone());
         }

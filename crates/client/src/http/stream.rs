@@ -1,0 +1,119 @@
+//! Reads the topology stream: server-sent events, in which every comment is a heartbeat.
+
+use std::time::Duration;
+
+use reqwest::StatusCode;
+use reqwest::header::HeaderMap;
+use slotkeeper_core::domain::{Topology, Version};
+use tokio::time::timeout;
+
+use super::cluster::read_update;
+use super::send::RESPONSE_MAX_BYTES;
+use super::{Client, PollResponse, RawResponse, Request};
+use crate::ClientError;
+
+/// Why a stream ended.
+#[derive(Debug)]
+pub(crate) enum StreamEnd {
+    /// Nothing arrived in time: the member hangs, or a proxy buffers the stream.
+    Silent(ClientError),
+    /// The connection was closed or lost.
+    Closed,
+    /// The member refused or ended the stream, or sent something that cannot be used. A long poll reports the reason.
+    Unusable,
+}
+
+/// What a member sends on a stream.
+pub(crate) enum StreamItem {
+    Heartbeat,
+    Topology { version: Option<Version>, data: Box<RawResponse> },
+}
+
+impl StreamItem {
+    /// Returns what a long poll with the topology `cached` would have returned.
+    pub(crate) fn apply(self, cached: &Topology) -> Result<PollResponse, StreamEnd> {
+        match self {
+            Self::Heartbeat => Ok(PollResponse::Unchanged(None)),
+            // A refresh was faster than the stream.
+            Self::Topology { version: Some(version), .. } if version <= cached.version => {
+                Ok(PollResponse::Unchanged(Some(version)))
+            }
+            Self::Topology { data, .. } => read_update(&data, cached).ok().flatten().ok_or(StreamEnd::Unusable),
+        }
+    }
+}
+
+/// An open stream of one member.
+pub(crate) struct TopologyStream {
+    response: reqwest::Response,
+    endpoint: String,
+    silence_limit: Duration,
+    /// The received bytes after the last line that was read.
+    unread: Vec<u8>,
+}
+
+impl TopologyStream {
+    /// Sends `request`, and waits for the heartbeat with which every stream starts.
+    pub(super) async fn open(
+        client: &Client,
+        endpoint: usize,
+        request: Request,
+        silence_limit: Duration,
+    ) -> Result<Self, StreamEnd> {
+        let endpoint = client.endpoints()[endpoint].clone();
+        let response = timeout(silence_limit, client.begin(&endpoint, &request.accept("text/event-stream"))).await;
+        let response = response.map_err(|_| silent(&endpoint, silence_limit))?.map_err(|_| StreamEnd::Closed)?;
+        if response.status() != StatusCode::OK {
+            return Err(StreamEnd::Unusable);
+        }
+        let mut stream = Self { response, endpoint, silence_limit, unread: Vec::new() };
+        if stream.read_line().await?.starts_with(b":") { Ok(stream) } else { Err(StreamEnd::Unusable) }
+    }
+
+    /// Waits for the next heartbeat or topology.
+    pub(crate) async fn next(&mut self) -> Result<StreamItem, StreamEnd> {
+        let mut event = Vec::new();
+        let mut version = None;
+        loop {
+            let line = self.read_line().await?;
+            let Some(colon) = line.iter().position(|byte| *byte == b':') else {
+                event.clear();
+                continue;
+            };
+            let value = line[colon + 1..].trim_ascii();
+            match (&line[..colon], event.as_slice()) {
+                (b"", _) => return Ok(StreamItem::Heartbeat),
+                (b"event", _) => event = value.to_vec(),
+                (b"id", _) => version = std::str::from_utf8(value).ok().and_then(|id| id.parse().ok()),
+                (b"data", b"topology") => {
+                    let endpoint = self.endpoint.clone();
+                    let data = RawResponse { status: 200, headers: HeaderMap::new(), body: value.to_vec(), endpoint };
+                    return Ok(StreamItem::Topology { version, data: Box::new(data) });
+                }
+                (b"data", b"problem") => return Err(StreamEnd::Unusable),
+                _ => {}
+            }
+        }
+    }
+
+    async fn read_line(&mut self) -> Result<Vec<u8>, StreamEnd> {
+        let mut searched = 0;
+        loop {
+            if let Some(offset) = self.unread[searched..].iter().position(|byte| *byte == b'\n') {
+                let rest = self.unread.split_off(searched + offset + 1);
+                return Ok(std::mem::replace(&mut self.unread, rest));
+            }
+            searched = self.unread.len();
+            if searched > RESPONSE_MAX_BYTES {
+                return Err(StreamEnd::Unusable);
+            }
+            let chunk = timeout(self.silence_limit, self.response.chunk()).await;
+            let chunk = chunk.map_err(|_| silent(&self.endpoint, self.silence_limit))?;
+            self.unread.extend_from_slice(&chunk.ok().flatten().ok_or(StreamEnd::Closed)?);
+        }
+    }
+}
+
+fn silent(endpoint: &str, after: Duration) -> StreamEnd {
+    StreamEnd::Silent(ClientError::Timeout { endpoint: endpoint.to_owned(), after, last_problem: None })
+}
