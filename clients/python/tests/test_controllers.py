@@ -3,7 +3,9 @@
 import json
 import shutil
 import ssl
+import time
 from unittest import mock
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -37,6 +39,46 @@ def test_routing_survives_a_leader_kill_and_a_full_outage(fleet, tmp_path):
         member.start()
     fleet.assign(C)
     eventually(lambda: cache.route("key") == restarted.route("key") == C)
+
+
+def count_requests(fleet, url, route):
+    """Returns how many requests for a topology route a member has answered."""
+    request = Request(f"{url}/metrics", headers={"Authorization": f"Bearer {fleet.token_file.read_text().strip()}"})
+    with build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
+        lines = response.read().decode().splitlines()
+    counters = [line for line in lines if line.startswith("slotkeeper_http_requests_total") and f'/{route}"' in line]
+    return sum(int(line.split()[-1]) for line in counters)
+
+
+def test_idle_cache_follows_a_stream_and_leaves_a_hung_member(fleet):
+    fleet.start_controllers(3)
+    follower = eventually(lambda: fleet.cli("status")["leader"]) % 3
+    urls = fleet.urls[follower:] + fleet.urls[:follower]
+    cache = fleet.cache(urls, spread=False, wait=1, timeout=5)
+    eventually(lambda: count_requests(fleet, urls[0], "topology/events"))
+    polls = count_requests(fleet, urls[0], "topology")
+    fleet.urls = urls[1:]
+    fleet.assign(A)
+    eventually(lambda: cache.topology.node(0) == A)
+    changed_at = time.monotonic()
+    eventually(lambda: time.monotonic() - cache.poll_age > changed_at + 1)
+    assert count_requests(fleet, urls[0], "topology") == polls
+
+    with fleet.members[follower].stopped():
+        fleet.assign(B)
+        eventually(lambda: cache.topology.node(0) == B)
+
+
+def test_full_member_sends_clients_to_the_next(fleet):
+    fleet.start_controllers(3, "--max-clients=1")
+    caches = []
+    for url in fleet.urls:
+        caches.append(fleet.cache(spread=False, wait=1, timeout=30))
+        eventually(lambda url=url: count_requests(fleet, url, "topology/events"))
+    extra = fleet.cache()
+    eventually(lambda: "status 429" in str(extra.error))
+    fleet.assign(A)
+    eventually(lambda: all(cache.topology.node(0) == A for cache in [*caches, extra]))
 
 
 def test_deltas_of_a_rollout_reproduce_the_full_topology(fleet):

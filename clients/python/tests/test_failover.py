@@ -411,3 +411,14 @@ def test_probe_kinds_and_address_restrictions(fleet):
     for option in "--flush-on-return=true", "--probe-path=/a b", "--probe-failures=0", "--driver=manual":
         with pytest.raises(CommandError, match=r"policy\.health"):
             fleet.configure(option)
+
+
+@pytest.mark.parametrize("kind", ["memcached", "redis"])
+def test_first_flush_of_a_client_ignores_an_ejected_node(fleet, kind):
+    (dead, *_), cache = start(fleet, kind=kind)
+    fleet.servers[dead].kill()
+    eventually(lambda: dead not in owners(cache))
+    with closing(RedisClient(cache) if kind == "redis" else MemcachedClient(cache)) as client:
+        assert client.set(KEY, b"old")
+        assert client.flushdb() if kind == "redis" else client.flush_all()
+        assert client.get(KEY) is None

@@ -258,3 +258,12 @@ def test_invalid_options_are_rejected_without_showing_secrets(options):
     with pytest.raises(ValueError, match="endpoint|token|wait|timeout") as error:
         TopologyCache(**{"endpoints": "http://127.0.0.1:1"} | options)
     assert "secret" not in str(error.value)
+
+
+def test_each_kind_of_error_is_logged_once(controller, caplog):
+    controller.cache()
+    controller.reply(BASE)
+    for _ in range(2):
+        controller.reply({"detail": "no such cluster"}, 404)
+    controller.reply(BASE | {"cluster_id": "recreated"})
+    assert (caplog.text.count("no such cluster"), caplog.text.count("cluster ID changed")) == (1, 1)

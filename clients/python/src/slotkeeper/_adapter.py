@@ -1,4 +1,4 @@
-"""What the memcached and Redis adapters share. docs/reference/client-protocol.md specifies the move lock."""
+"""What the memcached and Redis adapters share. docs/reference/cache-protocol.md specifies the move lock."""
 
 import inspect
 from collections.abc import Iterable

@@ -11,7 +11,8 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
@@ -29,6 +30,10 @@ _random = random.SystemRandom()
 MIN_DELAY = 0.1
 MAX_DELAY = 10.0
 STALE_POLL_WAIT = 2.0
+# The clients of a member whose streams have closed wait for a random part of this, so that they do not move at once.
+RECONNECT_SPREAD = 1.0
+# The average time after which a client picks a member anew, so that a new or restarted member gets its share.
+RESHUFFLE_INTERVAL = 600.0
 
 
 class _BaseCache:
@@ -60,6 +65,7 @@ class _BaseCache:
         self._file = None if file is None else Path(file).absolute()
         self._topology: Topology | None = None
         self._polled_at: float | None = None
+        self._reported: set[object] = set()
         self._closed = False
         self._start()
         reset_after_fork(self)
@@ -73,7 +79,7 @@ class _BaseCache:
 
     @property
     def poll_age(self) -> float | None:
-        """Seconds since the last successful poll, or `None` before the first one.
+        """Seconds since the last successful poll or heartbeat, or `None` before the first one.
 
         A poll counts only if the member had contact with a leader in the 10 s before its response.
         """
@@ -117,10 +123,16 @@ class _BaseCache:
         self._lock = threading.RLock()
         self._watchers: set[Callable[[], None]] = set()
         self._endpoints = [Endpoint(url.strip(), self._token, self._ssl_context) for url in self._urls]
-        if self._spread:
-            _random.shuffle(self._endpoints)
+        self._reshuffle(self._endpoints)
         # `Thread.start` waits for the thread. With gevent, that would run other greenlets in the middle of a fork.
         _thread.start_new_thread(self._run, (self._endpoints,))
+
+    def _reshuffle(self, endpoints: list[Endpoint]) -> None:
+        if self._spread:
+            # Unlike `shuffle`, one assignment never shows a forked child a list that lacks an endpoint.
+            endpoints[:] = _random.sample(endpoints, len(endpoints))
+        self._reshuffle_at = time.monotonic() + RESHUFFLE_INTERVAL * _random.uniform(0.5, 1.5)
+        self._may_stream = True
 
     def _after_fork(self) -> None:
         for endpoint in self._endpoints:
@@ -134,28 +146,69 @@ class _BaseCache:
 
         count, index, failures, backoff = len(endpoints), 0, 0, MIN_DELAY
         while is_active():
+            if not failures and time.monotonic() >= self._reshuffle_at:
+                endpoints[index].disconnect()
+                self._reshuffle(endpoints)
             endpoint, started = endpoints[index], time.monotonic()
             # Once every endpoint has failed, a member that has lost its leader is better than none.
             require_fresh = failures < count
             try:
                 changed = self._poll(endpoint, require_fresh)
+                self.error, failures, backoff = None, 0, MIN_DELAY
+                # A proxy or a member that is shutting down may end each long poll at once.
+                delay = 0 if changed else started + MIN_DELAY - time.monotonic()
+                is_idle = not changed and time.monotonic() - started >= self._wait / 2
+                if is_idle and require_fresh and self._may_stream and is_active():
+                    delay = self._follow_stream(endpoint, is_active)
             except Exception as error:  # No response may end the thread.
                 if not is_active():
                     break
                 endpoint.disconnect()
-                self._record_failure(f"{endpoint.url}: {error}")
+                self._record_failure(endpoint, error)
                 index, failures, delay = (index + 1) % count, failures + 1, MIN_DELAY
                 if failures % count == 0:
                     self._fall_back_to_file()
                     backoff = min(backoff * 2, MAX_DELAY)
                     retry_after = error.retry_after if isinstance(error, ResponseError) else 0
                     delay = max(backoff * _random.uniform(0.5, 1), min(retry_after, MAX_DELAY))
-            else:
-                self.error, failures, backoff = None, 0, MIN_DELAY
-                # A proxy or a member that is shutting down may end each long poll at once.
-                delay = 0 if changed else started + MIN_DELAY - time.monotonic()
             time.sleep(max(delay, 0))
         endpoints[index].disconnect()
+
+    def _follow_stream(self, endpoint: Endpoint, is_active: Callable[[], bool]) -> float:
+        """Waits for changes on a stream, which costs the member less than long polls. Returns the seconds to pause.
+
+        Raises `TimeoutError` if the member hangs. If the stream ends in any other way, the next poll finds the reason.
+        """
+        query = {"after": str(self.topology.version), "max_stale": "10s", "heartbeat": f"{round(self._wait * 1000)}ms"}
+        # A member of 0.1.0 refuses the stream, and a proxy may buffer it. Polls then continue until the next shuffle.
+        self._may_stream = is_open = False
+        try:
+            with closing(
+                endpoint.stream(f"{self._path}/events?{urlencode(query)}", self._wait + self._timeout)
+            ) as events:
+                next(events)
+                is_open = True
+                for body in events:
+                    if not is_active():
+                        break
+                    self._may_stream, now = True, time.monotonic()
+                    if body is None:
+                        self._polled_at = now
+                    else:
+                        self._store(self.topology.apply(body) if body.get("kind") == "delta" else Topology(body), now)
+                    if now >= self._reshuffle_at:
+                        break
+        except TimeoutError:
+            raise
+        except OSError:
+            # A member that stops does not show that streams fail.
+            self._may_stream = is_open
+            return _random.uniform(0, RECONNECT_SPREAD)
+        except (SlotkeeperError, HTTPException, ValueError) as error:
+            log.debug("the topology stream of %s has ended: %s", endpoint.url, error)
+        finally:
+            endpoint.disconnect()
+        return 0
 
     def _poll(self, endpoint: Endpoint, require_fresh: bool, delta: bool = True) -> bool:
         """Returns whether a newer topology arrived."""
@@ -198,8 +251,15 @@ class _BaseCache:
             self._notify()
             self._save()
 
-    def _record_failure(self, message: str) -> None:
-        log.log(logging.DEBUG if self.error else logging.WARNING, "topology refresh failed, retrying: %s", message)
+    def _record_failure(self, endpoint: Endpoint, error: Exception) -> None:
+        """Warns once about each kind of error until a poll succeeds."""
+        if not self.error:
+            self._reported.clear()
+        kind = error.status if isinstance(error, ResponseError) else type(error)
+        level = logging.DEBUG if kind in self._reported else logging.WARNING
+        self._reported.add(kind)
+        message = f"{endpoint.url}: {error}"
+        log.log(level, "topology refresh failed, retrying: %s", message)
         self.error = message
 
     def _fall_back_to_file(self) -> None:
@@ -239,7 +299,7 @@ class TopologyCache(_BaseCache):
         token: A bearer token. The `client` role is sufficient.
         ssl_context: TLS settings for `https` endpoints. The default trusts the system's certificate authorities.
         file: Where to keep a copy of the topology, for starting while no controller responds.
-        wait: The duration of a long poll in seconds, from 1 to 55.
+        wait: The duration of a long poll and the interval of heartbeats in seconds, from 1 to 55.
         timeout: The cache leaves a member that sends nothing for `wait + timeout` seconds.
         spread: Whether to try the endpoints in random order, which spreads clients across members.
 

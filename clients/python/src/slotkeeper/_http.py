@@ -5,8 +5,9 @@ import json
 import os
 import socket
 import ssl
+from collections.abc import Generator
 from contextlib import suppress
-from http.client import HTTPConnection, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,6 +23,7 @@ class ResponseError(SlotkeeperError):
         with suppress(ValueError, LookupError, TypeError):
             detail = json.loads(body)["detail"]
         super().__init__(f"status {status}: {detail}")
+        self.status = status
         self.retry_after = int(retry_after) if retry_after.isdecimal() else 0
 
 
@@ -39,6 +41,8 @@ class Endpoint:
         self._is_tls, self._ssl_context = parts.scheme == "https", ssl_context
         self._host, self._port = parts.hostname, parts.port or (443 if self._is_tls else 80)
         self._connection: HTTPConnection | None = None
+        # The connection gives up its socket if the response has `Connection: close`.
+        self._socket: socket.socket | None = None
         self.url = url
         self._prefix = parts.path.rstrip("/")
         self._headers = {"Accept": "application/json", "Accept-Encoding": "gzip", "User-Agent": "slotkeeper-python"}
@@ -51,13 +55,7 @@ class Endpoint:
 
         `timeout` limits the seconds without any data, so a large body may take longer.
         """
-        connection = self._connect()
-        # `abandon` finds no socket while the connection is being established.
-        if self._is_abandoned:
-            raise SlotkeeperError("the connection belongs to the parent process")
-        connection.sock.settimeout(timeout)
-        connection.request("GET", self._prefix + target, headers=self._headers)
-        with connection.getresponse() as response:
+        with self._send(target, self._headers, timeout) as response:
             stream = gzip.GzipFile(fileobj=response) if response.getheader("Content-Encoding") == "gzip" else response
             body = stream.read(RESPONSE_MAX_BYTES + 1)
         if len(body) > RESPONSE_MAX_BYTES:
@@ -66,10 +64,30 @@ class Endpoint:
             return None
         if response.status != 200:
             raise ResponseError(response.status, body, response.getheader("Retry-After", ""))
-        document = json.loads(body)
-        if not isinstance(document, dict):
-            raise SlotkeeperError("invalid response: expected a JSON object")
-        return document
+        return _parse(body)
+
+    def stream(self, target: str, timeout: float) -> Generator[dict[str, Any] | None, None, None]:
+        """Yields the JSON of each `topology` event, and `None` for each heartbeat. It starts with a heartbeat.
+
+        Raises `TimeoutError` after `timeout` seconds without data, `ConnectionError` if the stream is closed, and
+        `SlotkeeperError` if the member refuses or ends it. The caller must call `disconnect` afterwards.
+        """
+        headers = self._headers | {"Accept": "text/event-stream", "Accept-Encoding": "identity"}
+        with self._send(target, headers, timeout) as response:
+            if response.status != 200 or not _read_line(response).startswith(b":"):
+                raise SlotkeeperError(f"the response with status {response.status} is not a stream")
+            yield None
+            event = b""
+            while True:
+                field, colon, value = _read_line(response).partition(b":")
+                if not colon or field == b"event":
+                    event = value.strip()
+                elif not field:
+                    yield None
+                elif field == b"data" and event == b"topology":
+                    yield _parse(value)
+                elif field == b"data" and event == b"problem":
+                    raise SlotkeeperError("the member has ended the stream")
 
     def disconnect(self) -> None:
         if self._connection:
@@ -78,10 +96,20 @@ class Endpoint:
     def abandon(self) -> None:
         """Makes the pending request and all later ones fail in a forked child, without disturbing the parent."""
         self._is_abandoned = True
-        if self._connection and self._connection.sock:
+        if self._socket:
             # A greenlet may still wait for this descriptor. It must stay open, but must not yield the parent's data.
             with suppress(OSError), socket.socket() as unconnected:
-                os.dup2(unconnected.fileno(), self._connection.sock.fileno(), inheritable=False)
+                os.dup2(unconnected.fileno(), self._socket.fileno(), inheritable=False)
+
+    def _send(self, target: str, headers: dict[str, str], timeout: float) -> HTTPResponse:
+        connection = self._connect()
+        self._socket = connection.sock
+        # `abandon` finds no socket while the connection is being established.
+        if self._is_abandoned:
+            raise SlotkeeperError("the connection belongs to the parent process")
+        connection.sock.settimeout(timeout)
+        connection.request("GET", self._prefix + target, headers=headers)
+        return connection.getresponse()
 
     def _connect(self) -> HTTPConnection:
         # The constructor does not do this, because loading the system's certificates would block an event loop.
@@ -95,3 +123,18 @@ class Endpoint:
         if self._connection.sock is None:
             self._connection.connect()
         return self._connection
+
+
+def _read_line(response: HTTPResponse) -> bytes:
+    with suppress(HTTPException):
+        line = response.readline(RESPONSE_MAX_BYTES)
+        if line.endswith(b"\n"):
+            return line
+    raise ConnectionError("the stream was closed, or has a line that is too long")
+
+
+def _parse(body: bytes) -> dict[str, Any]:
+    document = json.loads(body)
+    if not isinstance(document, dict):
+        raise SlotkeeperError("invalid response: expected a JSON object")
+    return document

@@ -1,4 +1,4 @@
-"""Reads, writes and moves of raw memcached items, as docs/reference/client-protocol.md specifies them."""
+"""Reads, writes and moves of raw memcached items, as docs/reference/cache-protocol.md specifies them."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""The client protocol for Redis (docs/reference/client-protocol.md). Performs no I/O.
+"""The cache protocol for Redis (docs/reference/cache-protocol.md). Performs no I/O.
 
 An operation is a generator that yields a list of calls and receives their replies in the same order. The reply to a
 failed call is its exception. Calls to one server run in order and in one round trip. An empty list requests a pause.
@@ -125,7 +125,10 @@ class Router:
         primaries = set(topology.primaries.values())
         required = primaries - topology.idle_nodes
         optional = (self._adopted_nodes | primaries) - required
-        yield from self._send_trials(optional)
+        yield from self._send_trials(self._adopted_nodes - required)
+        # No other call goes to an idle node, so only this one can show that it is down.
+        if idle := optional - self._adopted_nodes:
+            yield [Call(node, ["PING"]) for node in idle]
         return required | {node for node in optional if not self.is_down(node)}
 
     def _send_trials(self, nodes: set[Node]) -> Operation[None]:

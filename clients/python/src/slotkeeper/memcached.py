@@ -206,7 +206,9 @@ class MemcachedClient:
             try:
                 self._server(node).call(PooledClient.flush_all, delay)
             except SERVER_ERRORS as error:
-                errors.append(error)
+                # No read goes to an idle node, so it may be down.
+                if node not in topology.idle_nodes or node in self._adopted_nodes:
+                    errors.append(error)
         self._raise_first(errors)
         return not errors
 
