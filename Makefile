@@ -118,7 +118,7 @@ python-client: deps
 
 .PHONY: test-python
 test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo deploy benches/python_*.py \
-  benches/cache_overlap.py benches/migration
+  benches/cache_overlap.py benches/migration benches/fanout
 test-python: python-client servers build ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
@@ -207,6 +207,13 @@ bench-migration: python-client servers ## Compare `apply` with redis-cli on a ne
 	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
 	$(PYTHON_CLIENT)/python benches/migration --tools $(TOOLS) \
 	  --binary "$(or $(BINARY),$${CARGO_TARGET_DIR:-target}/release/slotkeeper)" $(ARGS)
+
+.PHONY: bench-fanout
+bench-fanout: python-client ## Compare serving topologies with Nchan, and put 45,000 clients on a group (ARGS=--help)
+	@scripts/install-deps fanout
+	$(if $(BINARY),,cargo build $(CARGO_FLAGS) --release)
+	SLOTKEEPER="$(abspath $(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/slotkeeper))" \
+	  PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python benches/fanout $(ARGS)
 
 .PHONY: bench-maintenance
 bench-maintenance: ## Compare the write pauses of `maintenance roll` with those of plain restarts
