@@ -32,7 +32,7 @@ MAX_DELAY = 10.0
 STALE_POLL_WAIT = 2.0
 # The clients of a member whose streams have closed wait for a random part of this, so that they do not move at once.
 RECONNECT_SPREAD = 1.0
-# The average time after which a client picks a member anew, so that a new or restarted member gets its share.
+# The average time after which a client picks a member again, so that a new or restarted member gets its share.
 RESHUFFLE_INTERVAL = 600.0
 
 
