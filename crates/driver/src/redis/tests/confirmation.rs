@@ -152,7 +152,7 @@ test_on!(failover_loses_at_most_the_window_and_names_it: redis7, redis8, valkey)
 async fn lossless_failover_causes_no_report(flavor: Flavor) {
     let (cluster, job) = start(flavor);
     let settings = once_at(&cluster, MethodSetting::Classic, "in-drain", |cluster| promote_replica(cluster, &[]));
-    driver(settings).execute(&job).await.unwrap();
+    execute_with_retries(&driver(settings), &job).await.unwrap();
     assert_eq!(cluster.servers[REPLICA].keys_in(SLOT), KEYS);
     assert_eq!((job.progress.pending_data_loss(), job.progress.warning()), (None, None));
 }
@@ -164,7 +164,7 @@ async fn keys_that_expired_before_their_move_are_not_reported(flavor: Flavor) {
     cluster.servers[SOURCE].call(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
     expire(&cluster.servers[SOURCE], 2, Duration::from_millis(1));
     let settings = once_at(&cluster, MethodSetting::Classic, "in-drain", |cluster| promote_replica(cluster, &[]));
-    driver(settings).execute(&job).await.unwrap();
+    execute_with_retries(&driver(settings), &job).await.unwrap();
     assert_eq!((cluster.servers[REPLICA].keys_in(SLOT), job.progress.pending_data_loss()), (KEYS / 2, None));
 }
 test_on!(keys_that_expired_before_their_move_are_not_reported: redis7; matrix: redis8, valkey);
@@ -177,7 +177,7 @@ async fn keys_that_expire_during_a_failover_are_not_reported(flavor: Flavor) {
         cluster.wait("the moved keys have expired", || target.text(&["INFO", "keyspace"]).contains("expires=0"));
         promote_replica(cluster, &[]);
     });
-    driver(settings).execute(&job).await.unwrap();
+    execute_with_retries(&driver(settings), &job).await.unwrap();
     assert!(cluster.servers[REPLICA].is_primary());
     assert_eq!(job.progress.pending_data_loss(), None);
 }
