@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_cluster_nodes::{Health, Role};
 use slotkeeper_core::domain::{
-    Address, Chore, Condition, Drift, DriftKind, NodeId, NodeState, Remedy, ShardId, Slot, SlotSet, Topology,
+    Address, Chore, Condition, Drift, DriftKind, Node, NodeId, NodeState, Remedy, ShardId, Slot, SlotSet, Topology,
     TopologyShard, Until,
 };
 
@@ -309,14 +309,19 @@ pub fn unhealthy_nodes(
     let misplaced: BTreeSet<&NodeId> = misplaced.chain(&expected_changes.roles).collect();
     let mut unhealthy = Vec::new();
     for shard in &topology.shards {
-        let is_expected = |node: &NodeId, condition| match condition {
-            Condition::ReplicationDown => absent.contains(&shard.primary.id) || misplaced.contains(node),
+        let is_linked = |node: &Node| survey.report(&node.id).is_some_and(|report| report.facts.link_up == Some(true));
+        let is_expected = |node: &Node, condition| match condition {
+            Condition::ReplicationDown => {
+                absent.contains(&shard.primary.id)
+                    || misplaced.contains(&node.id)
+                    || is_linked(node) && may_follow_another_shard(topology, shard, node)
+            }
             other => other == Condition::Synchronizing,
         };
         let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
         for node in nodes.filter(|node| node.state != NodeState::Lost && !absent.contains(&node.id)) {
             let diagnosis = survey.report(&node.id).and_then(|report| report.facts.diagnosis.as_ref());
-            let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(&node.id, diagnosis.condition)) else {
+            let Some(diagnosis) = diagnosis.filter(|diagnosis| !is_expected(node, diagnosis.condition)) else {
                 continue;
             };
             unhealthy.push(Drift {
@@ -370,6 +375,11 @@ fn describe_outage(index: &SurveyIndex<'_>, node: &NodeId, slots: usize) -> Stri
     })
 }
 
+/// Returns whether the shard of `node` was emptied on purpose. By default, its servers then follow other primaries.
+fn may_follow_another_shard(topology: &Topology, shard: &TopologyShard, node: &Node) -> bool {
+    (node.state == NodeState::Draining || shard.weight.get() == 0) && topology.table.count_of(&shard.id) == 0
+}
+
 /// Finds nodes whose role differs from the topology, ignoring planned role changes.
 fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found = Vec::new();
@@ -388,9 +398,7 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
             let Some(role) = index.role(&node.id) else { continue };
             let is_primary = failover.as_ref().map_or(node.id == shard.primary.id, |failover| failover.to == node.id);
             let name = index.name(&node.id);
-            // By default, the servers of an emptied shard follow the primary that took its last slot.
-            let is_kept = (node.state == NodeState::Draining || shard.weight.get() == 0)
-                && index.topology.table.count_of(&shard.id) == 0;
+            let is_kept = may_follow_another_shard(index.topology, shard, node);
             let message = match role {
                 Role::ReplicaOf(primary) if is_kept && !index.is_unreachable_owner(primary) => continue,
                 Role::ReplicaOf(primary) if index.shard_of(primary) != Some(&shard.id) => {

@@ -77,6 +77,13 @@ fn lockouts(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> O
 fn unknown_replicas(shards: &[&TopologyShard], nodes: &BTreeMap<NodeId, NodeFacts>) -> Option<Check> {
     let describe = |shard: &&TopologyShard| {
         let primary = nodes.get(&shard.primary.id).filter(|node| node.downstream.len() > shard.replicas.len())?;
+        // The servers of an emptied shard can follow this primary too.
+        let follows = |node: &NodeFacts| node.link_up == Some(true) && node.replication_id == primary.replication_id;
+        let is_guest = |id: &NodeId| shard.replicas.iter().all(|replica| replica.id != *id);
+        let guests = nodes.iter().filter(|(id, node)| follows(node) && is_guest(id)).count();
+        if primary.downstream.len() <= shard.replicas.len() + guests {
+            return None;
+        }
         let addresses: Vec<String> = primary.downstream.iter().map(ToString::to_string).collect();
         let replicas = plural(shard.replicas.len(), "replica");
         Some(format!("{} has {replicas} in the cluster, but replicates to {}", primary.address, addresses.join(", ")))

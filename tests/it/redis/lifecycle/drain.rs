@@ -132,3 +132,23 @@ async fn stale_replica_is_promoted_after_acknowledgement() {
     let shard = topology["shards"].as_array().unwrap().iter().find(|shard| shard["id"] == primary).unwrap();
     assert_eq!(shard["primary"]["id"], replica);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_of_an_emptied_shard_may_follow_another_primary() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(dir.path(), 3, 1, &Options { durable: false, ..Options::default() });
+    let fixture = Fixture { member: controller(dir.path(), "").await, cluster };
+    fixture.import(0).await;
+    let servers = &fixture.cluster.servers;
+    fixture.member.cli_ok(&["cluster", "set", "--slots-per-move", "1024"]);
+    fixture.apply(&["plan", "create", "--drain-shard", &servers[2].id(), "--keep"]).await;
+    // Replica migration does this when another shard loses its replica.
+    servers[5].query(&["CLUSTER", "REPLICATE", &servers[0].id()]);
+    let count_replicas = || servers[0].query(&["INFO", "replication"]).text().matches("state=online").count();
+    until("the replica has moved", || (count_replicas() == 2).then_some(()));
+    let is_linked = || servers[5].query(&["INFO", "replication"]).text().contains("master_link_status:up");
+    until("the replica has loaded the data", || is_linked().then_some(()));
+    assert!(servers[2].query(&["INFO", "replication"]).text().contains("role:master"));
+    let report = fixture.member.cli_ok(&["check"]);
+    assert!(!report.contains("unknown-replica"), "{report}");
+}
