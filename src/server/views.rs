@@ -1,11 +1,12 @@
 //! Converts controller records to API response types.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
     Address, Condition, DriftKind, Exposure, HealthStatus, Instant, Maintenance, MaintenanceKey, MaintenanceState,
-    Moving, Node, NodeId, NodeState, NodeStatus, Rollout, RolloutState, Shard, ShardId, ShardState, Slot, SlotRange,
-    Version, Weight, opens_at,
+    Moving, Node, NodeId, NodeState, NodeStatus, Plan, Rollout, RolloutState, Shard, ShardId, ShardState, Slot,
+    SlotRange, Version, Weight, opens_at,
 };
 use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, FreshnessView, PlanStatus};
 use slotkeeper_core::wire::{
@@ -15,10 +16,11 @@ use slotkeeper_core::wire::{
     UnhealthyNode,
 };
 use slotkeeper_render::html::plan_title;
-use slotkeeper_render::short_ids::ShortIds;
+use slotkeeper_render::short_ids::{ShortIds, is_redis_id};
 
 use crate::controller::{
-    AuditRecord, Cluster, ClusterStatus, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned,
+    AuditRecord, Cluster, ClusterStatus, Member, Membership, PendingChange, PlanRecord, Receipt, Status, Token,
+    Versioned,
 };
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
@@ -222,8 +224,8 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         acks: record.acks.iter().cloned().collect(),
         ended: ended(record),
         authors: record.authors.iter().cloned().collect(),
-        changes: record.changes.iter().map(ToString::to_string).collect(),
-        discarded: record.discarded.iter().map(ToString::to_string).collect(),
+        changes: describe_changes(&record.plan, &record.changes),
+        discarded: describe_changes(&record.plan, &record.discarded),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
@@ -233,6 +235,18 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         start_failure: record.start_failure.clone().filter(|_| is_pending),
         ..PlanView::new(&record.plan, status)
     }
+}
+
+/// Describes changes. Names Redis servers and their shards by the addresses that they had at planning time.
+fn describe_changes(plan: &Plan, changes: &[PendingChange]) -> Vec<String> {
+    let name = |id: &str, address: Option<&Address>| {
+        address.filter(|_| is_redis_id(id)).map_or_else(|| id.to_owned(), ToString::to_string)
+    };
+    let addresses: BTreeMap<_, _> = plan.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();
+    let name_node = |id: &NodeId| name(id.as_str(), addresses.get(id).copied());
+    let name_shard =
+        |id: &ShardId| name(id.as_str(), plan.nodes.get(id).and_then(|nodes| Some(&nodes.first()?.address)));
+    changes.iter().map(|change| change.describe(name_node, name_shard)).collect()
 }
 
 /// Builds a plan's list entry. Its title names shards by the address that their primary had at planning time.
@@ -290,7 +304,7 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
         approvals_required: plan.approvals_required,
         expires_at: plan.expires_at.into(),
         ended: ended(record),
-        discarded: record.discarded.iter().map(ToString::to_string).collect(),
+        discarded: describe_changes(&record.plan, &record.discarded),
     }
 }
 

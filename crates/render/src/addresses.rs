@@ -85,11 +85,10 @@ impl Addresses {
         self.shard(id).filter(|_| is_redis_id(id)).unwrap_or(id)
     }
 
-    /// Replaces each known Redis ID in `text` with its address. `ID at ADDRESS`, `ID (ADDRESS)` and `ADDRESS (ID)`
-    /// become `ADDRESS`.
+    /// Shows each Redis ID in `text` as the address that it stands for. This does not depend on the words of `text`.
     ///
-    /// An ID stays if it is part of a command, or if the ID itself is the point: its line already names the address,
-    /// or places the node at another one.
+    /// An ID stays if it is part of a command in backticks or of a longer token, such as `lost-node:ID`, or if its line
+    /// already has the address.
     #[must_use]
     pub fn replace_ids(&self, text: &str) -> String {
         let replace_in_line = |line| outside_code_spans(line, |prose| self.replace_in_prose(prose, line));
@@ -98,66 +97,32 @@ impl Addresses {
 
     fn replace_in_prose(&self, prose: &str, line: &str) -> String {
         let mut text = String::new();
-        let mut rest = prose;
-        while let Some(id) = rest.split(is_separator).find(|word| is_redis_id(word)) {
-            let start = id.as_ptr().addr() - rest.as_ptr().addr();
-            text += &rest[..start];
-            rest = &rest[start + id.len()..];
-            let Some(address) = self.resolve(id, &text) else {
-                text += id;
-                continue;
-            };
-            let after_address =
-                strip_address(rest, " at ", address).or_else(|| strip_address(rest, " (", address)?.strip_prefix(')'));
-            let is_placed = rest.strip_prefix(" at ").is_some_and(starts_with_address);
-            if let Some(after) = after_address {
-                text += address;
-                rest = after;
-            } else if let Some(after) = rest.strip_prefix(')').filter(|_| text.ends_with(&format!("{address} ("))) {
-                text.truncate(text.len() - " (".len());
-                rest = after;
-            } else {
-                text += if is_placed || mentions(line, address) { id } else { address };
-            }
+        for part in prose.split_inclusive(is_separator) {
+            let word = part.trim_end_matches(is_separator);
+            let is_id = is_redis_id(word) && !text.ends_with([':', '/', '=']);
+            let address = self.resolve(word).filter(|address| is_id && !mentions(line, address));
+            text += address.unwrap_or(word);
+            text += &part[word.len()..];
         }
-        text + rest
+        text
     }
 
-    /// Returns the address that `id` stands for after the text `before`.
-    fn resolve(&self, id: &str, before: &str) -> Option<&str> {
-        // An acknowledgement such as `lost-node:ID`, or a path.
-        if before.ends_with([':', '/', '=']) {
-            return None;
-        }
-        let word = before.strip_suffix(' ').and_then(|before| before.rsplit(is_separator).next()).unwrap_or("");
-        match (word, self.shard(id), self.node(id)) {
-            // `node ID …`, or a Redis command such as `CLUSTER FORGET …`.
-            _ if !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_uppercase()) => None,
-            ("shard" | "Shard", primary, _) => primary,
-            ("node" | "Node" | "replica" | "primary", _, node) => node,
-            // A shard's ID is usually the node ID of its first primary. After a failover, it could mean either.
-            (_, Some(primary), Some(node)) if primary != node => None,
-            (_, primary, node) => primary.or(node),
+    /// Returns the only address that `id` can stand for. A shard's ID is usually the node ID of its first primary, so
+    /// it has two meanings after a failover.
+    fn resolve(&self, id: &str) -> Option<&str> {
+        match (self.shard(id), self.node(id)) {
+            (Some(primary), Some(node)) if primary != node => None,
+            (primary, node) => primary.or(node),
         }
     }
-}
-
-/// Returns what follows `prefix` and `address` at the start of `text`.
-fn strip_address<'a>(text: &'a str, prefix: &str, address: &str) -> Option<&'a str> {
-    let rest = text.strip_prefix(prefix)?.strip_prefix(address)?;
-    (!rest.starts_with(|c: char| c.is_ascii_digit())).then_some(rest)
-}
-
-fn starts_with_address(text: &str) -> bool {
-    let word = text.split(' ').next().unwrap_or("").trim_end_matches(|c: char| !c.is_ascii_digit());
-    word.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
 }
 
 /// Returns whether `line` contains `address`, other than as part of a longer address.
 fn mentions(line: &str, address: &str) -> bool {
     line.match_indices(address).any(|(start, _)| {
         let continues_host = line[..start].ends_with(|c: char| !is_separator(c) || c == '.');
-        !continues_host && strip_address(&line[start..], "", address).is_some()
+        let continues_port = line[start + address.len()..].starts_with(|c: char| c.is_ascii_digit());
+        !continues_host && !continues_port
     })
 }
 
@@ -180,9 +145,7 @@ mod tests {
         addresses.insert("cache-1", Some("cache-1"), "h:4".to_owned());
         for (text, expected) in [
             ("<b> -> <c>: failed", "h:2 -> h:3: failed"),
-            ("node <a> left shard <a>", "node h:1 left shard h:2"),
-            ("node <c> at h:3, <b> (h:2) and h:1 (<d>)", "node h:3, h:2 and h:1 (<d>)"),
-            ("h:3 (<c>) exists", "h:3 exists"),
+            ("node <b> left shard <c>", "node h:2 left shard h:3"),
             ("h:30 and oh:3 lag behind <c>\nh:3", "h:30 and oh:3 lag behind h:3\nh:3"),
             ("é<c>: run `node remove <b>`", "éh:3: run `node remove <b>`"),
         ] {
@@ -190,9 +153,8 @@ mod tests {
         }
         for kept in [
             "<a> is ambiguous, <d> is unknown, and cache-1 and new-<c> are names",
-            "h:3 reports node ID <b>, expected <c>",
-            "node <c> at h:31 is a duplicate",
-            "CLUSTER FORGET <b>, then pass --ack lost-node:<c>",
+            "h:3 reports node ID <d>, expected <c>",
+            "pass --ack lost-node:<c>",
         ] {
             assert_eq!(addresses.replace_ids(&expand(kept)), expand(kept));
         }

@@ -125,7 +125,9 @@ pub(crate) fn is_separator(c: char) -> bool {
     !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
 }
 
-pub(crate) fn is_redis_id(id: &str) -> bool {
+/// Returns whether `text` has the form of a Redis node ID: 40 hex digits.
+#[must_use]
+pub fn is_redis_id(id: &str) -> bool {
     is_hex(id, 40)
 }
 

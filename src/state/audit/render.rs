@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Formatter};
 
 use serde_json::Value;
-use slotkeeper_core::domain::{NodeState, SLOT_COUNT, Zone, plural};
+use slotkeeper_core::domain::{NodeId, NodeState, SLOT_COUNT, ShardId, Zone, plural};
 
 use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
 use crate::state::{PendingChange, SteerVerb};
@@ -197,20 +197,32 @@ impl Display for ActionBatch {
     }
 }
 
-impl Display for PendingChange {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+impl PendingChange {
+    /// Describes the change, and calls each node and shard what `name_node` and `name_shard` return for it.
+    pub fn describe(&self, name_node: impl Fn(&NodeId) -> String, name_shard: impl Fn(&ShardId) -> String) -> String {
         match self {
-            Self::AddNode { node, address, shard } if node.as_str() == shard.as_str() => {
-                write!(f, "add node {node} at {address}")
+            Self::AddNode { node, address, shard } => {
+                let name = name_node(node);
+                let place = if name == address.to_string() { String::new() } else { format!(" at {address}") };
+                if node.as_str() == shard.as_str() {
+                    format!("add node {name}{place}")
+                } else {
+                    format!("add node {name}{place} to shard {}", name_shard(shard))
+                }
             }
-            Self::AddNode { node, address, shard } => write!(f, "add node {node} at {address} to shard {shard}"),
-            Self::SetState { node, to: NodeState::Active, .. } => write!(f, "undrain node {node}"),
-            Self::SetState { node, to: NodeState::Draining, .. } => write!(f, "drain node {node}"),
-            Self::SetState { node, to: NodeState::Lost, .. } => write!(f, "mark node {node} as lost"),
+            Self::SetState { node, to: NodeState::Active, .. } => format!("undrain node {}", name_node(node)),
+            Self::SetState { node, to: NodeState::Draining, .. } => format!("drain node {}", name_node(node)),
+            Self::SetState { node, to: NodeState::Lost, .. } => format!("mark node {} as lost", name_node(node)),
             Self::SetShard { shard, from, to } => {
-                write!(f, "set shard {shard}: {}", join(SettingChange::between(from, to), ", "))
+                format!("set shard {}: {}", name_shard(shard), join(SettingChange::between(from, to), ", "))
             }
         }
+    }
+}
+
+impl Display for PendingChange {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(ToString::to_string, ToString::to_string))
     }
 }
 

@@ -7,9 +7,9 @@ use slotkeeper_core::domain::{Host, NodeState};
 use slotkeeper_core::wire::{
     DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeStatusView, NodeView, PlanSummary, ServerView,
 };
-use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
+use slotkeeper_render::short_ids::is_redis_id;
 
 use crate::api::{Api, PLANNING, select_cluster};
 use crate::error::CliError;
@@ -242,8 +242,7 @@ fn print_response(api: &Api, response: &NodeResponse, outcome: &str, settings: &
 
 /// Formats a node for a prompt. Includes the address, and the id if it is a name.
 fn prompt_label(node: &NodeView) -> String {
-    let label = format!("{} ({})", node.id, node.address());
-    Addresses::of_nodes(std::slice::from_ref(node)).replace_ids(&label)
+    if is_redis_id(node.id.as_str()) { node.address().to_string() } else { format!("{} ({})", node.id, node.address()) }
 }
 
 const fn state_name(node: &NodeView) -> &'static str {

@@ -1,7 +1,9 @@
 //! The acknowledgements for what a repair does with keys that clients cannot read.
 
+use std::collections::BTreeMap;
+
 use slotkeeper_core::domain::{
-    ActionKind, Check, CheckName, Condition, DriftKind, NodeFacts, NodeId, NodeRepair, PlanBody, Risk, Shard, plural,
+    ActionKind, Check, CheckName, Condition, DriftKind, NodeId, NodeRepair, PlanBody, Risk, Shard, SlotSet, plural,
 };
 
 use super::facts::Facts;
@@ -124,26 +126,43 @@ fn keys_lost_on_promotion(body: &PlanBody, facts: &Facts) -> Option<Check> {
     (!names.is_empty()).then(|| Check::ack(CheckName::DiscardKeys, text))
 }
 
-/// Requires an acknowledgement if the stray keys could make a primary evict others. Their slots are unknown, so any
-/// primary may receive them all.
+/// Requires an acknowledgement if the keys that return to a primary could make it evict others.
 fn evictions(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
-    let holders = body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::CollectKeys);
-    let estimate_bytes = |node: &NodeFacts| (node.used_bytes / node.keys.max(1)).saturating_mul(node.stray_keys);
-    let sizes: Vec<(&NodeId, u64)> =
-        holders.filter_map(|(_, id)| Some((id, estimate_bytes(facts.nodes.get(id)?)))).collect();
     let mut names = Vec::new();
     let mut risks = Vec::new();
     for shard in shards {
         let Some(node) = facts.nodes.get(&shard.primary).filter(|node| node.may_evict_any_key()) else { continue };
-        let incoming_bytes: u64 = sizes.iter().filter(|(id, _)| **id != shard.primary).map(|(_, bytes)| bytes).sum();
-        if incoming_bytes > node.max_bytes.saturating_sub(node.used_bytes) {
+        if estimate_returning_bytes(body, shard, facts) > node.max_bytes.saturating_sub(node.used_bytes) {
             names.push(node.address.as_str());
             risks.push(Risk::Eviction(shard.id.clone()));
         }
     }
     let names = format_list(names.into_iter());
-    let text = format!("the stray keys may not fit into {names}, which would then evict keys (maxmemory-policy)");
+    let text = format!("the returning keys may not fit into {names}, which would then evict keys (maxmemory-policy)");
     (!risks.is_empty()).then(|| Check::ack(CheckName::Memory, text).with_risks(risks))
+}
+
+/// Returns the most bytes that the repairs may send to `shard`. The slots of a node's keys are unknown, so the shard
+/// may receive all stray keys, and all keys of a node that claims one of its slots or has one open.
+fn estimate_returning_bytes(body: &PlanBody, shard: &Shard, facts: &Facts) -> u64 {
+    let mut bytes_by_holder = BTreeMap::new();
+    for (_, id) in body.node_repairs().filter(|(repair, _)| *repair == NodeRepair::CollectKeys) {
+        let Some(node) = facts.nodes.get(id) else { continue };
+        bytes_by_holder.insert(id, (node.used_bytes / node.keys.max(1)).saturating_mul(node.stray_keys));
+    }
+    let returning = body.actions.iter().filter_map(|action| match &action.kind {
+        ActionKind::RepairSlot { slot, owner } if *owner == shard.id => Some(*slot),
+        _ => None,
+    });
+    let returning: SlotSet = returning.collect();
+    for drift in facts.drift.iter().filter(|drift| drift.kind.affects_ownership()) {
+        let Some((id, node)) = drift.node.as_ref().and_then(|id| facts.nodes.get_key_value(id)) else { continue };
+        if node.keys > 0 && drift.slots.iter().any(|slot| returning.contains(slot)) {
+            bytes_by_holder.insert(id, node.used_bytes);
+        }
+    }
+    bytes_by_holder.remove(&shard.primary);
+    bytes_by_holder.into_values().fold(0, u64::saturating_add)
 }
 
 /// Fails if a node that should be a replica cannot give up its stray keys, because as a primary it demands replicas.

@@ -113,7 +113,7 @@ pub(super) fn complete(topology: &Topology, survey: &mut Survey) {
 
 fn identity(id: &NodeId, facts: &NodeFacts) -> Option<Diagnosis> {
     let detail = match (&facts.id, &facts.duplicate) {
-        (Some(found), _) if found != id => format!("it reports node ID {found}, expected {id}"),
+        (Some(found), _) if found != id => format!("it reports node ID `{found}`, expected `{id}`"),
         (_, Some(duplicate)) => format!("a second server, {duplicate}, has its node ID"),
         _ => return None,
     };

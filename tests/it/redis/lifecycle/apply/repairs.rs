@@ -273,6 +273,17 @@ fn stray_keys_that_could_evict_others_need_an_ack() {
     assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS);
 }
 
+#[test]
+fn returning_slot_that_could_evict_keys_needs_an_ack() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.half_move_large_slot(1, LARGE_SLOT_KEYS - 1);
+    user.limit_memory(0);
+    assert_contains(&user.repair("", 8), &format!("may not fit into {}", user.address(0)));
+    user.cluster.servers[0].query(&["CONFIG", "SET", "maxmemory", "100mb"]);
+    user.repair("", 0);
+    assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS);
+}
+
 async fn promotion_that_deletes_stray_keys_needs_an_ack(flavor: Flavor) {
     let mut options = quick_failures(flavor);
     options.extra_args.extend(["--cluster-replica-no-failover", "yes"].map(str::to_owned));
