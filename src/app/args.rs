@@ -8,6 +8,7 @@ use clap::{Arg, ArgAction, Args};
 use slotkeeper_cli::Driver;
 use slotkeeper_core::domain::{MemberId, is_plain_number};
 
+use super::oidc::OidcTable;
 use super::redis::RedisTable;
 
 /// Runs a controller, either standalone or as a member of a Raft group.
@@ -92,6 +93,9 @@ pub struct ServeArgs {
     /// Write the generated first admin token to this file (mode 0600) instead of printing it
     #[arg(long, value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
+    /// How long a sign-in to the console or with `slotkeeper login` lasts; defaults to 8h
+    #[arg(long, value_name = "DURATION", value_parser = slotkeeper_core::domain::parse_duration)]
+    pub session_lifetime: Option<std::time::Duration>,
     /// URL to notify when a plan awaits review or a rollout is blocked or finished
     #[arg(long, value_name = "URL", hide_env_values = true)]
     pub webhook_url: Option<String>,
@@ -110,6 +114,9 @@ pub struct ServeArgs {
     /// The `[redis]` table of the configuration file.
     #[arg(skip)]
     pub redis: RedisTable,
+    /// The `[oidc]` table of the configuration file.
+    #[arg(skip)]
+    pub oidc: Option<OidcTable>,
 }
 
 /// Lets the environment variable `SLOTKEEPER_FOO_BAR` set the flag `--foo-bar`. A boolean flag also accepts a value, so

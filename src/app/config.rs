@@ -3,17 +3,20 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use slotkeeper_cli::Driver;
 use slotkeeper_core::domain::{Address, DriverKind, MemberId, is_peer_address, is_plain_number};
 use slotkeeper_driver::redis::Secret;
 
 use super::args::{DevArgs, LogFormat, LogLevel, ServeArgs};
+use super::oidc::OidcTable;
 use super::redis::RedisTable;
 use super::validation::{ConfigError, is_world_readable};
 use crate::controller::Bearer;
 use crate::monitor::WebhookConfig;
 use crate::raft;
+use crate::server::DEFAULT_SESSION_LIFETIME;
 use crate::tls::TlsConfig;
 
 const DEFAULT_LISTEN: &str = "127.0.0.1:7373";
@@ -28,6 +31,10 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The URL of the web console, in the form that browsers send in the `Origin` header.
     pub public_url: Option<String>,
+    /// The identity provider.
+    pub oidc: Option<OidcTable>,
+    /// How long a session lasts.
+    pub session_lifetime: Duration,
     /// The limit on long polls and event streams for topologies. `None` derives it from the open file limit.
     pub max_clients: Option<u32>,
     /// TLS on the API port.
@@ -117,6 +124,7 @@ impl Config {
         let peer_tls = peer_tls(&args)?;
         check_exposure(&args, listen, peer_listen)?;
         check_secret_files(&args)?;
+        check_sign_in(&args)?;
         if let Some(path) = &args.admin_token_file {
             check_admin_token_file(path, &data_dir, join.is_some())?;
         }
@@ -125,6 +133,8 @@ impl Config {
             data_dir,
             listen,
             public_url: args.public_url.as_deref().map(public_url).transpose()?,
+            oidc: args.oidc,
+            session_lifetime: args.session_lifetime.unwrap_or(DEFAULT_SESSION_LIFETIME),
             max_clients: args.max_clients,
             tls,
             peer_tls,
@@ -254,6 +264,17 @@ fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<Sock
         ));
     }
     Ok(())
+}
+
+fn check_sign_in(args: &ServeArgs) -> Result<(), ConfigError> {
+    if args.session_lifetime.is_some_and(|lifetime| lifetime.is_zero()) {
+        return Err(inconsistent("--session-lifetime must be positive"));
+    }
+    let Some(oidc) = &args.oidc else { return Ok(()) };
+    if args.public_url.is_none() {
+        return Err(inconsistent("[oidc] needs --public-url, to which the identity provider sends the browser back"));
+    }
+    oidc.load().map(drop)
 }
 
 fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {

@@ -6,6 +6,7 @@ mod descriptors;
 mod dev_welcome;
 mod listeners;
 mod local;
+mod oidc;
 mod options;
 mod recovery;
 mod redis_servers;

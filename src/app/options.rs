@@ -12,6 +12,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::args::{LogFormat, ServeArgs};
+use super::oidc::OidcTable;
 use super::redis::RedisTable;
 use super::validation::ConfigError;
 
@@ -22,6 +23,7 @@ const NOT_KEYS: [&str; 2] = ["config", "print_config"];
 struct ConfigFile {
     #[serde(default)]
     redis: RedisTable,
+    oidc: Option<OidcTable>,
     #[serde(flatten)]
     options: Table,
 }
@@ -56,7 +58,7 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
         let text = if arg.get_id() == "webhook_url" { redact_url(text) } else { text };
         (!values.is_empty()).then(|| (arg.get_id().to_string(), Value::String(text)))
     });
-    Ok((ServeArgs { redis: file.redis, ..args }, explicit.collect()))
+    Ok((ServeArgs { redis: file.redis, oidc: file.oidc, ..args }, explicit.collect()))
 }
 
 /// Returns the configured log format even if other options are invalid, so that configuration errors can be printed in

@@ -119,8 +119,10 @@ fn server_config(
     capacity: Capacity,
     api_tls: Option<Arc<Tls>>,
     peer_tls: Option<Arc<Tls>>,
-) -> ServerConfig {
-    ServerConfig {
+) -> Result<ServerConfig, super::validation::ConfigError> {
+    Ok(ServerConfig {
+        oidc: config.oidc.as_ref().map(|table| table.load().map(Arc::new)).transpose()?,
+        session_lifetime: config.session_lifetime,
         insecure_dev: config.insecure_dev,
         is_local: false,
         public_url: config.public_url.clone(),
@@ -128,7 +130,7 @@ fn server_config(
         watchers_max: capacity.watchers,
         api_tls,
         peer_tls,
-    }
+    })
 }
 
 /// Runs the controller until a signal arrives, then stops the listeners and finally Raft.
@@ -151,7 +153,7 @@ async fn run_controller(
     let (api_listener, peer_listener) = Listener::bind_all(&config, capacity, &runtimes.raft).await?;
     let address = api_listener.address;
     let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
-    let server_config = server_config(&config, capacity, api_listener.tls.clone(), peer_tls.clone());
+    let server_config = server_config(&config, capacity, api_listener.tls.clone(), peer_tls.clone())?;
     let webhook = webhook(&config, &api_listener)?;
     let joined = tokio::select! {
         joined = join(&config) => joined?,

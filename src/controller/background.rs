@@ -190,8 +190,9 @@ fn tokens_to_purge(state: &State, now: slotkeeper_core::domain::Instant, steady:
     }
     let is_old = |end| steady.min(Duration::from_millis(now.since_ms(end))) >= EXPIRED_LISTED;
     let is_join_token = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
-    let expired =
-        state.tokens.values().filter_map(|token| Some((token.expires_at.filter(|end| *end <= now)?, &token.id)));
+    // A sign-in removes the expired sessions, without an audit record for each.
+    let tokens = state.tokens.values().filter(|token| token.session_of.is_none());
+    let expired = tokens.filter_map(|token| Some((token.expires_at.filter(|end| *end <= now)?, &token.id)));
     let mut expired: Vec<_> = expired.filter(|(_, id)| !is_join_token(id)).collect();
     expired.sort_unstable();
     let too_many = expired.len().saturating_sub(EXPIRED_LISTED_MAX);

@@ -16,6 +16,7 @@ mod nodes;
 mod planning;
 mod publishing;
 mod request;
+mod sessions;
 mod telemetry;
 #[cfg(feature = "test-util")]
 mod testing;
@@ -56,8 +57,8 @@ use crate::publish::Publisher;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 use crate::raft::{RaftError, off_thread};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, PendingChange, Place, PlanRecord, Precondition,
-    Receipt, Resource, StateChange, SteerVerb, Token, Transition, Versioned,
+    Approval, AuditRecord, Change, Cluster, Credential, Failover, Idempotency, Op, PendingChange, Place, PlanRecord,
+    Precondition, Receipt, Resource, Source, StateChange, SteerVerb, Token, Transition, Versioned,
 };
 use crate::state::{AuditOnlyOp, Command, State};
 
@@ -74,6 +75,9 @@ struct Inner {
     random: Box<dyn Fn() -> ids::Bits + Send + Sync>,
     /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
+    /// Held while a sign-in or sign-out is checked and committed, so that concurrent requests cannot all pass the check
+    /// and fill the log.
+    session_turn: tokio::sync::Mutex<()>,
     /// This member's copy of the leader's drift counts, for subscriptions.
     leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
@@ -283,6 +287,7 @@ impl Controller {
                 clock,
                 random,
                 tokens,
+                session_turn: tokio::sync::Mutex::default(),
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
                 meters: eta::Meters::default(),

@@ -42,10 +42,12 @@ impl Bearer {
 }
 
 impl Controller {
-    /// Returns all tokens, sorted by id.
+    /// Returns all tokens and unexpired sessions, sorted by id.
     #[must_use]
     pub fn tokens(&self) -> Vec<Token> {
-        self.read(|state| state.tokens.values().cloned().collect())
+        let now = self.now();
+        let is_listed = |token: &&Token| token.session_of.is_none() || token.is_valid(now);
+        self.read(|state| state.tokens.values().filter(is_listed).cloned().collect())
     }
 
     /// Returns the token with this id.
@@ -190,9 +192,14 @@ pub(super) fn new_token(
     clusters: ClusterScope,
     expires_at: Option<Instant>,
 ) -> (Op, String) {
+    let (secret_sha256, bearer) = new_secret(random, &id);
+    (Op::CreateToken { id, name, role, clusters, secret_sha256, expires_at }, bearer)
+}
+
+/// Returns the hash of a new secret for the token `id`, and the bearer string.
+pub(super) fn new_secret(random: &ids::Bits, id: &TokenId) -> (String, String) {
     let secret = ids::secret(random);
-    let bearer = format!("sk_{id}_{secret}");
-    (Op::CreateToken { id, name, role, clusters, secret_sha256: sha256(&secret), expires_at }, bearer)
+    (sha256(&secret), format!("sk_{id}_{secret}"))
 }
 
 pub(super) fn sha256(text: &str) -> String {

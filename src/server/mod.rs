@@ -21,18 +21,24 @@ mod service;
 mod views;
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use axum::Router;
 pub use conn::listener;
+use slotkeeper_oidc::Provider;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower::layer::layer_fn;
 
 use self::api::WaiterLimit;
 use self::metrics::Metrics;
+use self::middleware::refusals::RefusalLog;
 use self::service::RouteService;
 use crate::controller::Controller;
 use crate::tls::Tls;
+
+/// One working day.
+pub const DEFAULT_SESSION_LIFETIME: Duration = Duration::from_secs(8 * 3600);
 
 /// Server settings.
 #[derive(Clone, Debug)]
@@ -44,6 +50,10 @@ pub struct ServerConfig {
     pub is_local: bool,
     /// The origin at which users open the console, such as `https://slots.example.org`.
     pub public_url: Option<String>,
+    /// The identity provider. It needs `public_url`.
+    pub oidc: Option<Arc<Provider>>,
+    /// How long a session lasts.
+    pub session_lifetime: Duration,
     /// Maximum number of concurrent long polls and event streams for topologies.
     pub clients_max: usize,
     /// Maximum number of other long polls and event streams. They are counted separately, so that operators can follow
@@ -61,6 +71,8 @@ impl Default for ServerConfig {
             insecure_dev: false,
             is_local: false,
             public_url: None,
+            oidc: None,
+            session_lifetime: DEFAULT_SESSION_LIFETIME,
             clients_max: 10_000,
             watchers_max: 1000,
             api_tls: None,
@@ -78,6 +90,7 @@ struct App {
     controller: Controller,
     config: ServerConfig,
     metrics: Metrics,
+    refusals: RefusalLog,
     /// Enforces [`NODE_QUERIES_MAX`].
     node_queries: Arc<Semaphore>,
     clients: WaiterLimit,
@@ -95,6 +108,7 @@ impl App {
             clients: WaiterLimit::new(config.clients_max),
             watchers: WaiterLimit::new(config.watchers_max),
             node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)),
+            refusals: RefusalLog::default(),
             started: Instant::now(),
             controller,
             config,

@@ -67,6 +67,10 @@ const fn open(path: &'static str) -> Route {
     Route { method: "GET", path, access: Access::Open, body_max_bytes: 0 }
 }
 
+const fn open_post(path: &'static str) -> Route {
+    Route { method: "POST", path, access: Access::Open, body_max_bytes: 16 * 1024 }
+}
+
 use Permission::{Administer, Join, Maintain, Move, Operate, Read, ReadTopology, Review};
 
 /// Every route.
@@ -79,6 +83,10 @@ pub const ROUTES: &[Route] = &[
     open("/docs"),
     open("/docs/"),
     open("/docs/{*rest}"),
+    open_post("/v1/oidc/begin"),
+    open_post("/v1/oidc/finish"),
+    route("POST", "/v1/sessions", Read),
+    route("DELETE", "/v1/sessions/current", ReadTopology),
     route("GET", "/", ReadTopology),
     route("GET", "/metrics", Read),
     route("GET", "/v1/whoami", ReadTopology),

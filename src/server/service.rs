@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use futures::future::BoxFuture;
@@ -20,6 +19,7 @@ use crate::server::Shared;
 use crate::server::api;
 use crate::server::error::ApiError;
 use crate::server::middleware::auth::{self, Admission};
+use crate::server::middleware::refusals::Requester;
 use crate::server::middleware::telemetry::RequestTelemetry;
 use crate::server::middleware::validate;
 
@@ -76,7 +76,14 @@ impl RouteService {
         match admission {
             Ok(Admission::Granted(route)) => match route.and_then(|route| api::fast_path(&self.app, route, &request)) {
                 Some(response) => Dispatch::Ready(response),
-                None => Dispatch::Handler(self.route.call(request)),
+                None if request.method().is_safe() => Dispatch::Handler(self.route.call(request)),
+                // A write can also be refused for its content, as a self-approval is.
+                None => {
+                    let requester = Requester::of(&request);
+                    let app = Arc::clone(&self.app);
+                    let observe = move |response: &Response| app.refusals.observe(&requester, response);
+                    Dispatch::Deferred(Box::pin(self.route.call(request).inspect_ok(observe)))
+                }
             },
             Ok(Admission::Unlisted(path)) => {
                 // The request has no entry in `ROUTES`, so no permission was checked. `reject_unlisted` ensures that
@@ -88,9 +95,7 @@ impl RouteService {
             }
             Err(error) => {
                 let response = error.into_response();
-                if response.status() == StatusCode::UNAUTHORIZED {
-                    auth::log_failure(&request);
-                }
+                self.app.refusals.observe(&Requester::of(&request), &response);
                 Dispatch::Ready(response)
             }
         }

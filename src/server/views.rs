@@ -369,6 +369,7 @@ pub fn token(token: &Token) -> TokenView {
         clusters: token.clusters.clone(),
         created_at: token.created_at.into(),
         expires_at: token.expires_at.map(Into::into),
+        session_of: token.session_of.as_ref().map(ToString::to_string),
     }
 }
 

@@ -10,6 +10,7 @@ use slotkeeper_core::domain::{
     PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
+use super::sessions::{Account, AccountId};
 use super::{
     AuditHead, IdempotencyCache, Members, Nodes, Ownership, PendingChange, Shards, StateVersion, Transitions, UndoLog,
     Versioned,
@@ -28,7 +29,7 @@ pub const SHARDS_MAX: usize = 4096;
 pub const NODES_MAX: usize = 8192;
 /// Maximum number of removed node ids kept in `Cluster::removed`. The oldest are dropped first.
 pub const REMOVED_MAX: usize = 256;
-/// Maximum number of tokens.
+/// Maximum number of tokens, without sessions.
 pub const TOKENS_MAX: usize = 1024;
 /// Maximum number of idempotency keys. The oldest are dropped first.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 4096;
@@ -53,6 +54,9 @@ pub struct State {
     pub revision_high: u64,
     /// Tokens by id.
     pub tokens: SharedMap<TokenId, Token>,
+    /// The people and tokens that have signed in.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub accounts: SharedMap<AccountId, Account>,
     /// Saved results of requests that had an `Idempotency-Key` header. A retry receives the saved result.
     pub idempotency: IdempotencyCache,
     /// The sequence number and hash of the latest audit record.
@@ -239,6 +243,17 @@ pub struct Token {
     pub created_at: Instant,
     /// Expiry time.
     pub expires_at: Option<Instant>,
+    /// The account that signed in, if the token is a session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_of: Option<AccountId>,
+}
+
+impl Token {
+    /// Returns whether the token has not expired at `now`.
+    #[must_use]
+    pub fn is_valid(&self, now: Instant) -> bool {
+        self.expires_at.is_none_or(|end| now < end)
+    }
 }
 
 impl Cluster {

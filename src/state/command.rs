@@ -11,7 +11,7 @@ use slotkeeper_core::domain::{
     TokenId, Version, Weight, Zone, double_option,
 };
 
-use super::Precondition;
+use super::{Credential, Precondition, Source};
 
 /// The highest command version that this build supports. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = 2;
@@ -418,6 +418,24 @@ pub enum Op {
         /// The operation.
         what: Box<Op>,
     },
+    /// Create a session.
+    SignIn {
+        /// The ID of the session's token.
+        id: TokenId,
+        /// What the user has proved.
+        credential: Credential,
+        /// SHA-256 (hex) of the session's secret.
+        secret_sha256: String,
+        /// The latest end of the session.
+        expires_at: Instant,
+        /// Where the user is.
+        source: Source,
+    },
+    /// End a session at the request of its user.
+    SignOut {
+        /// The ID of the session's token.
+        id: TokenId,
+    },
     /// Create a token.
     CreateToken {
         /// The id.
@@ -700,7 +718,12 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
-            Self::SetClaim { .. } | Self::ScheduleStart { .. } | Self::RemoveDrained { .. } => 2,
+            Self::SetClaim { .. }
+            | Self::ScheduleStart { .. }
+            | Self::RemoveDrained { .. }
+            | Self::SignIn { .. }
+            | Self::SignOut { .. }
+            | Self::CreateToken { role: Role::Engineer, .. } => 2,
             Self::Steer { acks, .. } if acks.iter().any(|ack| matches!(ack, Ack::DiscardValues(_))) => 2,
             Self::Fail { error: cause, .. }
             | Self::SetCause { cause: Some(cause), .. }
@@ -834,6 +857,8 @@ impl Op {
             Self::AdvanceWebhook { .. } => "webhook.advance",
             Self::Lead { .. } => "lead",
             Self::InTerm { what, .. } => what.name(),
+            Self::SignIn { .. } => "session.create",
+            Self::SignOut { .. } => "session.end",
             Self::CreateToken { .. } => "token.create",
             Self::RevokeToken { .. } => "token.revoke",
         }
@@ -882,6 +907,8 @@ impl Op {
             | Self::Member { .. }
             | Self::Note { .. }
             | Self::Lead { .. }
+            | Self::SignIn { .. }
+            | Self::SignOut { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
             | Self::AdvanceWebhook { .. } => None,
@@ -936,6 +963,8 @@ impl Op {
             | Self::Expire
             | Self::SetTimeBack { .. }
             | Self::AdvanceWebhook { .. }
+            | Self::SignIn { .. }
+            | Self::SignOut { .. }
             | Self::Lead { .. } => None,
         }
     }

@@ -16,6 +16,7 @@ mod ownership;
 mod pending;
 mod precondition;
 mod restore;
+mod sessions;
 mod transitions;
 mod view;
 
@@ -37,4 +38,5 @@ pub use ownership::{Overlap, Ownership};
 pub use pending::{PendingChange, ShardSettings, UndoLog};
 pub use precondition::{Precondition, Resource};
 pub use restore::Restoration;
+pub use sessions::{Account, AccountId, Credential, Source};
 pub use transitions::{StateChange, Transition, Transitions};

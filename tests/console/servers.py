@@ -66,9 +66,10 @@ class Servers(Processes):
         self.spawn("dev", self.binary, "dev", "--sample", "--listen", urlsplit(self.url).netloc)
         return self.wait_for_output("dev", "Ctrl-C")
 
-    def start_group(self, size, config=""):
+    def start_group(self, size, config="", has_public_url=False):
         (self.directory / "config.toml").write_text(config)
-        for member, address in self.spawn_group(self.binary, size, "--config", "config.toml").items():
+        addresses = self.spawn_group(self.binary, size, "--config", "config.toml", has_public_url=has_public_url)
+        for member, address in addresses.items():
             self.url = self.urls[member] = f"{'https' if self.ca else 'http'}://{address}"
         for member in range(1, size + 1):
             self.wait_for_output(member, "serving")

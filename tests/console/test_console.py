@@ -290,7 +290,7 @@ class OneMember(Case):
         secret = browser.text("#secret")
         browser.sign_in(self.url(self.plan), secret)
         self.assertTrue(browser.find("#approve").is_enabled())
-        token = next(token for token in self.api("/tokens")["items"] if token["name"] == "rita")
+        token = next(token for token in self.api("/tokens")["items"] if token["id"] == secret.split("_")[1])
         self.assertEqual(self.post(f"/admin/tokens/{token['id']}/revoke", self.admin, reason="left us").status, 303)
         browser.expect("h1", "Sign in")
         self.assertIn("/ui/sign-in", self.post(self.plan, secret, **self.approval).headers["Location"])

@@ -93,7 +93,7 @@ class Processes(ExitStack):
         self.callback(process.kill)
         return process
 
-    def spawn_group(self, binary, size, *options):
+    def spawn_group(self, binary, size, *options, has_public_url=False):
         """Starts controllers named 1 to `size`, without waiting for them. Returns the API address of each by name."""
         secret = self.directory / "peer.secret"
         secret.touch(0o600)
@@ -104,5 +104,7 @@ class Processes(ExitStack):
         options += ("--peer-secret-file", secret, "--admin-token-file", self.token_file)
         for member, peer in peers.items():
             identity = ["--data-dir", f"member-{member}", "--member-id", member, "--listen", addresses[member]]
+            if has_public_url:
+                identity += ["--public-url", f"http://{addresses[member]}"]
             self.spawn(member, binary, "serve", *identity, "--peer-listen", peer, *options)
         return addresses

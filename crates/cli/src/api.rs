@@ -304,7 +304,7 @@ fn describe(problem: &Problem) -> String {
         let _ = write!(text, "\n  missing: {missing}");
     }
     if problem.status == 401 {
-        text += "\n  pass a token with --token-file FILE or SLOTKEEPER_TOKEN";
+        text += "\n  run `slotkeeper login`, or pass a token with --token-file FILE or SLOTKEEPER_TOKEN";
     }
     text
 }

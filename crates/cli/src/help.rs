@@ -14,7 +14,7 @@ pub const GROUPS: [(&str, &[&str]); 5] = [
     ("Review changes as a team", &["plan", "rollout", "node", "shard", "cluster"]),
     ("Inspect", &["status", "topology", "slot", "audit", "compare"]),
     ("Run controllers", &["dev", "serve", "member", "token", "cert", "snapshot", "force-new-group"]),
-    ("Other commands", &["config", "whoami", "completions", "man", "version"]),
+    ("Other commands", &["login", "logout", "whoami", "config", "completions", "man", "version"]),
 ];
 
 /// The options that `-h` shows, for each command that has too many. The empty path is the top level.
@@ -111,6 +111,8 @@ const EXAMPLES: &[&str] = &[
     "force-new-group --data-dir /var/lib/slotkeeper --confirm-data-loss --reason outage",
     "config show",
     "config verify --client-config client.toml",
+    "login --endpoint https://slots.example.org",
+    "logout",
     "whoami --token-file alice.token",
     "completions bash",
     "man /usr/local/share/man/man1",

@@ -19,8 +19,8 @@ pub use self::commands::snapshot::{
     SaveArgs, SnapshotError, VerifyArgs, create_group, save as save_snapshot, verify as verify_snapshot,
 };
 use self::commands::{
-    apply, audit, cert, check, cluster, compare, config, maintenance, member, node, plan, rollout, shard, slot, status,
-    token, topology, whoami,
+    apply, audit, cert, check, cluster, compare, config, login, maintenance, member, node, plan, rollout, shard, slot,
+    status, token, topology, whoami,
 };
 use self::error::CliError;
 use self::local::StartLocal;
@@ -70,6 +70,10 @@ pub enum Command {
     /// Manage bearer tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Sign in with the group's identity provider
+    Login(login::LoginArgs),
+    /// End the session of `login`
+    Logout,
     /// Show the name, role and clusters of the configured token
     Whoami,
     /// Create TLS certificates (no controller needed)
@@ -131,6 +135,8 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command, start
         Command::Compare(args) => compare::run(&args, settings),
         Command::Member(command) => member::run(command, settings),
         Command::Token(command) => token::run(command, settings),
+        Command::Login(args) => login::login(&args, settings),
+        Command::Logout => login::logout(settings),
         Command::Whoami => whoami::run(settings),
         Command::Cert(command) => cert::run(&command, settings),
         Command::Audit(command) => audit::run(&command, settings),

@@ -315,7 +315,8 @@ async fn sign_in(controller: &Controller) -> Result<SecretString, ControlError> 
     let user = std::env::var("USER").ok().and_then(|user| PrincipalName::new(&user).ok());
     let name = user.unwrap_or_else(|| PrincipalName::new("local").expect("`local` is a valid principal name"));
     let (_, token) = controller.create_token(&caller, name, Role::Admin, ClusterScope::ALL, None).await?;
-    for token in earlier {
+    // A session ends with its token.
+    for token in earlier.into_iter().filter(|token| token.session_of.is_none()) {
         controller.submit(&caller, Op::RevokeToken { id: token.id, may_be_last: false }).await?;
     }
     Ok(token.into())

@@ -8,6 +8,7 @@ mod placement;
 mod review;
 mod preflight;
 mod scope;
+mod sessions;
 mod tokens;
 mod revert;
 mod rollback;

@@ -15,6 +15,7 @@ mod node_spec;
 mod plans;
 mod review;
 mod rollouts;
+mod sessions;
 mod shards;
 mod slots;
 mod statistics;
@@ -56,6 +57,10 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(health::metrics))
         .routes(routes!(health::openapi_json))
         .routes(routes!(whoami::whoami))
+        .routes(routes!(sessions::begin_sign_in))
+        .routes(routes!(sessions::finish_sign_in))
+        .routes(routes!(sessions::create_session))
+        .routes(routes!(sessions::end_session))
         .routes(routes!(members::status))
         .routes(routes!(members::list_members, members::add_member))
         .routes(routes!(members::change_member, members::remove_member))

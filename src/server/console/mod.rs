@@ -8,6 +8,7 @@ mod admin;
 mod audit;
 mod clusters;
 mod health;
+mod local_sessions;
 mod maintenance;
 mod new_plan;
 mod nodes;
@@ -31,6 +32,7 @@ use slotkeeper_core::wire::{Problem, WhoAmI};
 use slotkeeper_render::html::{self, ErrorPage, Form, Layout, Page};
 
 use self::health::HealthCache;
+use self::local_sessions::LocalSessions;
 use self::rest::Rest;
 use super::Shared;
 use super::error::ApiError;
@@ -63,6 +65,7 @@ struct Console {
     app: Shared,
     api: Router,
     health: HealthCache,
+    local_sessions: LocalSessions,
 }
 
 /// The request of a signed-in user.
@@ -115,7 +118,12 @@ fn not_found() -> Box<Problem> {
 
 /// Adds the console's routes to `api`.
 pub fn mount(api: Router, app: Shared) -> Router {
-    let console = Arc::new(Console { app, api: api.clone(), health: HealthCache::default() });
+    let console = Arc::new(Console {
+        app,
+        api: api.clone(),
+        health: HealthCache::default(),
+        local_sessions: LocalSessions::default(),
+    });
     let handler = get(handle).post(handle).with_state(console);
     api.route("/ui", handler.clone()).route("/ui/", handler.clone()).route("/ui/{*path}", handler)
 }
@@ -160,7 +168,7 @@ impl Console {
         let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
         let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
         form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
-        let rest = Rest::new(self.api.clone(), parts, session::token(&parts.headers));
+        let rest = Rest::new(self.api.clone(), parts, session::token(self, &parts.headers));
         let asset = |media: &'static str, text: &'static str| ([("content-type", media)], text).into_response();
         let path: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
         Ok(match path.as_slice() {
@@ -168,7 +176,9 @@ impl Console {
             ["console.js"] => asset("text/javascript; charset=utf-8", html::SCRIPT),
             ["icon.svg"] => asset("image/svg+xml", html::ICON),
             ["sign-in"] => session::sign_in(self, parts, form).await,
-            ["sign-out"] if is_post => session::sign_out(),
+            ["sign-in", "begin"] => session::begin_sign_in(self, parts, &form).await,
+            ["sign-in", "callback"] => session::finish_sign_in(self, parts).await,
+            ["sign-out"] if is_post => session::sign_out(self, parts, &rest).await?,
             ["events"] => rest.send(Method::GET, "/v1/events", None).await?,
             path => self.page(parts, path, rest, form).await?,
         })

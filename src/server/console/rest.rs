@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{Method, Request};
+use axum::http::{HeaderValue, Method, Request};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -14,6 +14,7 @@ use tower::ServiceExt;
 use super::Result;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
+use crate::server::extract::source::FORWARDED_FOR;
 
 #[derive(Clone)]
 pub struct Rest {
@@ -21,18 +22,23 @@ pub struct Rest {
     /// The context of the browser's request. It is attached to each API call, so that event streams end when the server
     /// shuts down.
     context: Context,
+    forwarded_for: Option<HeaderValue>,
     token: Option<String>,
 }
 
 impl Rest {
     pub fn new(api: Router, parts: &Parts, token: Option<String>) -> Self {
-        Self { api, context: parts.extensions.get().cloned().unwrap_or_default(), token }
+        let forwarded_for = parts.headers.get_all(FORWARDED_FOR).iter().next_back().cloned();
+        Self { api, context: parts.extensions.get().cloned().unwrap_or_default(), forwarded_for, token }
     }
 
     /// Sends a request to the API. If the status is not 2xx, returns the parsed error body as `Err`.
     pub async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response> {
         let mut request = Request::builder().method(method).uri(path).extension(self.context.clone());
         request = request.header("host", "localhost").header("content-type", "application/json");
+        if let Some(value) = &self.forwarded_for {
+            request = request.header(FORWARDED_FOR, value);
+        }
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
@@ -48,6 +54,10 @@ impl Rest {
 
     pub async fn post<T: DeserializeOwned>(&self, path: &str, body: Value) -> Result<T> {
         parse(self.send(Method::POST, path, Some(body)).await?).await
+    }
+
+    pub async fn post_empty<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        parse(self.send(Method::POST, path, None).await?).await
     }
 
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {

@@ -1,24 +1,36 @@
 //! Sign-in and cross-site request protection.
 //!
-//! The session cookie holds the bearer token itself. A session is therefore valid on every member, and ends when the
-//! token is revoked or expires.
+//! The session cookie holds the secret of a session, which is a bearer token that expires and that every member knows.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{AppendHeaders, Html, IntoResponse, Redirect, Response};
+use cookie::time::Duration;
 use cookie::{Cookie, CookieBuilder, SameSite};
+use serde_json::json;
+use slotkeeper_core::wire::{SignInBegun, TokenCreated, WhoAmI};
 use slotkeeper_render::html::{Form, Page, SignIn};
 
-use super::{Console, Rest, Result, encode, header, render};
+use super::{Console, Rest, Result, decode, encode, header, render};
 use crate::server::ServerConfig;
 use crate::server::error::ApiError;
+use crate::server::extract::source::RequestSource;
 
 const COOKIE: &str = "slotkeeper_session";
+/// Holds the secret of a sign-in at the identity provider and the page to show afterwards, encoded like a form.
+const ATTEMPT_COOKIE: &str = "slotkeeper_sign_in";
+const ATTEMPT_LIFETIME: Duration = Duration::minutes(15);
 
-pub fn token(headers: &HeaderMap) -> Option<String> {
+/// Returns the bearer token of the request's session.
+pub fn token(console: &Console, headers: &HeaderMap) -> Option<String> {
+    let secret = read_cookie(headers, COOKIE)?;
+    Some(console.local_sessions.find_token(&secret).unwrap_or(secret))
+}
+
+fn read_cookie(headers: &HeaderMap, name: &str) -> Option<String> {
     // Decode the header leniently, because another application on the same host may have set a non-ASCII cookie.
     let cookies = headers.get_all("cookie").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let cookie = cookies.flat_map(Cookie::split_parse).flatten().find(|cookie| cookie.name() == COOKIE)?;
+    let cookie = cookies.flat_map(Cookie::split_parse).flatten().find(|cookie| cookie.name() == name)?;
     Some(cookie.value().to_owned())
 }
 
@@ -55,32 +67,38 @@ pub fn require_sign_in(parts: &Parts) -> Response {
     let path = format!("/ui/sign-in?{}", encode("next", next));
     // Clear the cookie only if the request sent one. Browsers omit it from cross-site requests, and another site must
     // not be able to sign the user out.
-    if token(&parts.headers).is_some() {
+    if read_cookie(&parts.headers, COOKIE).is_some() {
         redirect(&path, &cookie("").removal())
     } else {
         Redirect::to(&path).into_response()
     }
 }
 
-pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {
+/// Returns the page to show after a sign-in. Only a page of the console is accepted.
+fn next_page(form: &Form) -> &str {
     let is_local = |path: &&str| path.starts_with("/ui/") && path.bytes().all(|byte| byte.is_ascii_graphic());
-    let next = submitted.text("next").filter(is_local).unwrap_or("/ui");
+    form.text("next").filter(is_local).unwrap_or("/ui")
+}
+
+pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {
+    let next = next_page(&submitted);
     // Start with an empty form, so that the response never contains the submitted token.
     let mut form = Form::default();
     if parts.method == Method::POST {
-        let token = submitted.get("token").trim();
-        let rest = Rest::new(console.api.clone(), parts, Some(token.to_owned()));
-        // Test the token by listing clusters. `/v1/whoami` would also accept roles that cannot read any page.
-        let Err(mut problem) = rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await else {
+        match create_session(console, parts, submitted.get("token").trim()).await {
             // Derive the cookie's `Secure` flag from `Origin`, which shows HTTPS even if a proxy terminates TLS.
-            return redirect(next, &cookie(token).secure(header(&parts.headers, "origin").starts_with("https:")));
-        };
-        problem.field = Some("token".to_owned());
-        form.error = Some(problem);
+            Ok(secret) => {
+                return redirect(next, &cookie(&secret).secure(header(&parts.headers, "origin").starts_with("https:")));
+            }
+            Err(mut problem) => {
+                problem.field = Some("token".to_owned());
+                form.error = Some(problem);
+            }
+        }
     } else if console.app.config.insecure_dev {
         return Redirect::to(next).into_response();
     }
-    let response = render(parts, &console.layout(parts, Page::new("Sign in", &SignIn { form: &form }), None, &form));
+    let response = render_sign_in(console, parts, &form, next);
     if header(&parts.headers, "sec-fetch-site") == "cross-site" {
         // The user may already be signed in: browsers omit the cookie when following a link from another site. Make the
         // browser request the page again from this site, which sends the cookie.
@@ -89,6 +107,90 @@ pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Respo
     response
 }
 
-pub fn sign_out() -> Response {
-    redirect("/ui/sign-in", &cookie("").removal())
+fn render_sign_in(console: &Console, parts: &Parts, form: &Form, next: &str) -> Response {
+    let config = &console.app.config;
+    // The provider returns to the public URL, so the attempt's cookie must be set there.
+    let link =
+        format!("{}/ui/sign-in/begin?{}", config.public_url.as_deref().unwrap_or_default(), encode("next", next));
+    let provider = config.oidc.as_ref().map(|provider| (provider.host(), link.as_str()));
+    let page = SignIn { form, provider, action: &format!("/ui/sign-in?{}", encode("next", next)) };
+    render(parts, &console.layout(parts, Page::new("Sign in", &page), None, form))
+}
+
+/// Exchanges a token for the secret of a session.
+async fn create_session(console: &Console, parts: &Parts, token: &str) -> Result<String> {
+    let rest = Rest::new(console.api.clone(), parts, Some(token.to_owned()));
+    // Test the token by listing clusters. `/v1/whoami` would also accept roles that cannot read any page.
+    rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await?;
+    match rest.post_empty::<TokenCreated>("/v1/sessions").await {
+        Ok(session) => Ok(session.secret),
+        Err(problem) if problem.status == 503 || problem.code == "conflict" => {
+            let secret = console.local_sessions.create(token, console.app.config.session_lifetime);
+            let user: WhoAmI = rest.get("/v1/whoami").await?;
+            let source = RequestSource::read(&parts.extensions, &parts.headers);
+            tracing::warn!(target: "slotkeeper::auth", name = %user.name, %source, "signed in to this member only");
+            Ok(secret)
+        }
+        Err(problem) => Err(problem),
+    }
+}
+
+/// Sends the browser to the identity provider.
+pub async fn begin_sign_in(console: &Console, parts: &Parts, form: &Form) -> Response {
+    let next = next_page(form);
+    let rest = Rest::new(console.api.clone(), parts, None);
+    match rest.post::<SignInBegun>("/v1/oidc/begin", json!({})).await {
+        Ok(begun) => {
+            let value = format!("{}&{}", encode("attempt", &begun.attempt), encode("next", next));
+            redirect(&begun.url, &attempt_cookie(console, &value).max_age(ATTEMPT_LIFETIME))
+        }
+        Err(problem) => render_sign_in(console, parts, &Form { error: Some(problem), ..Form::default() }, next),
+    }
+}
+
+/// Handles the browser's return from the identity provider.
+pub async fn finish_sign_in(console: &Console, parts: &Parts) -> Response {
+    let values = read_cookie(&parts.headers, ATTEMPT_COOKIE).and_then(|value| decode(value.as_bytes()).ok());
+    let stored = Form { values: values.unwrap_or_default(), ..Form::default() };
+    let next = next_page(&stored);
+    let result: Result<TokenCreated> = if let Some(attempt) = stored.text("attempt") {
+        let body = json!({"attempt": attempt, "query": parts.uri.query().unwrap_or_default()});
+        Rest::new(console.api.clone(), parts, None).post("/v1/oidc/finish", body).await
+    } else {
+        let detail = "the sign-in took longer than 15 minutes, or did not begin in this browser";
+        Err(ApiError::new(StatusCode::FORBIDDEN, "sign-in-refused", detail).into())
+    };
+    match result {
+        Ok(session) => {
+            let cookies = [cookie(&session.secret).secure(is_https(console)), attempt_cookie(console, "").removal()];
+            let cookies = AppendHeaders(cookies.map(|cookie| ("set-cookie", cookie.to_string())));
+            // A redirect would still count as coming from the provider's site, so the browser would omit the cookie.
+            let page = Html("<!doctype html><title>Signed in</title>");
+            (cookies, [("refresh", format!("0; url={next}"))], page).into_response()
+        }
+        Err(problem) => render_sign_in(console, parts, &Form { error: Some(problem), ..Form::default() }, next),
+    }
+}
+
+/// The cookie is `Lax`, because the browser must send it when it returns from the provider's site.
+fn attempt_cookie<'a>(console: &Console, value: &'a str) -> CookieBuilder<'a> {
+    let cookie = Cookie::build((ATTEMPT_COOKIE, value)).path("/ui/sign-in");
+    cookie.http_only(true).same_site(SameSite::Lax).secure(is_https(console))
+}
+
+fn is_https(console: &Console) -> bool {
+    console.app.config.public_url.as_deref().is_some_and(|url| url.starts_with("https:"))
+}
+
+/// Ends the session. Keeps the cookie if the group cannot commit that, so that the user can try again.
+pub async fn sign_out(console: &Console, parts: &Parts, rest: &Rest) -> Result<Response> {
+    let is_local = read_cookie(&parts.headers, COOKIE).is_some_and(|secret| console.local_sessions.end(&secret));
+    if !is_local
+        && let Err(mut problem) = rest.send(Method::DELETE, "/v1/sessions/current", None).await
+        && problem.status >= 500
+    {
+        problem.detail = format!("the session may still be valid: {}", problem.detail);
+        return Err(problem);
+    }
+    Ok(redirect("/ui/sign-in", &cookie("").removal()))
 }

@@ -15,6 +15,7 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
     ("forbidden", 403, "Permission denied", "Use a token with the required role and access to the cluster."),
     ("host-refused", 403, "Host not allowed", "Connect to a development controller through loopback."),
     ("self-approval", 403, "Author cannot approve", "Have a reviewer who is not an author approve the plan."),
+    ("sign-in-refused", 403, "Sign-in refused", "Correct what `detail` describes, and sign in again."),
     ("not-found", 404, "Resource not found", "Check the name. A rollout exists only after its plan starts."),
     ("method-not-allowed", 405, "Method not allowed", "Use a method from the `Allow` header."),
     ("not-acceptable", 406, "Not acceptable", "Accept one of the media types in `detail`."),

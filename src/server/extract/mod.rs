@@ -5,4 +5,5 @@ mod json;
 pub mod pagination;
 pub mod query;
 pub mod scope;
+pub mod source;
 pub mod write;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, IF_MATCH};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
@@ -107,16 +108,7 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
         let principal = context.and_then(|context| context.principal.clone());
         let principal = principal.ok_or_else(|| ApiError::internal("write request has no principal"))?;
         let key = idempotency_key(&parts.headers)?;
-        if let Some(coding) = parts.headers.get(CONTENT_ENCODING).filter(|coding| *coding != "identity") {
-            discard(body);
-            let detail = format!("unsupported content encoding {coding:?}; send an uncompressed body");
-            return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", detail)
-                .field("Content-Encoding"));
-        }
-        let max_bytes = context.and_then(|context| context.route).map_or(0, |route| route.body_max_bytes);
-        let bytes = read(body, max_bytes).await?;
-        let media = media_type(&parts.headers)?;
-        let body = P::read(media.as_deref(), &bytes)?;
+        let (body, bytes) = read_payload(&parts, body).await?;
         let idempotency = key.map(|key| {
             let mut hash = Sha256::new();
             let target = parts.uri.path_and_query().map_or("/", |part| part.as_str());
@@ -134,6 +126,33 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
         }
         Ok(Self { body, query, principal, idempotency, if_match })
     }
+}
+
+/// The body of a write request that needs no token.
+pub struct OpenWrite<P>(pub P);
+
+impl<P: Payload> FromRequest<Shared> for OpenWrite<P> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
+        let (parts, body) = request.into_parts();
+        query::parse::<NoQuery>(parts.uri.query())?;
+        Ok(Self(read_payload(&parts, body).await?.0))
+    }
+}
+
+/// Returns the parsed body and its bytes.
+async fn read_payload<P: Payload>(parts: &Parts, body: Body) -> Result<(P, Bytes), ApiError> {
+    if let Some(coding) = parts.headers.get(CONTENT_ENCODING).filter(|coding| *coding != "identity") {
+        discard(body);
+        let detail = format!("unsupported content encoding {coding:?}; send an uncompressed body");
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", detail)
+            .field("Content-Encoding"));
+    }
+    let route = parts.extensions.get::<Context>().and_then(|context| context.route);
+    let bytes = read(body, route.map_or(0, |route| route.body_max_bytes)).await?;
+    let media = media_type(&parts.headers)?;
+    Ok((P::read(media.as_deref(), &bytes)?, bytes))
 }
 
 /// Reads a body within the size and time limits.

@@ -31,17 +31,16 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
         let is_listed = methods.iter().any(|method| find(method, path.as_str()).is_some());
         return if is_listed { Ok(Admission::Unlisted(path.clone())) } else { Err(missing_route_error(path.as_str())) };
     };
-    let principal = admit(app, route, request)?;
+    let principal = if route.access == Access::Open { None } else { Some(authenticate(app, request)?) };
     let scope = principal.as_ref().map_or(ClusterScope::ALL, |principal| app.controller.scope(principal));
-    if !route.is_in_scope(&scope, request.uri().path()) {
-        let detail = format!("the token is limited to clusters {scope} and may not access this resource");
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail));
-    }
+    let permitted = check_access(route, principal.as_ref(), &scope, request.uri().path());
     let context = request.extensions_mut().get_or_insert_default::<Context>();
-    if let Some(connection) = context.connection.as_ref().filter(|_| principal.is_some()) {
+    // The log of refusals names the principal.
+    context.principal = principal;
+    permitted?;
+    if let Some(connection) = context.connection.as_ref().filter(|_| context.principal.is_some()) {
         connection.mark_authenticated();
     }
-    context.principal = principal;
     context.scope = scope;
     context.route = Some(route);
     Ok(Admission::Granted(Some(route)))
@@ -63,15 +62,20 @@ fn missing_route_error(path: &str) -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, "forbidden", "this route has no access rule")
 }
 
-fn admit(app: &App, route: &Route, request: &Request) -> Result<Option<Principal>, ApiError> {
-    let Access::Needs(permission) = route.access else { return Ok(None) };
-    let principal = authenticate(app, request)?;
-    if principal.role.may(permission) {
-        Ok(Some(principal))
-    } else {
-        let detail = format!("role {} may not {} {}", principal.role, route.method, route.path);
-        Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail))
-    }
+fn check_access(
+    route: &Route,
+    principal: Option<&Principal>,
+    scope: &ClusterScope,
+    path: &str,
+) -> Result<(), ApiError> {
+    let detail = match (route.access, principal) {
+        (Access::Needs(permission), Some(Principal { role, .. })) if !role.may(permission) => {
+            format!("role {role} may not {} {}", route.method, route.path)
+        }
+        _ if route.is_in_scope(scope, path) => return Ok(()),
+        _ => format!("the token is limited to clusters {scope} and may not access this resource"),
+    };
+    Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
 fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
@@ -96,14 +100,6 @@ fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
             reject("the token is unknown, revoked or expired")
         }
     }
-}
-
-/// Logs a request that failed authentication. The `tracing` subscriber rate-limits these log lines.
-pub fn log_failure(request: &Request) {
-    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
-    let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());
-    let client = connection.map(|connection| tracing::field::display(connection.remote));
-    tracing::warn!(target: "slotkeeper::auth", client, route, "authentication failed");
 }
 
 /// Returns whether the request's token is well-formed but unknown to this member. Such a token may be new and not yet

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::{MatchedPath, Request};
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse, Response};
 
@@ -46,6 +46,8 @@ impl RequestTelemetry {
         });
         write_problem(&mut response, &id, method == Method::HEAD);
         response.headers_mut().insert(REQUEST_ID, id);
+        // A proxy may store a response without this header, and then serve it without a token.
+        response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         let route = path.as_ref().map_or("none", MatchedPath::as_str);
         app.metrics.record_request(&method, route, response.status(), started.elapsed());
         response

@@ -1,12 +1,14 @@
 //! Authentication, and authorization of every route for every role.
 
+use std::time::Duration;
+
 use slotkeeper_core::domain::{ClusterScope, DriverKind, PrincipalName, Role};
 use slotkeeper_test_support::use_idle_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::fixture::{Server, TestResponse};
-use crate::controller::{Caller, Controller, InMemoryGroup, Op};
+use crate::controller::{Caller, Controller, Credential, InMemoryGroup, Op, Source};
 use crate::server::ServerConfig;
 use crate::server::routes::{Access, ROUTES};
 use crate::state::Command;
@@ -52,10 +54,45 @@ async fn every_route_admits_exactly_the_permitted_roles() {
 }
 
 #[tokio::test]
-async fn only_health_and_docs_are_served_without_a_token() {
+async fn every_route_treats_a_session_like_a_token_with_its_role_and_clusters() {
+    let server = Server::start().await;
+    let scopes = [ClusterScope::ALL, ClusterScope::only([id("default")]), ClusterScope::only([id("other")])];
+    for (role, clusters) in Role::OF_TOKENS.into_iter().flat_map(|role| scopes.clone().map(|scope| (role, scope))) {
+        let caller = Caller::system("test");
+        let (receipt, token) =
+            server.controller.create_token(&caller, id("olga"), role, clusters.clone(), None).await.unwrap();
+        let (issuer, subject) = ("https://id.example.org".to_owned(), "1".to_owned());
+        let person = Credential::Person { issuer, subject, name: id("olga"), role, clusters: clusters.clone() };
+        let mut secrets = vec![token];
+        for credential in [person, Credential::Token(receipt.token.unwrap())] {
+            let session = server.controller.sign_in(credential, Source::default(), Duration::from_secs(3600)).await;
+            secrets.push(session.unwrap().1);
+        }
+        for route in ROUTES.iter().filter(|route| route.access != Access::Open) {
+            let mut refusals = Vec::new();
+            for secret in &secrets {
+                let request = format!(
+                    "{} {} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nif-match: x\r\nauthorization: Bearer {secret}\r\n\r\n",
+                    route.method,
+                    fill_path(route.path)
+                );
+                let response = server.raw(request.as_bytes()).await;
+                assert_ne!(401, response.status, "{request}");
+                assert!(matches!(response.header("cache-control"), Some("no-store" | "no-cache")), "{request}");
+                refusals.push(response.status == 403);
+            }
+            assert_eq!(refusals, [refusals[0]; 3], "{role} on {clusters}: {} {}", route.method, route.path);
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_health_docs_and_sign_in_are_served_without_a_token() {
     let server = Server::start().await;
     let open: Vec<&str> = ROUTES.iter().filter(|route| route.access == Access::Open).map(|route| route.path).collect();
-    assert_eq!(["/livez", "/readyz", "/readyz/read", "/openapi.json", "/docs", "/docs/", "/docs/{*rest}"], *open);
+    let expected =
+        "/livez /readyz /readyz/read /openapi.json /docs /docs/ /docs/{*rest} /v1/oidc/begin /v1/oidc/finish";
+    assert_eq!(expected, open.join(" "));
     for route in ROUTES {
         let request = format!(
             "{} {} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n",
@@ -65,6 +102,10 @@ async fn only_health_and_docs_are_served_without_a_token() {
         let response = server.raw(request.as_bytes()).await;
         if route.path == "/docs" {
             assert_eq!((303, Some("/docs/")), (response.status, response.header("location")));
+        } else if route.path == "/v1/oidc/begin" {
+            assert_eq!("not-found", response.problem(404), "no provider is configured");
+        } else if route.path == "/v1/oidc/finish" {
+            assert_eq!("unsupported-media-type", response.problem(415));
         } else if route.access == Access::Open {
             assert_eq!(200, response.status, "{}", route.path);
         } else {
@@ -109,7 +150,7 @@ async fn new_token_works_on_a_lagging_member() {
     // Without a leader, the member cannot tell whether the unknown token was just created. It responds with 503,
     // because a 401 would stop the client from trying other members.
     assert_eq!("unavailable", server.raw(whoami.as_bytes()).await.problem(503));
-    assert!(started.elapsed() < std::time::Duration::from_secs(2), "must fail fast without a leader");
+    assert!(started.elapsed() < Duration::from_secs(2), "must fail fast without a leader");
     server.group.set_leading(Some(1));
     let me = server.raw(whoami.as_bytes()).await;
     assert_eq!((200, "new"), (me.status, me.json()["name"].as_str().unwrap()));
@@ -237,7 +278,7 @@ async fn long_poll_ends_when_its_token_is_revoked() {
     let started = tokio::time::Instant::now();
     let (received, tokens) = tokio::join!(server.exchange(&poll), revoking);
     assert_eq!("unauthenticated", TestResponse::parse(&received).problem(401));
-    assert!(started.elapsed() < std::time::Duration::from_secs(20), "an uninterrupted poll takes at least 46 s");
+    assert!(started.elapsed() < Duration::from_secs(20), "an uninterrupted poll takes at least 46 s");
     assert_eq!(tokens - 1, server.get("/v1/tokens").await.json()["items"].as_array().unwrap().len());
 }
 

@@ -87,8 +87,9 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
     let shard = server.get(&format!("{CLUSTER}/shards/cache-3")).await.json();
     assert_eq!(json!(slots), shard["slots"]);
     let audit = server.get("/v1/audit?limit=1000").await.json();
-    let by_mover = audit["items"].as_array().unwrap().iter().filter(|r| r["by"]["name"] == "mover").count();
-    assert_eq!(2 * actions.len() + 2, by_mover);
+    let by_mover = audit["items"].as_array().unwrap().iter().filter(|record| record["by"]["name"] == "mover");
+    let by_mover: Vec<_> = by_mover.map(|record| &record["action"]).collect();
+    assert_eq!(by_mover, ["action.fail"], "the audit log has the failure, and no routine step");
 }
 
 #[tokio::test]

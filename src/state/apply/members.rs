@@ -58,6 +58,7 @@ impl State {
             secret_sha256: secret_sha256.clone(),
             created_at: self.now,
             expires_at: Some(*expires_at),
+            session_of: None,
         })?;
         self.members.highest = member;
         self.members.invited.insert(member, Invited { address: address.clone(), token: token.clone() });

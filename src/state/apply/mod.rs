@@ -25,6 +25,7 @@ mod roles;
 mod roll;
 mod rollout;
 mod scope;
+mod sessions;
 mod staleness;
 mod tokens;
 
@@ -120,8 +121,9 @@ impl State {
         self.version = self.version.max(StateVersion(command.version));
         self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
-        // A rollout can commit one claim per slot, which would push all decisions out of the bounded audit log.
-        let is_recorded = outcome.audit.iter().any(|event| !matches!(event, AuditEvent::SlotsClaimed { .. }));
+        // Progress would push decisions out of the bounded audit log. Members of version 1 record it, and all members
+        // must write the same records.
+        let is_recorded = outcome.audit.iter().any(|event| !event.is_progress() || self.version.is_first());
         let audit = is_recorded.then(|| {
             self.audit_head.append(AuditRecord {
                 seq: 0,
@@ -251,6 +253,10 @@ impl State {
                 self.check_term(*term)?;
                 self.dispatch(context, what)
             }
+            Op::SignIn { id, credential, secret_sha256, expires_at, source } => {
+                self.sign_in(id, credential, secret_sha256, *expires_at, *source)
+            }
+            Op::SignOut { id } => self.sign_out(id),
             Op::CreateToken { id, name, role, clusters, secret_sha256, expires_at } => {
                 self.create_token(id, name, *role, clusters, secret_sha256, *expires_at)
             }
@@ -303,9 +309,7 @@ impl State {
         }
         let Some(id) = &by.token else { return Ok(()) };
         match self.tokens.get(id) {
-            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => {
-                self.check_scope(token, op)
-            }
+            Some(token) if token.role == by.role && token.is_valid(self.now) => self.check_scope(token, op),
             _ => forbidden(format!("{}: token {id} is revoked or expired", op.name())),
         }
     }

@@ -4,7 +4,7 @@ use slotkeeper_core::domain::{ClusterScope, Instant, PrincipalName, Rejection, R
 
 use super::Outcome;
 use crate::state::cluster::{CLUSTERS_MAX, TOKENS_MAX};
-use crate::state::{AuditEvent, Receipt, State, Token};
+use crate::state::{AccountId, AuditEvent, Receipt, State, Token};
 
 impl State {
     pub(super) fn create_token(
@@ -37,6 +37,7 @@ impl State {
             secret_sha256: secret_sha256.to_owned(),
             created_at: self.now,
             expires_at,
+            session_of: None,
         })?;
         let mut created = outcome(id, AuditEvent::TokenCreated { name: name.clone(), role });
         if !clusters.is_all() {
@@ -54,7 +55,8 @@ impl State {
         if secret_sha256.len() != 64 || !secret_sha256.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(Rejection::invalid("secret_sha256", &"is not 64 lower-case hex digits"));
         }
-        if self.tokens.len() >= TOKENS_MAX {
+        let count = self.tokens.values().filter(|token| token.session_of.is_none()).count();
+        if token.session_of.is_none() && count >= TOKENS_MAX {
             return Err(Rejection::LimitExceeded { what: "tokens".to_owned(), limit: TOKENS_MAX as u64 });
         }
         self.tokens.insert(token.id.clone(), token);
@@ -66,7 +68,10 @@ impl State {
         // Only admin tokens for all clusters count when checking for the last admin token. An admin token that is
         // limited to some clusters cannot create replacement tokens.
         let is_valid_admin = |token: &Token| {
-            token.role == Role::Admin && token.clusters.is_all() && token.expires_at.is_none_or(|end| self.now < end)
+            token.role == Role::Admin
+                && token.clusters.is_all()
+                && token.is_valid(self.now)
+                && token.session_of.is_none()
         };
         let is_permanent_admin = |token: &Token| is_valid_admin(token) && token.expires_at.is_none();
         let others = |kind: &dyn Fn(&Token) -> bool| self.tokens.values().any(|other| other.id != *id && kind(other));
@@ -78,6 +83,9 @@ impl State {
             return Err(Rejection::LastAdminToken { token: id.to_string() });
         }
         self.tokens.remove(id);
+        let account = AccountId::from(id);
+        self.tokens.retain(|_, token| token.session_of.as_ref() != Some(&account));
+        self.accounts.remove(&account);
         Ok(outcome(id, AuditEvent::TokenRevoked { name: token.name, role: token.role }))
     }
 }

@@ -17,7 +17,7 @@ use slotkeeper_core::domain::{
     SlotSet, Version, Weight, Zone,
 };
 
-use crate::state::{PendingChange, ShardSettings, SteerVerb};
+use crate::state::{AccountId, PendingChange, ShardSettings, Source, SteerVerb};
 
 /// One effect of a command. The `Display` implementation renders it for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +91,7 @@ pub enum AuditEvent {
     TokenCreated { name: PrincipalName, role: Role },
     TokenLimited { clusters: ClusterScope },
     TokenRevoked { name: PrincipalName, role: Role },
+    SignedIn { name: PrincipalName, role: Role, account: AccountId, source: Source },
 
     MemberAdded { member: MemberId, address: String },
     MemberPromoted { member: MemberId },
@@ -108,6 +109,21 @@ pub enum AuditEvent {
 }
 
 impl AuditEvent {
+    /// Returns whether the event is a routine step of a rollout, instead of a decision or an outcome.
+    pub(in crate::state) const fn is_progress(&self) -> bool {
+        matches!(
+            self,
+            Self::ActionsStarted(_)
+                | Self::ActionsFinished(_)
+                | Self::ClaimsRenewed { .. }
+                | Self::SlotsClaimed { .. }
+                | Self::CheckpointAdded { .. }
+                | Self::KeysMigrated { .. }
+                | Self::RolloutWaiting { .. }
+                | Self::OverlapEnded { .. }
+        )
+    }
+
     /// Keeps the first `max` events and replaces the rest with [`Self::Omitted`].
     pub(in crate::state) fn limit(mut events: Vec<Self>, max: usize) -> Vec<Self> {
         if events.len() > max {

@@ -142,6 +142,9 @@ impl Display for AuditEvent {
 
             Self::TokenLimited { clusters } => write!(f, "limited to clusters {clusters}"),
             Self::TokenCreated { name, role } => write!(f, "token created for {name}, role {role}"),
+            Self::SignedIn { name, role, account, source } => {
+                write!(f, "{name} signed in from {source} with role {role}, account {account}")
+            }
             Self::TokenRevoked { name, role } => write!(f, "token revoked for {name}, role {role}"),
 
             Self::AuthenticationAllowed { address } => {

@@ -14,6 +14,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::cluster::{CLUSTERS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, NODES_MAX, SHARDS_MAX, TOKENS_MAX};
+use super::sessions::{ACCOUNTS_MAX, SESSIONS_MAX};
 use super::{Cluster, PlanRecord, State};
 
 impl State {
@@ -59,7 +60,11 @@ pub(super) fn assert_bounds(state: &State) {
 
 fn assert_sizes(state: &State) {
     assert!(state.clusters.len() <= CLUSTERS_MAX, "more than {CLUSTERS_MAX} clusters");
-    assert!(state.tokens.len() <= TOKENS_MAX, "more than {TOKENS_MAX} tokens");
+    assert!(
+        state.tokens.len() <= TOKENS_MAX + SESSIONS_MAX,
+        "more than {TOKENS_MAX} tokens and {SESSIONS_MAX} sessions"
+    );
+    assert!(state.accounts.len() <= ACCOUNTS_MAX, "more than {ACCOUNTS_MAX} accounts");
     assert!(state.idempotency.len() <= IDEMPOTENCY_KEYS_MAX, "more than {IDEMPOTENCY_KEYS_MAX} idempotency keys");
 }
 

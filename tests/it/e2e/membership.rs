@@ -306,25 +306,22 @@ async fn rollout_runs_each_action_once_across_leader_changes() {
     finish_slow_rollout(&group.members[0], &plan).await;
 
     let audit = verify_audit_log(&group.members[0]).await;
-    assert_actions_ran_once(&audit, &plan);
+    assert_actions_ran_once(&group.members[0], &plan).await;
+    let is_step = |record: &&Value| record["action"] == "action.begin" || record["action"] == "action.finish";
+    assert_eq!(audit.iter().find(is_step), None, "the audit log omits progress");
 }
 
-/// Asserts that the audit log counts as many started and finished actions as the plan contains.
-pub(super) fn assert_actions_ran_once(audit: &[Value], plan: &Value) {
-    let actions = plan["actions"].as_array().unwrap().len();
-    for action in ["action.begin", "action.finish"] {
-        let summaries = audit.iter().filter(|record| record["action"] == action);
-        let summaries: Vec<&str> = summaries.map(|record| record["summary"].as_str().unwrap()).collect();
-        let times: usize = summaries.iter().map(|text| parse_action_count(text)).sum();
-        assert_eq!(times, actions, "{action}: {summaries:?}");
+/// Asserts that each action of the plan has begun once and is done.
+pub(super) async fn assert_actions_ran_once(member: &Member, plan: &Value) {
+    let path = format!("{CLUSTER}/plans/{}/actions?limit=1000", plan["id"].as_str().unwrap());
+    let page = member.get(&path).await.expect(200);
+    let actions = page["items"].as_array().unwrap();
+    assert_eq!(actions.len(), plan["actions"].as_array().unwrap().len());
+    for action in actions {
+        assert_eq!((&action["state"], &action["attempts"]), (&json!("done"), &json!(1)), "{action}");
     }
 }
 
 async fn term_of(member: &Member) -> u64 {
     member.get("/v1/status").await.expect(200)["term"].as_u64().unwrap()
-}
-
-/// Parses the count from a summary such as `started 3 actions (48 slots): …`.
-fn parse_action_count(summary: &str) -> usize {
-    summary.split(' ').nth(1).and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{summary}"))
 }

@@ -8,10 +8,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use slotkeeper::raft::{self, Config, FatalHook, Raft, RestoreContext, Tuning};
-use slotkeeper::state::{AuditOnlyOp, COMMAND_VERSION, Change, Command, MemberChange, Op, Place, State, SteerVerb};
+use slotkeeper::state::{
+    AuditOnlyOp, COMMAND_VERSION, Change, Command, Credential, MemberChange, Op, Place, Source, State, SteerVerb,
+};
 use slotkeeper_core::domain::{
-    ActionId, Cause, CauseCode, Checkpoint, DataLossReport, Durability, Fork, Instant, Principal, PrincipalName, Role,
-    Slot,
+    ActionId, Cause, CauseCode, Checkpoint, ClusterScope, DataLossReport, Durability, Fork, Instant, Principal,
+    PrincipalName, Role, Slot,
 };
 use tempfile::TempDir;
 
@@ -134,6 +136,20 @@ fn members_and_terms() -> Vec<Command> {
                 evidence: Cause::new(CauseCode::DataLoss, "7 keys are missing").for_action(ActionId(1)),
             },
         }),
+        executor(Op::SignIn {
+            id: "session-1".parse().unwrap(),
+            credential: Credential::Person {
+                issuer: "https://id.example.org".into(),
+                subject: "248289761001".into(),
+                name: "olga".parse().unwrap(),
+                role: Role::Engineer,
+                clusters: ClusterScope::only(["main".parse().unwrap()]),
+            },
+            secret_sha256: "cd".repeat(32),
+            expires_at: Instant(2_000_000),
+            source: Source { address: Some([10, 0, 0, 9].into()), forwarded_for: Some([192, 0, 2, 7].into()) },
+        }),
+        executor(Op::SignOut { id: "session-1".parse().unwrap() }),
     ];
     let command = |(number, (by, op)): (u64, (Principal, Op))| Command {
         version: op.version(),
@@ -248,6 +264,8 @@ kinds!(
         AdvanceWebhook,
         Lead,
         InTerm,
+        SignIn,
+        SignOut,
         CreateToken,
         RevokeToken,
     }

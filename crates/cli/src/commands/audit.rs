@@ -34,7 +34,7 @@ pub struct ListArgs {
     /// Show only this action, such as plan.approve
     #[arg(long, value_name = "ACTION")]
     pub action: Option<String>,
-    /// Include system records, such as rollout steps (always included in JSON output)
+    /// Include system records, such as sign-ins (always included in JSON output)
     #[arg(long)]
     pub all: bool,
 }

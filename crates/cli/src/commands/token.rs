@@ -17,9 +17,9 @@ use crate::term::table::{left, render};
 pub enum TokenCommand {
     /// Create a token; its secret is shown only once
     Create(CreateArgs),
-    /// List tokens
+    /// List tokens and sessions
     List,
-    /// Revoke a token
+    /// Revoke a token or a session
     Revoke(RevokeArgs),
 }
 
@@ -28,7 +28,7 @@ pub struct CreateArgs {
     /// Name of the user or service
     #[arg(value_name = "NAME")]
     pub name: PrincipalName,
-    /// client, mover, viewer, maintainer, operator, approver or admin
+    /// client, mover, viewer, maintainer, operator, approver, engineer or admin
     #[arg(long, value_name = "ROLE")]
     pub role: Role,
     /// Limit the token to these clusters [default: all clusters]
@@ -84,10 +84,18 @@ pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
                     token.clusters.to_string(),
                     token.created_at.to_string(),
                     token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string()),
+                    token.session_of.clone().unwrap_or_default(),
                 ]
             };
-            let columns =
-                [left("TOKEN"), left("NAME"), left("ROLE"), left("CLUSTERS"), left("CREATED"), left("EXPIRES")];
+            let columns = [
+                left("TOKEN"),
+                left("NAME"),
+                left("ROLE"),
+                left("CLUSTERS"),
+                left("CREATED"),
+                left("EXPIRES"),
+                left("SESSION OF"),
+            ];
             output.text(&render(&columns, &tokens.iter().map(row).collect::<Vec<_>>()))
         }
         TokenCommand::Revoke(args) => {

@@ -1,5 +1,6 @@
 //! Client settings. Flags override `SLOTKEEPER_*` variables, which override the configuration file.
 
+pub mod sessions;
 mod tls;
 
 use std::path::{Path, PathBuf};
@@ -172,6 +173,11 @@ impl Settings {
         Self { cluster: name.to_string(), is_cluster_selected: true, ..self.clone() }
     }
 
+    #[must_use]
+    pub fn with_token(&self, token: Option<SecretString>) -> Self {
+        Self { token, ..self.clone() }
+    }
+
     /// Returns settings whose messages name these servers by address. `-o wide` and JSON keep the IDs.
     #[must_use]
     pub fn with_addresses(&self, addresses: Addresses) -> Self {
@@ -233,7 +239,7 @@ impl Settings {
         let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
         let given_tls = TlsFiles { cacert: args.cacert.clone(), cert: args.cert.clone(), key: args.key.clone() };
         let ((token, token_from), tls) = if online {
-            let token = token(args.token_file.as_deref(), file.token_file.as_deref())?;
+            let token = token(args.token_file.as_deref(), file.token_file.as_deref(), &endpoints)?;
             let TlsFiles { cacert, cert, key } = given_tls.clone();
             let files = TlsFiles { cacert: cacert.or(file.cacert), cert: cert.or(file.cert), key: key.or(file.key) };
             // This is no error, because the user may be unable to change the mode, as with a mounted Kubernetes Secret.
@@ -312,13 +318,15 @@ impl Settings {
     }
 }
 
+fn config_dir() -> Option<PathBuf> {
+    let home = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let base = home("XDG_CONFIG_HOME").or_else(|| home("HOME").map(|home| home.join(".config")))?;
+    Some(base.join("slotkeeper"))
+}
+
 /// Loads the given configuration file, or the default one if it exists.
 fn read_file(explicit: Option<&Path>) -> Result<(Option<PathBuf>, ClientConfig), CliError> {
-    let default_path = || {
-        let home = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let base = home("XDG_CONFIG_HOME").or_else(|| home("HOME").map(|home| home.join(".config")))?;
-        Some(base.join("slotkeeper").join("client.toml")).filter(|path| path.is_file())
-    };
+    let default_path = || Some(config_dir()?.join("client.toml")).filter(|path| path.is_file());
     let Some(path) = explicit.map(Path::to_path_buf).or_else(default_path) else {
         return Ok((None, ClientConfig::default()));
     };
@@ -330,9 +338,20 @@ fn read_file(explicit: Option<&Path>) -> Result<(Option<PathBuf>, ClientConfig),
     Ok((Some(path), file))
 }
 
-/// Returns the token and its source. Precedence: `--token-file`, `SLOTKEEPER_TOKEN`, the configuration file.
-fn token(flag: Option<&Path>, configured: Option<&Path>) -> Result<(Option<SecretString>, Option<String>), CliError> {
+/// Returns the token and its source. Precedence: `--token-file`, `SLOTKEEPER_TOKEN`, the session of `slotkeeper login`,
+/// the configuration file.
+fn token(
+    flag: Option<&Path>,
+    configured: Option<&Path>,
+    endpoints: &[String],
+) -> Result<(Option<SecretString>, Option<String>), CliError> {
     let token = std::env::var("SLOTKEEPER_TOKEN").ok().filter(|token| !token.is_empty());
+    if flag.is_none()
+        && token.is_none()
+        && let Some(secret) = sessions::read(endpoints)
+    {
+        return Ok((Some(secret.into()), Some("`slotkeeper login`".to_owned())));
+    }
     if let Some(path) = flag.or(configured.filter(|_| token.is_none())) {
         let file_name = path.display().to_string();
         input::ensure_private(path)?;

@@ -78,7 +78,7 @@ pub use snapshot::{SnapshotSummary, SnapshotTaken};
 pub use statistics::{SlotStatistics, StatisticsFile, StatisticsView};
 pub use text::Text;
 pub use timestamp::Timestamp;
-pub use token::{TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI};
+pub use token::{SignInBegin, SignInBegun, SignInFinish, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI};
 pub use topology::{
     DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ServingBody, ShardChangeBody, ShardStateBody, TopologyBody,
     TopologyDelta, TopologyKind, TopologyNodeBody, TopologyResponse, TopologyShardBody,

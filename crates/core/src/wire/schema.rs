@@ -80,11 +80,7 @@ pub fn rollout_state() -> Object {
 /// The schema that lists the serialized values of [`Role`], including the internal `system` and `joiner` roles.
 #[must_use]
 pub fn role() -> Object {
-    use Role as R;
-    one_of(
-        [R::Client, R::Mover, R::Viewer, R::Maintainer, R::Operator, R::Approver, R::Admin, R::System, R::Joiner]
-            .map(Role::as_str),
-    )
+    one_of(Role::OF_TOKENS.into_iter().chain([Role::System, Role::Joiner]).map(Role::as_str))
 }
 
 /// The schema that lists the serialized values of [`crate::domain::ShardState`].

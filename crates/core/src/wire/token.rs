@@ -28,6 +28,9 @@ pub struct TokenView {
     pub created_at: Timestamp,
     /// Expiry time, or `null` if the token does not expire.
     pub expires_at: Option<Timestamp>,
+    /// Present if the token is a session: the account that signed in, as a token ID, or as an issuer and a subject.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_of: Option<String>,
 }
 
 /// Creates a token.
@@ -71,6 +74,42 @@ pub struct TokenResponse {
     /// ID of the revoked token.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub revoked: TokenId,
+}
+
+/// Begins a sign-in with the identity provider.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SignInBegin {
+    /// Makes the provider send the browser to `http://localhost:PORT/callback` instead of the console.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 65535))]
+    pub port: Option<u16>,
+}
+
+/// A sign-in that has begun.
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SignInBegun {
+    /// The page of the identity provider to open in a browser.
+    pub url: String,
+    /// The secret that finishing this sign-in requires.
+    pub attempt: String,
+}
+
+/// Finishes a sign-in with the identity provider.
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SignInFinish {
+    /// The port with which the sign-in began, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 65535))]
+    pub port: Option<u16>,
+    /// The secret of the sign-in.
+    pub attempt: String,
+    /// The query of the URL to which the provider sent the browser, without the `?`.
+    pub query: String,
 }
 
 /// The authenticated caller.

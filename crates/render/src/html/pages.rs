@@ -183,6 +183,10 @@ pub struct Confirm<'a> {
 #[template(path = "sign_in.html")]
 pub struct SignIn<'a> {
     pub form: &'a Form,
+    /// The host of the identity provider, and the link that begins a sign-in there.
+    pub provider: Option<(&'a str, &'a str)>,
+    /// The path to which the form posts a token.
+    pub action: &'a str,
 }
 
 #[derive(Template)]

@@ -47,10 +47,10 @@ async fn history_is_linearizable_under_random_faults() {
     // The rollout must complete and execute each action exactly once.
     wait_for_state(testbed.member(0), &plan, "succeeded").await;
     assert_eq!(slot_counts(testbed.member(0)).await, target_counts(&plan));
+    assert_actions_ran_once(testbed.member(0), &plan).await;
     watcher.finish();
     let (audit, _) = registers.finish(&testbed).await;
     assert_eq!(audit.iter().filter(|record| record["action"] == "rollout.complete").count(), 1);
-    assert_actions_ran_once(&audit, &plan);
 }
 
 fn inject_fault(testbed: &mut Testbed, rng: &mut StdRng, stopped: &mut Vec<usize>) {

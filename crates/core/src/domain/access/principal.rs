@@ -23,6 +23,8 @@ pub enum Role {
     Operator,
     /// Approves and rejects plans.
     Approver,
+    /// An operator who also approves and rejects the plans of others.
+    Engineer,
     /// Has every permission. Required for policy, tokens, members and forced operations.
     Admin,
     /// The controller's own tasks, such as the executor. No token has this role.
@@ -68,8 +70,16 @@ impl Permission {
 
 impl Role {
     /// The roles a token can have.
-    pub const OF_TOKENS: [Self; 7] =
-        [Self::Client, Self::Mover, Self::Viewer, Self::Maintainer, Self::Operator, Self::Approver, Self::Admin];
+    pub const OF_TOKENS: [Self; 8] = [
+        Self::Client,
+        Self::Mover,
+        Self::Viewer,
+        Self::Maintainer,
+        Self::Operator,
+        Self::Approver,
+        Self::Engineer,
+        Self::Admin,
+    ];
 
     /// Whether the role grants `permission`.
     #[must_use]
@@ -82,6 +92,7 @@ impl Role {
             Self::Maintainer => matches!(permission, P::ReadTopology | P::Read | P::Maintain),
             Self::Operator => matches!(permission, P::ReadTopology | P::Read | P::Maintain | P::Operate),
             Self::Approver => matches!(permission, P::ReadTopology | P::Read | P::Review),
+            Self::Engineer => Self::Operator.may(permission) || Self::Approver.may(permission),
             Self::Admin | Self::System => true,
             Self::Joiner => matches!(permission, P::Join),
         }
@@ -97,6 +108,7 @@ impl Role {
             Self::Maintainer => "maintainer",
             Self::Operator => "operator",
             Self::Approver => "approver",
+            Self::Engineer => "engineer",
             Self::Admin => "admin",
             Self::System => "system",
             Self::Joiner => "joiner",
@@ -116,7 +128,7 @@ impl FromStr for Role {
         Self::OF_TOKENS.into_iter().find(|role| role.as_str() == text).ok_or_else(|| {
             Invalid::new(
                 "role",
-                format!("{text:?} is not client, mover, viewer, maintainer, operator, approver or admin"),
+                format!("{text:?} is not client, mover, viewer, maintainer, operator, approver, engineer or admin"),
             )
         })
     }

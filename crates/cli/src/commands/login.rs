@@ -1,0 +1,126 @@
+//! `slotkeeper login` and `slotkeeper logout`.
+//!
+//! The provider sends the browser to a loopback port of this process, as in RFC 8252. A controller redeems the code.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use clap::Args;
+use slotkeeper_client::{ClientError, Request};
+use slotkeeper_core::wire::{SignInBegin, SignInBegun, SignInFinish, TokenCreated, TokenResponse};
+use url::Url;
+
+use crate::api::Api;
+use crate::error::{CliError, Exit};
+use crate::settings::{Settings, sessions};
+
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(600);
+const REQUEST_MAX_BYTES: u64 = 64 * 1024;
+const RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncache-control: no-store\r\nconnection: close\r\n\r\n\
+                        Close this page, and return to the terminal for the result.\n";
+
+#[derive(Args, Clone, Debug)]
+pub struct LoginArgs {
+    /// Local port to which the identity provider sends the browser; the provider must allow it
+    #[arg(long, default_value_t = 7375, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: u16,
+}
+
+pub fn login(args: &LoginArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(&settings.with_token(None))?;
+    let port = Some(args.port);
+    let begun: SignInBegun = api.call(api.client.call(Request::post("/v1/oidc/begin", &SignInBegin { port })))?;
+    let query = wait_for_browser(&begun.url, args.port)?;
+    // The code can be redeemed only once, so one controller must get enough time.
+    let request = Request::post("/v1/oidc/finish", &SignInFinish { port, attempt: begun.attempt, query });
+    let session: TokenCreated = api.call(api.client.call(request.with_nodes_timeout()))?;
+    sessions::write(&settings.endpoints, &session.secret)?;
+    if ["SLOTKEEPER_TOKEN", "SLOTKEEPER_TOKEN_FILE"].iter().any(|name| std::env::var_os(name).is_some()) {
+        settings
+            .output
+            .note("warning: commands use the session only if SLOTKEEPER_TOKEN and SLOTKEEPER_TOKEN_FILE are unset");
+    }
+    let token = session.token;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&token);
+    }
+    let until = token.expires_at.map(|end| format!(" until {end}")).unwrap_or_default();
+    settings.output.text(&format!("Signed in as {} ({}){until}.", token.name, token.role))
+}
+
+pub fn logout(settings: &Settings) -> Result<(), CliError> {
+    let Some(secret) = sessions::read(&settings.endpoints) else {
+        return Err(CliError::Exit(
+            Exit::NotFound,
+            format!("no session is stored for {}", settings.endpoints.join(", ")),
+        ));
+    };
+    let api = Api::open(&settings.with_token(Some(secret.into())))?;
+    let request = api.client.call::<TokenResponse>(Request::delete("/v1/sessions/current"));
+    match api.try_while("signing out", request) {
+        Ok(_) => {}
+        // The session has already ended.
+        Err(ClientError::Problem(problem)) if problem.status == 401 => {}
+        Err(error) => return Err(CliError::from(error).context("the session may still be valid")),
+    }
+    sessions::remove(&settings.endpoints)?;
+    settings.output.note("Signed out.");
+    Ok(())
+}
+
+/// Shows the provider's page, and returns the query with which the provider sends the browser back.
+fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
+    let page = Url::parse(page).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let page =
+        page.ok_or_else(|| CliError::error("the controller returned an invalid URL of the identity provider"))?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+        .map_err(|error| CliError::error(format!("cannot listen on port {port} for the browser: {error}")))?;
+    let (sender, receiver) = channel();
+    let pasted = sender.clone();
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            // Browsers open spare connections on which they send nothing.
+            let sender = sender.clone();
+            std::thread::spawn(move || serve_callback(&stream, &sender));
+        }
+    });
+    std::thread::spawn(move || {
+        let mut lines = std::io::stdin().lines().map_while(Result::ok);
+        lines.find_map(|line| Some(Url::parse(line.trim()).ok()?.query()?.to_owned())).map(|query| pasted.send(query))
+    });
+    // Even --quiet must show the page.
+    let _ = writeln!(
+        std::io::stderr(),
+        "Sign in at:\n\n  {page}\n\nIf the browser runs on another machine, paste the URL at which it ends here."
+    );
+    open_browser(&page);
+    receiver.recv_timeout(BROWSER_TIMEOUT).map_err(|_| {
+        CliError::Exit(Exit::Unavailable, format!("the browser did not return within {} s", BROWSER_TIMEOUT.as_secs()))
+    })
+}
+
+fn serve_callback(mut stream: &TcpStream, sender: &Sender<String>) {
+    let lines = BufReader::new(stream.take(REQUEST_MAX_BYTES)).lines().map_while(Result::ok);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let target = head.first().and_then(|line| line.split(' ').nth(1));
+    if let Some(query) = target.and_then(|target| target.strip_prefix("/callback?")) {
+        let _ = stream.write_all(RESPONSE.as_bytes());
+        let _ = sender.send(query.to_owned());
+    }
+}
+
+/// Opens `page` if there is a desktop. The user can always open it by hand, so errors are ignored.
+fn open_browser(page: &Url) {
+    let program = if cfg!(target_os = "macos") {
+        "open"
+    } else if ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().any(|name| std::env::var_os(name).is_some()) {
+        "xdg-open"
+    } else {
+        return;
+    };
+    let mut command = Command::new(program);
+    drop(command.arg(page.as_str()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
+}

@@ -1,0 +1,47 @@
+//! The sessions that `slotkeeper login` has stored, one file per controller URL.
+
+use std::io::Write as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+
+use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::hex;
+
+use crate::error::CliError;
+
+fn path_of(endpoint: &str) -> Option<PathBuf> {
+    let name = hex(&Sha256::digest(endpoint.trim_end_matches('/'))[..16]);
+    Some(super::config_dir()?.join("sessions").join(name))
+}
+
+/// Returns the session that all `endpoints` share. No other URL must receive its secret.
+pub fn read(endpoints: &[String]) -> Option<String> {
+    let mut secrets = endpoints.iter().map(|endpoint| std::fs::read_to_string(path_of(endpoint)?).ok());
+    let first = secrets.next()??;
+    secrets.all(|other| other.as_ref() == Some(&first)).then_some(first)
+}
+
+/// Stores a session for `endpoints`, readable only by the user.
+pub fn write(endpoints: &[String], secret: &str) -> Result<(), CliError> {
+    for endpoint in endpoints {
+        let path = path_of(endpoint).ok_or_else(|| CliError::error("cannot store the session: HOME is not set"))?;
+        let dir = path.parent().expect("the path has a directory");
+        let write = || -> std::io::Result<()> {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            file.write_all(secret.as_bytes())?;
+            file.persist(&path)?;
+            Ok(())
+        };
+        write().map_err(|error| CliError::error(format!("cannot store the session in {}: {error}", dir.display())))?;
+    }
+    Ok(())
+}
+
+/// Deletes the sessions of `endpoints`.
+pub fn remove(endpoints: &[String]) -> Result<(), CliError> {
+    for path in endpoints.iter().filter_map(|endpoint| path_of(endpoint)).filter(|path| path.exists()) {
+        std::fs::remove_file(&path).map_err(|error| CliError::from(error).context(path.display()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,294 @@
+//! The two steps of a sign-in.
+//!
+//! Members keep no state between the steps, so any member can finish a sign-in. The user holds one random secret, the
+//! *attempt*, from which the state, the nonce and the PKCE verifier are derived.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openidconnect::core::{
+    CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreGenderClaim, CoreJweContentEncryptionAlgorithm,
+    CoreJwsSigningAlgorithm, CoreProviderMetadata, CoreTokenResponse,
+};
+use openidconnect::{
+    AccessToken, AdditionalClaims, AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret,
+    CsrfToken, EndpointMaybeSet, EndpointNotSet, EndpointSet, IdToken, IssuerUrl, Nonce, OAuth2TokenResponse as _,
+    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, SubjectIdentifier, TokenResponse as _,
+    UserInfoClaims,
+};
+use secrecy::ExposeSecret as _;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::{PrincipalName, Role, hex};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
+
+use crate::SignInError::{Refused, Unavailable};
+use crate::http::Http;
+use crate::{Config, Person, SignInError, describe, groups};
+
+/// How long the provider's metadata and keys are reused.
+const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
+/// How long a failure to fetch them is reused, so that waiting requests do not time out one after another.
+const FAILURE_MAX_AGE: Duration = Duration::from_secs(1);
+/// Anyone can submit a code, so this limits the load that a member passes on to the provider.
+const EXCHANGES_MAX: usize = 8;
+const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+/// The limit of OpenID Connect Core 1.0, section 2.
+const SUBJECT_MAX_BYTES: usize = 255;
+const NAME_CLAIMS: [&str; 3] = ["preferred_username", "email", "sub"];
+
+type Client =
+    CoreClient<EndpointSet, EndpointNotSet, EndpointNotSet, EndpointNotSet, EndpointMaybeSet, EndpointMaybeSet>;
+type Token = IdToken<OtherClaims, CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm>;
+type Discovery = Result<Arc<CoreProviderMetadata>, String>;
+
+#[derive(Debug, Deserialize, Serialize)]
+struct OtherClaims {
+    #[serde(flatten)]
+    claims: Map<String, Value>,
+}
+
+impl AdditionalClaims for OtherClaims {}
+
+/// The query with which the provider sends the browser back.
+#[derive(Deserialize)]
+struct Callback {
+    state: Option<String>,
+    code: Option<String>,
+    iss: Option<String>,
+    error: Option<String>,
+    error_description: Option<String>,
+}
+
+/// An identity provider. It is contacted only during a sign-in.
+#[derive(Debug)]
+pub struct Provider {
+    config: Config,
+    issuer: IssuerUrl,
+    http: Http,
+    discovery: Mutex<Option<(Instant, Discovery)>>,
+    exchanges: Semaphore,
+}
+
+impl Provider {
+    /// Validates `config`.
+    ///
+    /// # Errors
+    /// Returns a message that names the invalid setting.
+    pub fn new(config: Config) -> Result<Self, String> {
+        let issuer = IssuerUrl::new(config.issuer.clone()).ok().filter(|issuer| {
+            let is_loopback = matches!(issuer.url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+            config.issuer.starts_with("https://") || config.issuer.starts_with("http://") && is_loopback
+        });
+        let issuer = issuer.ok_or_else(|| format!("invalid issuer {:?}: expected an https:// URL", config.issuer))?;
+        if config.groups.is_empty() {
+            return Err("nobody could sign in: add an [[oidc.groups]] table with a name and a role".to_owned());
+        }
+        for group in &config.groups {
+            if !Role::OF_TOKENS.contains(&group.role) {
+                return Err(format!("group {:?}: role {} is reserved for internal use", group.name, group.role));
+            }
+            if group.clusters.names().is_some_and(std::collections::BTreeSet::is_empty) {
+                return Err(format!("group {:?}: clusters is empty; omit it to allow all clusters", group.name));
+            }
+        }
+        let http = Http::new(&config)?;
+        Ok(Self { config, issuer, http, discovery: Mutex::default(), exchanges: Semaphore::new(EXCHANGES_MAX) })
+    }
+
+    /// Returns the host name of the provider.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        self.issuer.url().host_str().unwrap_or_default()
+    }
+
+    /// Returns the provider's page for a new sign-in that ends at `redirect_url`, and the attempt's secret.
+    ///
+    /// # Errors
+    /// Fails if the provider's metadata cannot be fetched.
+    pub async fn begin(&self, redirect_url: &str) -> Result<(String, String), SignInError> {
+        let metadata = self.discover(METADATA_MAX_AGE).await?;
+        let attempt = hex(&rand::random::<[u8; 32]>());
+        let state = CsrfToken::new(derive("state", &attempt));
+        let nonce = Nonce::new(derive("nonce", &attempt));
+        let verifier = PkceCodeVerifier::new(derive("verifier", &attempt));
+        let (url, ..) = self
+            .build_client(&metadata, redirect_url)?
+            .authorize_url(CoreAuthenticationFlow::AuthorizationCode, || state, || nonce)
+            .add_scopes(self.select_scopes(&metadata))
+            .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(&verifier))
+            .url();
+        Ok((url.into(), attempt))
+    }
+
+    /// Finishes the sign-in `attempt`, after the provider has sent the browser to `redirect_url` with `query`.
+    ///
+    /// # Errors
+    /// Fails if the provider is unreachable or refuses, if the state or the ID token is invalid, or if the person is in
+    /// no mapped group.
+    pub async fn finish(&self, redirect_url: &str, attempt: &str, query: &str) -> Result<Person, SignInError> {
+        let code = self.read_code(attempt, query)?;
+        let _permit = self.exchanges.acquire().await;
+        let client = self.build_client(&*self.discover(METADATA_MAX_AGE).await?, redirect_url)?;
+        let response = self.exchange(&client, code, attempt).await?;
+        let token = response.id_token().and_then(|token| token.to_string().parse::<Token>().ok());
+        let token = token.ok_or_else(|| Refused("the identity provider returned no valid ID token".to_owned()))?;
+        let mut verified = verify(&client, &token, attempt);
+        if matches!(verified, Err(ClaimsVerificationError::SignatureVerification(_))) {
+            // The provider may have a new key.
+            let client = self.build_client(&*self.discover(Duration::ZERO).await?, redirect_url)?;
+            verified = verify(&client, &token, attempt);
+        }
+        let (subject, mut claims) = verified.map_err(|error| Refused(explain(&error)))?;
+        if subject.len() > SUBJECT_MAX_BYTES {
+            return Err(Refused(format!("the ID token's subject is longer than {SUBJECT_MAX_BYTES} bytes")));
+        }
+        // Some providers keep the ID token small, and return the other claims only on request.
+        if !claims.contains_key(&self.config.groups_claim) {
+            claims.extend(self.fetch_user_info(&client, response.access_token(), &subject).await?);
+        }
+        self.authorize(subject.to_string(), &claims)
+    }
+
+    fn read_code(&self, attempt: &str, query: &str) -> Result<AuthorizationCode, SignInError> {
+        let callback: Callback = serde_urlencoded::from_str(query)
+            .map_err(|error| Refused(format!("the response of the identity provider is malformed: {error}")))?;
+        if callback.state != Some(derive("state", attempt)) {
+            return Err(Refused("the response has the wrong state: it belongs to another sign-in".to_owned()));
+        }
+        // RFC 9207.
+        if let Some(issuer) = callback.iss.filter(|issuer| *issuer != self.config.issuer) {
+            return Err(Refused(format!("the response has the wrong issuer {issuer:?}")));
+        }
+        if let Some(error) = callback.error {
+            let description = callback.error_description.map(|text| format!(": {text:?}")).unwrap_or_default();
+            return Err(Refused(format!("the identity provider refused the sign-in with {error:?}{description}")));
+        }
+        callback.code.map(AuthorizationCode::new).ok_or_else(|| Refused("the response has no code".to_owned()))
+    }
+
+    async fn exchange(
+        &self,
+        client: &Client,
+        code: AuthorizationCode,
+        attempt: &str,
+    ) -> Result<CoreTokenResponse, SignInError> {
+        let request = client.exchange_code(code).map_err(|error| self.to_unavailable(&error))?;
+        let request = request.set_pkce_verifier(PkceCodeVerifier::new(derive("verifier", attempt)));
+        request.request_async(&self.http).await.map_err(|error| match error {
+            RequestTokenError::ServerResponse(reason) => {
+                Refused(format!("the identity provider refused to issue an ID token: {reason}"))
+            }
+            other => self.to_unavailable(&other),
+        })
+    }
+
+    async fn fetch_user_info(
+        &self,
+        client: &Client,
+        token: &AccessToken,
+        subject: &SubjectIdentifier,
+    ) -> Result<Map<String, Value>, SignInError> {
+        let Ok(request) = client.user_info(token.clone(), Some(subject.clone())) else { return Ok(Map::new()) };
+        let claims: UserInfoClaims<OtherClaims, CoreGenderClaim> =
+            request.request_async(&self.http).await.map_err(|error| self.to_unavailable(&error))?;
+        Ok(to_map(&claims))
+    }
+
+    fn authorize(&self, subject: String, claims: &Map<String, Value>) -> Result<Person, SignInError> {
+        let name = NAME_CLAIMS.iter().find_map(|claim| groups::derive_name(claims.get(*claim)?.as_str()?));
+        let name = name.unwrap_or_else(|| PrincipalName::new("user").expect("`user` is a valid principal name"));
+        let claim = &self.config.groups_claim;
+        let memberships: Vec<String> = match claims.get(claim) {
+            Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            Some(Value::String(name)) => vec![name.clone()],
+            _ => {
+                return Err(Refused(format!(
+                    "{name} (subject {subject:?}) has no access: the identity provider sent no claim {claim:?} with groups"
+                )));
+            }
+        };
+        let Some((role, clusters)) = groups::find_access(&self.config.groups, &memberships) else {
+            return Err(Refused(format!(
+                "{name} (subject {subject:?}) has no access: none of the groups {memberships:?} is mapped to a role"
+            )));
+        };
+        Ok(Person { issuer: self.config.issuer.clone(), subject, name, role, clusters })
+    }
+
+    async fn discover(&self, max_age: Duration) -> Result<Arc<CoreProviderMetadata>, SignInError> {
+        let mut cached = self.discovery.lock().await;
+        let is_fresh =
+            |(at, result): &(Instant, Discovery)| at.elapsed() < if result.is_ok() { max_age } else { FAILURE_MAX_AGE };
+        if let Some((_, result)) = cached.as_ref().filter(|entry| is_fresh(entry)) {
+            return result.clone().map_err(Unavailable);
+        }
+        let result = CoreProviderMetadata::discover_async(self.issuer.clone(), &self.http).await;
+        let result = result.map(Arc::new).map_err(|error| self.to_unavailable(&error).to_string());
+        *cached = Some((Instant::now(), result.clone()));
+        result.map_err(Unavailable)
+    }
+
+    fn build_client(&self, metadata: &CoreProviderMetadata, redirect_url: &str) -> Result<Client, SignInError> {
+        let id = ClientId::new(self.config.client_id.clone());
+        let secret =
+            self.config.client_secret.as_ref().map(|secret| ClientSecret::new(secret.expose_secret().to_owned()));
+        let methods = metadata.token_endpoint_auth_methods_supported();
+        let takes_header = methods.is_none_or(|methods| methods.contains(&CoreClientAuthMethod::ClientSecretBasic));
+        let auth_type = if takes_header { AuthType::BasicAuth } else { AuthType::RequestBody };
+        let redirect_url = RedirectUrl::new(redirect_url.to_owned())
+            .map_err(|error| Refused(format!("invalid redirect URL {redirect_url:?}: {error}")))?;
+        let client = CoreClient::from_provider_metadata(metadata.clone(), id, secret);
+        Ok(client.set_auth_type(auth_type).set_redirect_uri(redirect_url))
+    }
+
+    fn select_scopes(&self, metadata: &CoreProviderMetadata) -> Vec<Scope> {
+        if let Some(scopes) = &self.config.scopes {
+            return scopes.iter().filter(|scope| *scope != "openid").cloned().map(Scope::new).collect();
+        }
+        // Providers may refuse a scope that they do not know.
+        let listed = metadata.scopes_supported().into_iter().flatten();
+        listed.filter(|scope| DEFAULT_SCOPES.contains(&scope.as_str())).cloned().collect()
+    }
+
+    fn to_unavailable(&self, error: &dyn std::error::Error) -> SignInError {
+        Unavailable(format!("cannot use the identity provider {}: {}", self.config.issuer, describe(error)))
+    }
+}
+
+/// Returns 64 hex digits that reveal neither the attempt nor what is derived from it for another purpose.
+fn derive(purpose: &str, attempt: &str) -> String {
+    hex(&Sha256::digest(format!("slotkeeper.oidc.{purpose}.{attempt}")))
+}
+
+/// Checks the issuer, audience, signature, expiry and nonce of an ID token. Returns its subject and its claims.
+fn verify(
+    client: &Client,
+    token: &Token,
+    attempt: &str,
+) -> Result<(SubjectIdentifier, Map<String, Value>), ClaimsVerificationError> {
+    let claims = token.claims(&client.id_token_verifier(), &Nonce::new(derive("nonce", attempt)))?;
+    Ok((claims.subject().clone(), to_map(claims)))
+}
+
+fn to_map(claims: &impl Serialize) -> Map<String, Value> {
+    match serde_json::to_value(claims) {
+        Ok(Value::Object(map)) => map,
+        _ => Map::new(),
+    }
+}
+
+fn explain(error: &ClaimsVerificationError) -> String {
+    match error {
+        ClaimsVerificationError::Expired(detail) => format!("the ID token has expired: {detail}"),
+        ClaimsVerificationError::InvalidAudience(detail) => format!("the ID token has the wrong audience: {detail}"),
+        ClaimsVerificationError::InvalidIssuer(detail) => format!("the ID token has the wrong issuer: {detail}"),
+        ClaimsVerificationError::InvalidNonce(_) => "the ID token has the wrong nonce".to_owned(),
+        ClaimsVerificationError::SignatureVerification(cause) => {
+            format!("the ID token has an invalid signature: {cause}")
+        }
+        other => format!("the ID token is invalid: {}", describe(other)),
+    }
+}

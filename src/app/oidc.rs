@@ -1,0 +1,58 @@
+//! The `[oidc]` table of the configuration file.
+
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use slotkeeper_oidc::{Config, Group, Provider};
+
+use super::validation::{ConfigError, is_world_readable};
+
+/// The settings of the identity provider.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OidcTable {
+    issuer: String,
+    client_id: String,
+    client_secret_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
+    scopes: Option<Vec<String>>,
+    groups_claim: Option<String>,
+    #[serde(default)]
+    groups: Vec<Group>,
+}
+
+impl OidcTable {
+    /// Reads the files that the table names and validates it. Does not contact the provider.
+    pub(super) fn load(&self) -> Result<Provider, ConfigError> {
+        let config = Config {
+            issuer: self.issuer.clone(),
+            client_id: self.client_id.clone(),
+            client_secret: self.client_secret_file.as_deref().map(read_secret).transpose()?.map(Into::into),
+            ca_pem: self.ca_file.as_deref().map(|path| read("ca_file", path)).transpose()?.map(String::into_bytes),
+            scopes: self.scopes.clone(),
+            groups_claim: self.groups_claim.clone().unwrap_or_else(|| "groups".to_owned()),
+            groups: self.groups.clone(),
+        };
+        Provider::new(config).map_err(|reason| invalid(&reason))
+    }
+}
+
+fn invalid(reason: &str) -> ConfigError {
+    ConfigError::Inconsistent(format!("[oidc] {reason}"))
+}
+
+fn read(key: &str, path: &Path) -> Result<String, ConfigError> {
+    std::fs::read_to_string(path).map_err(|error| invalid(&format!("{key} {}: {error}", path.display())))
+}
+
+fn read_secret(path: &Path) -> Result<String, ConfigError> {
+    let secret = read("client_secret_file", path)?.trim().to_owned();
+    let reason = if is_world_readable(path) {
+        "file is world-readable; run chmod 600 on it"
+    } else if secret.is_empty() {
+        "file is empty"
+    } else {
+        return Ok(secret);
+    };
+    Err(invalid(&format!("client_secret_file {}: {reason}", path.display())))
+}

@@ -1,0 +1,87 @@
+//! Sessions, and the names of people.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::*;
+
+const LIFETIME: Duration = Duration::from_secs(60);
+
+fn person(issuer: &str, subject: &str, name: &str) -> Credential {
+    let (issuer, subject) = (issuer.to_owned(), subject.to_owned());
+    Credential::Person {
+        issuer,
+        subject,
+        name: name.parse().unwrap(),
+        role: Role::Engineer,
+        clusters: ClusterScope::ALL,
+    }
+}
+
+async fn sign_in(fixture: &Fixture, credential: Credential) -> Result<(Token, String), ControlError> {
+    fixture.controller.sign_in(credential, Source::default(), LIFETIME).await
+}
+
+fn is_valid(fixture: &Fixture, secret: &str) -> bool {
+    fixture.controller.authenticate(&Bearer::read(secret).unwrap()).is_some()
+}
+
+#[tokio::test]
+async fn name_follows_the_issuer_and_subject_instead_of_the_user_name() {
+    let fixture = Fixture::empty();
+    for (issuer, subject, user_name, expected) in [
+        ("https://a", "1", "olga", "olga"),
+        ("https://a", "1", "renamed", "olga"),
+        ("https://a", "2", "olga", "olga-2"),
+        ("https://b", "1", "olga", "olga-3"),
+        ("https://a", "3", "olga-2", "olga-2-2"),
+    ] {
+        fixture.advance_ms(30 * 24 * 3600 * 1000);
+        let (session, _) = sign_in(&fixture, person(issuer, subject, user_name)).await.unwrap();
+        assert_eq!(session.name.as_str(), expected);
+    }
+}
+
+#[tokio::test]
+async fn session_ends_by_expiry_by_sign_out_and_with_its_token() {
+    let fixture = Fixture::empty();
+    let controller = &fixture.controller;
+    let (receipt, token) =
+        controller.create_token(&admin(), "root".parse().unwrap(), Role::Admin, ClusterScope::ALL, None).await.unwrap();
+    let id = receipt.token.unwrap();
+    let (_, expiring) = sign_in(&fixture, Credential::Token(id.clone())).await.unwrap();
+    fixture.advance_ms(59_999);
+    let (session, ended) = sign_in(&fixture, Credential::Token(id.clone())).await.unwrap();
+    let (_, revoked) = sign_in(&fixture, Credential::Token(id.clone())).await.unwrap();
+    assert!(is_valid(&fixture, &expiring));
+    sign_in(&fixture, Credential::Token(session.id.clone())).await.expect_err("a session cannot extend itself");
+    controller.sign_out(&id, Source::default()).await.expect_err("a token is not a session");
+
+    fixture.advance_ms(1);
+    controller.sign_out(&session.id, Source::default()).await.unwrap();
+    assert_eq!(
+        [&expiring, &ended, &revoked, &token].map(|secret| is_valid(&fixture, secret)),
+        [false, false, true, true]
+    );
+    let last = fixture.submit(Op::RevokeToken { id: id.clone(), may_be_last: false }).await;
+    assert!(matches!(last, Err(ControlError::Rejected(Rejection::LastAdminToken { .. }))), "{last:?}");
+    fixture.submit(Op::RevokeToken { id, may_be_last: true }).await.unwrap();
+    assert!(!is_valid(&fixture, &revoked));
+}
+
+#[tokio::test]
+async fn flood_of_sign_ins_is_bounded_and_affects_no_other_account() {
+    let fixture = Fixture::empty();
+    let (_, other) = sign_in(&fixture, person("https://a", "1", "olga")).await.unwrap();
+    let flood = || person("https://a", "2", "mallory");
+    let entries = fixture.group.log().len();
+    let results = join_all((0..300).map(|_| sign_in(&fixture, flood()))).await;
+    assert_eq!(results.iter().flatten().count(), 100);
+    assert_eq!(fixture.group.log().len() - entries, 100);
+    assert_eq!(fixture.controller.tokens().len(), 16 + 1);
+    assert!(is_valid(&fixture, &other));
+    fixture.advance_ms(24 * 3600 * 1000);
+    sign_in(&fixture, flood()).await.unwrap();
+    assert_eq!(fixture.controller.read(|state| state.tokens.len()), 1, "expired sessions are removed");
+}

@@ -1,0 +1,58 @@
+//! Sessions that only this member knows.
+//!
+//! A group cannot commit a session while it has no leader, or a member that predates sessions. Operators need the
+//! console most at those times, so a token then signs in to one member.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+use slotkeeper_core::domain::hex;
+use tokio::time::Instant;
+
+const LIFETIME_MAX: Duration = Duration::from_secs(3600);
+/// A further sign-in with the same token ends its oldest session.
+const SESSIONS_PER_TOKEN_MAX: usize = 16;
+
+struct Session {
+    secret_sha256: [u8; 32],
+    token: String,
+    expires_at: Instant,
+}
+
+#[derive(Default)]
+pub struct LocalSessions(Mutex<Vec<Session>>);
+
+impl LocalSessions {
+    /// Returns the secret of a new session that stands for `token`, which must be valid.
+    pub fn create(&self, token: &str, lifetime: Duration) -> String {
+        let secret = hex(&rand::random::<[u8; 32]>());
+        let mut sessions = self.lock();
+        let own: Vec<usize> = (0..sessions.len()).filter(|index| sessions[*index].token == token).collect();
+        if own.len() >= SESSIONS_PER_TOKEN_MAX {
+            sessions.remove(own[0]);
+        }
+        let expires_at = Instant::now() + lifetime.min(LIFETIME_MAX);
+        sessions.push(Session { secret_sha256: Sha256::digest(&secret).into(), token: token.to_owned(), expires_at });
+        secret
+    }
+
+    /// Returns the token that `secret` stands for.
+    pub fn find_token(&self, secret: &str) -> Option<String> {
+        let hash: [u8; 32] = Sha256::digest(secret).into();
+        self.lock().iter().find(|session| session.secret_sha256 == hash).map(|session| session.token.clone())
+    }
+
+    /// Ends the session with `secret`. Returns whether there was one.
+    pub fn end(&self, secret: &str) -> bool {
+        let hash: [u8; 32] = Sha256::digest(secret).into();
+        self.lock().extract_if(.., |session| session.secret_sha256 == hash).count() > 0
+    }
+
+    /// Returns the sessions that have not expired.
+    fn lock(&self) -> MutexGuard<'_, Vec<Session>> {
+        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        sessions.retain(|session| Instant::now() < session.expires_at);
+        sessions
+    }
+}

@@ -1,0 +1,34 @@
+//! The extractor for the address that a request came from.
+
+use std::convert::Infallible;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{Extensions, HeaderMap};
+
+use crate::controller::Source;
+use crate::server::conn::context::Context;
+
+pub const FORWARDED_FOR: &str = "x-forwarded-for";
+
+pub struct RequestSource(pub Source);
+
+impl RequestSource {
+    pub fn read(extensions: &Extensions, headers: &HeaderMap) -> Source {
+        let connection = extensions.get::<Context>().and_then(|context| context.connection.as_ref());
+        // The nearest proxy appends its address last. The client chooses the earlier ones.
+        let forwarded = headers.get_all(FORWARDED_FOR).iter().next_back();
+        Source {
+            address: connection.map(|connection| connection.remote.ip().to_canonical()),
+            forwarded_for: forwarded.and_then(|value| value.to_str().ok()?.rsplit(',').next()?.trim().parse().ok()),
+        }
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for RequestSource {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self(Self::read(&parts.extensions, &parts.headers)))
+    }
+}

@@ -1,0 +1,153 @@
+//! Logs the requests that end with 401 or 403.
+//!
+//! Anyone can cause these, so they go to the member's log instead of the Raft log, and repetitions are only counted.
+//! Callers without a token share one allowance of lines, and cannot hide the refusals of a caller who has one.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::extract::{MatchedPath, Request};
+use axum::http::StatusCode;
+use axum::response::Response;
+use slotkeeper_core::domain::PrincipalName;
+use tracing::field::display;
+use tracing::warn;
+
+use crate::controller::Source;
+use crate::server::conn::context::Context;
+use crate::server::error::PendingProblem;
+use crate::server::extract::source::RequestSource;
+
+const TARGET: &str = "slotkeeper::access";
+/// How long repetitions are counted before their number is logged.
+const WINDOW: Duration = Duration::from_secs(30);
+/// How many callers without a valid token are told apart in one window.
+const ANONYMOUS_MAX: usize = 32;
+const REASON_MAX_CHARS: usize = 300;
+
+/// What the log needs to know of a request.
+pub struct Requester {
+    client: Option<SocketAddr>,
+    source: Source,
+    name: Option<PrincipalName>,
+    route: Option<MatchedPath>,
+}
+
+impl Requester {
+    pub fn of(request: &Request) -> Self {
+        let context = request.extensions().get::<Context>();
+        Self {
+            client: context.and_then(|context| Some(context.connection.as_ref()?.remote)),
+            source: RequestSource::read(request.extensions(), request.headers()),
+            name: context.and_then(|context| Some(context.principal.as_ref()?.name.clone())),
+            route: request.extensions().get().cloned(),
+        }
+    }
+}
+
+/// Refusals that count as repetitions of each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Series {
+    Principal { name: PrincipalName, route: Option<String> },
+    Address { address: Option<IpAddr>, status: StatusCode },
+    OtherAddresses,
+}
+
+/// The refusals of the current window that have not been logged.
+#[derive(Default)]
+struct Window {
+    unlogged: BTreeMap<Series, u64>,
+    addresses: usize,
+}
+
+impl Window {
+    /// Returns whether to log the refusal now. Otherwise, it is counted.
+    fn admit(&mut self, mut series: Series) -> bool {
+        if !self.unlogged.contains_key(&series) {
+            let is_anonymous = matches!(series, Series::Address { .. });
+            if !is_anonymous || self.addresses < ANONYMOUS_MAX {
+                self.addresses += usize::from(is_anonymous);
+                self.unlogged.insert(series, 0);
+                return true;
+            }
+            series = Series::OtherAddresses;
+        }
+        *self.unlogged.entry(series).or_default() += 1;
+        false
+    }
+
+    fn log_counts(self) {
+        for (series, count) in self.unlogged.into_iter().filter(|(_, count)| *count > 0) {
+            let (name, route, client) = match series {
+                Series::Principal { name, route } => (Some(display(name)), route, None),
+                Series::Address { address, .. } => (None, None, address.map(display)),
+                Series::OtherAddresses => (None, None, None),
+            };
+            warn!(target: TARGET, count, client, name, route, "further requests refused");
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct RefusalLog(Arc<Mutex<Window>>);
+
+impl RefusalLog {
+    /// Records `response` if it is a refusal.
+    pub fn observe(&self, requester: &Requester, response: &Response) {
+        let status = response.status();
+        if !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            return;
+        }
+        let route = requester.route.as_ref().map(MatchedPath::as_str);
+        let series = match &requester.name {
+            Some(name) => Series::Principal { name: name.clone(), route: route.map(str::to_owned) },
+            None => Series::Address { address: requester.source.address, status },
+        };
+        if !self.admit(series) {
+            return;
+        }
+        let client = requester.client.map(display);
+        let forwarded_for = requester.source.forwarded_for.map(display);
+        let name = requester.name.as_ref().map(display);
+        let problem = response.extensions().get::<PendingProblem>();
+        let reason: Option<String> = problem.map(|problem| problem.0.detail.chars().take(REASON_MAX_CHARS).collect());
+        let message = if status == StatusCode::UNAUTHORIZED { "authentication failed" } else { "request refused" };
+        warn!(target: TARGET, client, forwarded_for, name, route, reason, "{message}");
+    }
+
+    fn admit(&self, series: Series) -> bool {
+        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if window.unlogged.is_empty() {
+            let shared = Arc::clone(&self.0);
+            tokio::spawn(async move {
+                tokio::time::sleep(WINDOW).await;
+                let ended = std::mem::take(&mut *shared.lock().unwrap_or_else(PoisonError::into_inner));
+                ended.log_counts();
+            });
+        }
+        window.admit(series)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn flood_from_many_addresses_is_bounded_and_hides_no_principal() {
+        let mut window = Window::default();
+        let from = |number: u32| Series::Address {
+            address: Some(Ipv4Addr::from(number % 1000).into()),
+            status: StatusCode::UNAUTHORIZED,
+        };
+        assert_eq!((0..5000).filter(|number| window.admit(from(*number))).count(), 32);
+        let olga = Series::Principal { name: "olga".parse().unwrap(), route: None };
+        assert_eq!([window.admit(olga.clone()), window.admit(olga)], [true, false]);
+        assert_eq!(window.unlogged.len(), 34);
+        assert_eq!(window.unlogged.values().sum::<u64>(), 5000 - 32 + 1);
+    }
+}

@@ -1,0 +1,107 @@
+//! Sessions and the accounts that sign in. A session is a token that a sign-in has created.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use slotkeeper_core::domain::{ClusterScope, Instant, PrincipalName, Role, TokenId};
+
+/// Maximum number of sessions. A further sign-in ends the oldest.
+pub const SESSIONS_MAX: usize = 1024;
+/// Maximum number of sessions of one account. A further sign-in ends its oldest.
+pub const SESSIONS_PER_ACCOUNT_MAX: usize = 16;
+/// Maximum number of accounts. A further account replaces the one that has not signed in for the longest time.
+pub const ACCOUNTS_MAX: usize = 4096;
+/// Maximum number of sign-ins of one account in a day, so that they cannot displace other audit records.
+pub const SIGN_INS_PER_DAY_MAX: u32 = 100;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// What a sign-in has proved.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Credential {
+    /// The user holds this token. The session has its name and access, and ends with it.
+    Token(TokenId),
+    /// The identity provider has authenticated a person.
+    Person {
+        /// The provider.
+        issuer: String,
+        /// The person's permanent ID at the provider.
+        subject: String,
+        /// The person's current user name. Only the first sign-in uses it.
+        name: PrincipalName,
+        /// The role that the person's groups grant.
+        role: Role,
+        /// The clusters on which they grant it.
+        clusters: ClusterScope,
+    },
+}
+
+impl Credential {
+    /// Returns the account that signs in.
+    #[must_use]
+    pub fn account(&self) -> AccountId {
+        match self {
+            Self::Token(id) => id.into(),
+            Self::Person { issuer, subject, .. } => AccountId(format!("{issuer} {subject}")),
+        }
+    }
+}
+
+/// Identifies an account: a token ID, or an issuer and a subject with a space between them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct AccountId(String);
+
+impl From<&TokenId> for AccountId {
+    fn from(id: &TokenId) -> Self {
+        Self(id.to_string())
+    }
+}
+
+impl fmt::Display for AccountId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// A person or a token that has signed in.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Account {
+    /// A person's name, which never changes and which no other person has. Rules that compare names, such as the
+    /// two-person rule, therefore compare the issuer and the subject. `None` for a token.
+    pub name: Option<PrincipalName>,
+    /// The start of the day in which `sign_ins` are counted.
+    pub counted_since: Instant,
+    /// The number of sign-ins since then.
+    pub sign_ins: u32,
+}
+
+impl Account {
+    /// Returns the number of sign-ins that count against [`SIGN_INS_PER_DAY_MAX`].
+    #[must_use]
+    pub fn count_sign_ins(&self, now: Instant) -> u32 {
+        let is_counted = self.counted_since <= now && now.since_ms(self.counted_since) < DAY_MS;
+        if is_counted { self.sign_ins } else { 0 }
+    }
+}
+
+/// Where a request came from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The other end of the connection. `None` for a request from within the process.
+    pub address: Option<IpAddr>,
+    /// The last address in `X-Forwarded-For`. It is trustworthy only if `address` is a proxy that sets the header.
+    pub forwarded_for: Option<IpAddr>,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.address {
+            Some(address) => address.fmt(f)?,
+            None => f.write_str("this process")?,
+        }
+        self.forwarded_for.map_or(Ok(()), |address| write!(f, " (forwarded for {address})"))
+    }
+}

@@ -1,0 +1,225 @@
+"""Tests sessions, and sign-in with a real OpenID Connect provider. Run with `make test-console`."""
+
+import json
+import os
+import re
+import subprocess
+import unittest
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+from browser import Browser
+from servers import BINARY, ROOT, Servers, eventually, free_port, send
+
+PEOPLE = {
+    "u1": {"preferred_username": "alice@example.org", "groups": ["staff", "platform"]},
+    "u2": {"preferred_username": "bob", "groups": ["shop"]},
+    "u3": {"preferred_username": "guest", "groups": ["contractors"]},
+    "u4": {"preferred_username": "nobody"},
+}
+GROUPS = """
+[[oidc.groups]]
+name = "platform"
+role = "engineer"
+[[oidc.groups]]
+name = "shop"
+role = "engineer"
+clusters = ["shop"]
+[[oidc.groups]]
+name = "staff"
+role = "viewer"
+"""
+
+
+def setUpModule():
+    global browser
+    browser = unittest.enterModuleContext(Browser())
+
+
+class SignIn(unittest.TestCase):
+    def setUp(self):
+        self.servers = self.enterContext(Servers())
+        self.api = self.servers.api
+
+    def tearDown(self):
+        browser.get("about:blank")
+        self.assertEqual(browser.errors(), [])
+
+    def start(self, size, settings="", **provider):
+        """Starts a provider and a group. The console and the provider are different sites."""
+        self.provider_port, self.cli_port = free_port(), free_port()
+        self.configure_provider(**provider)
+        secret = self.servers.directory / "client.secret"
+        secret.touch(0o600)
+        secret.write_text("the secret/+\n")
+        issuer = f"http://localhost:{self.provider_port}"
+        table = f'[oidc]\nissuer = "{issuer}"\nclient_id = "slotkeeper"\nclient_secret_file = "client.secret"\n'
+        self.servers.start_group(size, settings + table + GROUPS, has_public_url=True)
+        self.start_provider()
+
+    def start_provider(self):
+        redirects = [f"{url}/ui/sign-in/callback" for url in self.servers.urls.values()]
+        script, tools = Path(__file__).with_name("provider.mjs"), ROOT / "target/tools/browser"
+        command = ["node", script, tools, self.provider_port, *redirects, f"http://localhost:{self.cli_port}/callback"]
+        self.provider = f"provider-{len(self.servers.processes)}"
+        self.servers.spawn(self.provider, *command)
+        self.servers.wait_for_output(self.provider, "listening")
+
+    def configure_provider(self, **settings):
+        (self.servers.directory / "provider.json").write_text(json.dumps({"people": PEOPLE, **settings}))
+
+    def open(self, url):
+        browser.get("about:blank")
+        browser.execute_cdp_cmd("Network.clearBrowserCookies", {})
+        browser.get(url)
+
+    def begin(self, page=""):
+        self.open(f"{self.servers.url}/ui{page}")
+        browser.submit("#sign-in-provider")
+
+    def sign_in(self, subject, name, page=""):
+        """Returns the secret of the session."""
+        self.begin(page)
+        browser.submit("#continue", login=subject)
+        browser.expect(".user", name, 30)
+        self.assertEqual(urlsplit(browser.current_url).path, f"/ui{page}")
+        return browser.get_cookie("slotkeeper_session")["value"]
+
+    def status(self, secret, path="/whoami", url=None, method="GET", body=None):
+        headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
+        return send(f"{url or self.servers.url}/v1{path}", method, body and json.dumps(body), headers).status
+
+    def assert_ended(self, secret):
+        for url in self.servers.urls.values():
+            eventually(lambda: self.status(secret, url=url) == 401, f"the end of the session on {url}")
+
+    def read_logs(self):
+        return "".join(self.servers.processes[member].log.read_text() for member in self.servers.urls)
+
+    def test_two_people_propose_and_approve_across_a_leader_change(self):
+        self.start(3)
+        servers = self.servers
+        self.api(servers.plan("shop") + "/withdrawal", {})
+        self.api("/clusters/shop", {"policy": {"author_may_approve": False}}, "PATCH")
+        alice = self.sign_in("u1", "alice", "/clusters/shop/new-plan")
+        browser.submit("#preview", add="10.0.9.1:6379", reason="Holiday traffic")
+        browser.submit("#propose")
+        plan = urlsplit(browser.current_url).path.removeprefix("/ui")
+        approval = {"digest": self.api(plan)["digest"]}
+
+        leader = eventually(lambda: self.api("/status")["leader"], "a leader")
+        servers.kill(leader)
+        del servers.urls[leader]
+        servers.url = min(servers.urls.values())
+        # Alice takes Bob's user name and signs in again, while the group elects a leader.
+        self.configure_provider(people={**PEOPLE, "u1": {**PEOPLE["u1"], "preferred_username": "bob"}})
+        renamed = self.sign_in("u1", "alice", plan)
+        self.assertIn("You are an author", browser.text("#disabled"))
+        for secret in alice, renamed:
+            self.assertEqual(self.status(secret, f"{plan}/approvals", method="POST", body=approval), 403)
+
+        bob = self.sign_in("u2", "bob", plan)
+        browser.submit("#approve")
+        browser.expect("#state", "Approved")
+        self.assertEqual([approval["by"] for approval in self.api(plan)["approvals"]], ["bob"])
+        self.assertEqual([self.status(bob, "/clusters/default"), self.status(alice, "/tokens")], [403, 403])
+        summaries = [record["summary"] for record in self.api("/audit")["items"] if record["action"] == "session.create"]
+        self.assertEqual(len(summaries), 3)
+        self.assertRegex(summaries[2], r"^bob signed in from 127\.0\.0\.1 with role engineer, account http://\S+ u2")
+        self.assertRegex(self.read_logs(), r"request refused client=127\.0\.0\.1:\d+ name=alice route=\S+approvals")
+
+        browser.submit("form[action$=sign-out] button")
+        self.assert_ended(bob)
+        self.api(f"/tokens/{self.api('/whoami', token=alice)['token']}", method="DELETE")
+        self.assert_ended(alice)
+
+        # Without a leader, a token still opens the console, and still stays out of the cookie.
+        servers.kill(next(member for member, url in servers.urls.items() if url != servers.url))
+        browser.sign_in(f"{servers.url}/ui", servers.admin)
+        browser.expect("#no-leader", "may be outdated")
+        cookie = browser.get_cookie("slotkeeper_session")["value"]
+        self.assertNotIn(servers.admin.split("_")[2], cookie)
+        browser.submit("form[action$=sign-out] button")
+        response = send(f"{servers.url}/ui", headers={"Cookie": f"slotkeeper_session={cookie}"})
+        self.assertIn("/ui/sign-in", response.headers["Location"])
+
+    def test_invalid_response_and_unmapped_person_get_nothing(self):
+        self.start(1, has_groups_in_token=True)
+        for subject, forge, expected in [
+            ("u1", {"claims": {"iss": "https://evil.example"}}, "wrong issuer"),
+            ("u1", {"claims": {"aud": "another-client"}}, "wrong audience"),
+            ("u1", {"claims": {"nonce": "replayed"}}, "wrong nonce"),
+            ("u1", {"claims": {"exp": 1_700_000_000}}, "has expired"),
+            ("u1", {"other_key": True}, "invalid signature"),
+            ("u1", {"unsigned": True}, "invalid signature"),
+            ("u3", None, 'none of the groups ["contractors"] is mapped'),
+            ("u4", None, 'sent no claim "groups"'),
+        ]:
+            self.configure_provider(forge=forge)
+            self.begin()
+            browser.submit("#continue", login=subject)
+            browser.expect("#error", expected, 10)
+        self.assertEqual(browser.accessibility_findings(), [])
+
+        # Two sign-ins of one browser do not share a state, and a browser that began none accepts no response.
+        callback = browser.current_url
+        self.begin()
+        browser.get(callback)
+        browser.expect("#error", "wrong state", 10)
+        self.open(callback)
+        browser.expect("#error", "did not begin in this browser", 10)
+        self.assertEqual([token["name"] for token in self.api("/tokens")["items"]], ["admin"])
+
+        # The forgery alone is accepted, so each fault above was refused for its own reason.
+        self.configure_provider(forge={"claims": {}})
+        self.sign_in("u1", "alice")
+
+    def test_sessions_and_tokens_outlast_the_provider_and_its_key(self):
+        self.start(1)
+        alice = self.sign_in("u1", "alice")
+        self.servers.kill(self.provider)
+        self.assertEqual(self.status(alice), 200)
+        browser.sign_in(f"{self.servers.url}/ui", self.servers.admin)
+        browser.expect(".user", "admin")
+        begun = self.api("/oidc/begin", {})
+        query = f"code=1&state={parse_qs(urlsplit(begun['url']).query)['state'][0]}"
+        body = json.dumps({"attempt": begun["attempt"], "query": query})
+        response = send(f"{self.servers.url}/v1/oidc/finish", "POST", body, {"Content-Type": "application/json"})
+        self.assertEqual(response.status, 503)
+        self.assertIn(b"cannot use the identity provider", response.data)
+        self.start_provider()
+        self.sign_in("u2", "bob")
+
+    def test_session_of_a_token_expires_and_is_not_the_token(self):
+        self.servers.start_group(1, 'session_lifetime = "8s"')
+        browser.sign_in(f"{self.servers.url}/ui", self.servers.admin)
+        self.assertEqual(browser.count("#sign-in-provider"), 0)
+        secret = browser.get_cookie("slotkeeper_session")["value"]
+        self.assertNotEqual(secret.split("_")[2], self.servers.admin.split("_")[2])
+        browser.expect("h1", "Sign in")
+        self.assertEqual([self.status(secret), self.status(self.servers.admin)], [401, 200])
+
+    def test_command_line_signs_in_and_out(self):
+        self.start(1)
+        environment = {"PATH": os.environ["PATH"], "HOME": self.servers.directory, "SLOTKEEPER_ENDPOINT": self.servers.url}
+
+        def run(*arguments):
+            return subprocess.run([BINARY, *arguments], env=environment, capture_output=True, text=True, timeout=60)
+
+        command = [BINARY, "login", "--port", str(self.cli_port)]
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        login = self.enterContext(subprocess.Popen(command, env=environment, text=True, **pipes))
+        self.addCleanup(login.kill)
+        self.open(next(line for line in login.stderr if re.match(r" +http", line)).strip())
+        browser.submit("#continue", login="u2")
+        self.assertIn("Signed in as bob (engineer) until", login.stdout.read())
+        self.assertEqual(run("whoami").stdout.strip(), "bob (engineer), limited to clusters shop")
+
+        (stored,) = (self.servers.directory / ".config/slotkeeper/sessions").iterdir()
+        secret = stored.read_text()
+        self.assertEqual(stored.stat().st_mode & 0o777, 0o600)
+        other_url = self.servers.url.replace("127.0.0.1", "localhost")
+        self.assertIn("missing token", run("whoami", "--endpoint", other_url).stderr)
+        self.assertEqual(run("logout").returncode, 0)
+        self.assertEqual(self.status(secret), 401)
+        self.assertIn("slotkeeper login", run("whoami").stderr)
