@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_cluster_nodes::{Role, View};
-use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, Rejection, Shard, ShardId, Topology};
+use slotkeeper_core::domain::{
+    Address, Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, Slot, Topology,
+};
 use slotkeeper_driver::drift::{self, COVERED_MAX, ExpectedChanges};
 use slotkeeper_driver::nodes::{Depth, NodeSurvey, Survey};
 
@@ -84,6 +86,7 @@ impl Controller {
         lost.extend(topology.nodes().filter(|node| node.state == NodeState::Lost).map(|node| node.id.clone()));
         changes.extend(lost.iter().map(give_up).filter(|change| !drains.contains(change)));
         changes.extend_from_slice(drains);
+        let changes = make_room(cluster, changes);
         options.changes_topology = true;
         let propose = Some(Propose { repair: false, repair_options: options, ..propose.clone() });
         Ok(Some(Request { target: Target::Edits { changes, done: done.clone() }, propose, ..request.clone() }))
@@ -101,6 +104,35 @@ fn needs_new_owners(topology: &Topology, survey: &Survey) -> bool {
     topology.shards.iter().any(|shard| shard.primary.state == NodeState::Lost && table.count_of(&shard.id) > 0)
         || survey.reports().any(|(_, report)| report.facts.is_replica_with_stray_keys())
         || table.unassigned_count() > COVERED_MAX && is_recorded()
+}
+
+/// Extends `changes` so that the surviving shards can hold all slots. An abort leaves a new shard limited to the slots
+/// that it has, or draining if it has none, and that shard can be the only survivor.
+fn make_room(cluster: &Cluster, mut changes: Vec<Change>) -> Vec<Change> {
+    let after = cluster.with_changes(&changes).or_else(|_| {
+        let primaries = cluster.shards.values().map(|shard| &shard.value.primary);
+        let draining = primaries.filter(|id| cluster.nodes[*id].value.state == NodeState::Draining);
+        let running = draining.filter(|id| cluster.has_joined(id) && !changes.contains(&give_up(id)));
+        let undrains: Vec<Change> = running.map(|node| Change::UndrainNode { node: node.clone() }).collect();
+        let extended = [undrains, changes.clone()].concat();
+        cluster.with_changes(&extended).inspect(|_| changes = extended)
+    });
+    // The caller reports changes that are invalid for another reason.
+    let Ok(after) = after else { return changes };
+    let shards = after.shards.values().map(|shard| &shard.value);
+    let survivors: Vec<&Shard> = shards.filter(|shard| shard.state == ShardState::Active).collect();
+    let capacity: Option<usize> = survivors.iter().map(|shard| shard.max_slots.map(usize::from)).sum();
+    if capacity.is_some_and(|capacity| capacity < Slot::all().count()) {
+        changes.extend(survivors.iter().map(|shard| Change::SetShard {
+            shard: shard.id.clone(),
+            if_match: None,
+            weight: None,
+            min_slots: None,
+            max_slots: Some(None),
+            pinned: None,
+        }));
+    }
+    changes
 }
 
 fn set_address(node: &NodeId, Address { host, port }: Address, verified: bool) -> Change {

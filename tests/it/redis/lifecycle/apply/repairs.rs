@@ -151,6 +151,31 @@ async fn group_finds_a_replica_without_its_configuration() {
     until("every primary has a replica", || user.layout(0).iter().all(|shard| shard.1 == 1).then_some(()));
 }
 
+/// An abort leaves a new shard in one of these two states.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_survivor_takes_all_slots_although_it_is_limited_or_draining() {
+    for is_limited in [true, false] {
+        let mut user = User::with_cluster(3, 0, &quick_failures(Flavor::Redis7));
+        let member = controller(user.home.path(), "").await;
+        member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
+        let shard = format!("{CLUSTER}/shards/{}", user.address(0));
+        if is_limited {
+            member.patch(&shard, json!({"max_slots": 6000, "propose": false})).await.expect(200);
+        } else {
+            member.post(&format!("{shard}/drain"), json!({"propose": false})).await.expect(200);
+        }
+        let surviving = user.list_keys_of(0);
+        let (first, second) = (user.address(1), user.address(2));
+        user.cluster.servers[1].kill_9();
+        user.cluster.servers[2].kill_9();
+        let fixture = Fixture { member, cluster: user.cluster };
+        fixture.apply(&["plan", "create", "--repair", "--lost", "--drain", &first, "--drain", &second, "--yes"]).await;
+        let user = User { cluster: fixture.cluster, home: user.home };
+        user.assert_serves(&surviving);
+        assert_eq!(user.layout(0), [(16384, 0)]);
+    }
+}
+
 #[test]
 fn replica_that_was_reset_is_reported_and_attached() {
     let user = User::with_cluster(3, 1, &options(Flavor::Redis7));
