@@ -44,6 +44,13 @@ impl FeatureLevels {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(member, level.unwrap_or(BASE_LEVEL));
     }
 
+    /// Returns the feature level of `member` and the version that the state uses, if the level is known to be lower.
+    pub(crate) fn find_shortfall(&self, member: MemberId) -> Option<(u16, u16)> {
+        let in_use = self.state.read(|state, _| state.version.0);
+        let level = *self.peers.lock().unwrap_or_else(PoisonError::into_inner).get(&member)?;
+        (level < in_use).then_some((level, in_use))
+    }
+
     /// Returns the highest command version that all voters and learners support. A member that has not responded yet is
     /// assumed to support only the versions that the state already uses, without which it cannot catch up.
     pub(crate) fn group_level(&self, core: &Core) -> u16 {

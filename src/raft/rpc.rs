@@ -62,6 +62,7 @@ pub(crate) fn router(member: RpcState) -> Router {
         .route(&at("append"), post(append).layer(limit(ENTRIES_MAX_BYTES)))
         .route(&at("hello"), post(hello).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("clock"), post(clock).layer(limit(SMALL_MAX_BYTES)))
+        .route(&at("applied"), post(applied).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("vote"), post(vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("pre-vote"), post(pre_vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("transfer-leader"), post(transfer_leader).layer(limit(SMALL_MAX_BYTES)))
@@ -343,6 +344,12 @@ async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, h
 async fn clock(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
     reply(Ok::<_, io::Error>(member.clock.get().map(|clock| clock())))
+}
+
+/// Replies with the index of the last entry that this member has applied.
+async fn applied(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+    member.admit(target, &headers).await?;
+    reply(Ok::<_, io::Error>(member.applied_state.index()))
 }
 
 async fn snapshot(

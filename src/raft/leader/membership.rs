@@ -14,6 +14,7 @@ use slotkeeper_core::domain::MemberId;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::promotion::check_learner;
 use crate::raft::RaftError;
 use crate::raft::peer::client::PeerClient;
 use crate::raft::state_machine::Core;
@@ -37,9 +38,6 @@ const PENDING_AFTER: Duration = Duration::from_secs(1);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 const ADDRESS_RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A learner can be promoted if it is at most this many entries behind the leader. The limit is not zero, because a
-/// learner never catches up completely under load.
-const MAX_PROMOTION_LAG: u64 = 1_000;
 
 /// A membership or leadership change. Each is safe to retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,7 +178,7 @@ pub(crate) async fn apply_change(
         }
         match change {
             GroupChange::AddLearner { id, address } => add_learner(core, &metrics, *id, address).await,
-            GroupChange::Promote { id } => promote(core, &metrics, *id).await,
+            GroupChange::Promote { id } => promote(core, peers, &metrics, *id).await,
             GroupChange::Remove { id, force, dry_run } => remove(core, &metrics, *id, *force, *dry_run).await,
             GroupChange::Move { id, address, dry_run } => {
                 update_address(core, peers, &metrics, *id, address, *dry_run).await
@@ -205,7 +203,7 @@ async fn add_learner(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, ad
     to_outcome(core.add_learner(id, BasicNode::new(address), false).await)
 }
 
-async fn promote(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId) -> ChangeOutcome {
+async fn promote(core: &Core, peers: &PeerClient, metrics: &RaftMetrics<Types>, id: MemberId) -> ChangeOutcome {
     let Some(member) = list(metrics).into_iter().find(|member| member.id == id) else { return ChangeOutcome::NotFound };
     if member.voter {
         return ChangeOutcome::Done;
@@ -213,15 +211,10 @@ async fn promote(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId) -> Cha
     if !is_reachable(core, id).await {
         return ChangeOutcome::Refused(format!("cannot promote member {id}: it is unreachable"));
     }
-    match member.lag {
-        Some(lag) if lag <= MAX_PROMOTION_LAG => {
-            to_outcome(core.change_membership(ChangeMembers::AddVoterIds([id].into()), false).await)
-        }
-        lag => {
-            let behind = lag.unwrap_or_default();
-            ChangeOutcome::Refused(format!("member {id} has not caught up: it is {behind} entries behind; retry later"))
-        }
+    if let Err(reason) = check_learner(core, peers, &member).await {
+        return ChangeOutcome::Refused(format!("cannot promote member {id}: {reason}"));
     }
+    to_outcome(core.change_membership(ChangeMembers::AddVoterIds([id].into()), false).await)
 }
 
 async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: bool, dry_run: bool) -> ChangeOutcome {

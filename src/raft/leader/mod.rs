@@ -2,5 +2,6 @@
 
 pub(super) mod call;
 pub(super) mod membership;
+mod promotion;
 pub(super) mod read_index;
 pub(super) mod requests;

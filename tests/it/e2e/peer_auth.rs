@@ -11,6 +11,7 @@ use crate::support::harness::{BINARY, Group, Member, free_port};
 
 const PEER_ROUTES: &[&str] = &[
     "append",
+    "applied",
     "change-group",
     "clock",
     "leader-call",

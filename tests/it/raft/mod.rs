@@ -4,6 +4,7 @@ mod address_change;
 mod concurrent_writes;
 mod leader_transfer;
 mod peer_auth;
+mod promotion;
 mod simulated;
 mod single_voter;
 mod slow_members;

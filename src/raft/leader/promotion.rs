@@ -1,0 +1,49 @@
+//! Checks that a learner applies the log. A voter that does not would count towards the quorum and stop the group.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep};
+
+use crate::raft::peer::client::{PeerClient, PeerError};
+use crate::raft::state_machine::Core;
+use crate::raft::status::{MemberStatus, list};
+
+/// How long a learner may take to apply what the leader had applied when the check began.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Waits until `learner`, which has just answered a heartbeat, has applied all entries that this leader has applied.
+///
+/// # Errors
+/// Returns the reason if it cannot, or does not in time.
+pub(super) async fn check_learner(core: &Core, peers: &PeerClient, learner: &MemberStatus) -> Result<(), String> {
+    if let Some((level, needed)) = peers.levels.find_shortfall(learner.id) {
+        return Err(format!("it supports commands up to version {level}, but the group uses {needed}; upgrade it"));
+    }
+    let target = core.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    loop {
+        let applied = read_applied(core, peers, learner).await;
+        let applied = applied.map_err(|error| format!("cannot read its progress: {error}"))?;
+        if applied >= target {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("it has not caught up: it has applied {applied} of {target} log entries"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn read_applied(core: &Core, peers: &PeerClient, learner: &MemberStatus) -> Result<u64, PeerError> {
+    match peers.forward((learner.id, &learner.address), "applied", &(), CATCH_UP_TIMEOUT).await {
+        // Version 0.1.0 lacks the route. It does not store an entry that it cannot read.
+        Err(PeerError::Refused { status, .. }) if status == StatusCode::NOT_FOUND => {
+            let members = list(&core.metrics().borrow_watched());
+            Ok(members.iter().find(|member| member.id == learner.id).and_then(|member| member.matched).unwrap_or(0))
+        }
+        result => result,
+    }
+}
