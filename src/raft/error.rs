@@ -67,17 +67,15 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The process exit code: 2 for a configuration error, 10 for an unusable store or a full disk.
+    /// The process exit code: 2 for a configuration error, 10 for an unusable store or a full disk, and 11 for a
+    /// member that its group will never accept again.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Directory { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => 10,
             Self::Config(_) | Self::Directory { .. } | Self::Locked { .. } => 2,
-            Self::NewerSchema { .. }
-            | Self::OtherIdentity { .. }
-            | Self::Corrupt { .. }
-            | Self::Refused { .. }
-            | Self::Start(_) => 10,
+            Self::NewerSchema { .. } | Self::OtherIdentity { .. } | Self::Corrupt { .. } | Self::Start(_) => 10,
+            Self::Refused { .. } => 11,
         }
     }
 

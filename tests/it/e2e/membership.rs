@@ -189,17 +189,17 @@ async fn group_grows_and_shrinks_without_failed_writes() {
     // Remove the leader, then all other members but one. Each removed member exits.
     let third = &joiners[1].0;
     third.cli_ok(&["member", "remove", "3", "--yes", "--reason", "smaller"]);
-    assert_eq!(wait_for_exit(&mut joiners[1].0).await, 10);
+    assert_eq!(wait_for_exit(&mut joiners[1].0).await, 11);
     assert!(joiners[1].0.log_text().contains("was removed from the group"), "{}", joiners[1].0.log_text());
     joiners[1].0.start();
-    assert_eq!(wait_for_exit(&mut joiners[1].0).await, 10, "a removed member must not restart");
+    assert_eq!(wait_for_exit(&mut joiners[1].0).await, 11, "a removed member must not restart");
     for id in ["2", "4", "1"] {
         joiners[4].0.cli_ok(&["member", "remove", id, "--yes"]);
         load.wait_for_writes(10).await;
     }
     assert_eq!(voters(&joiners[4].0).await, [6]);
     for member in [&mut first].into_iter().chain(joiners.iter_mut().take(3).step_by(2).map(|(member, _)| member)) {
-        assert_eq!(wait_for_exit(member).await, 10, "{}", member.log_text());
+        assert_eq!(wait_for_exit(member).await, 11, "{}", member.log_text());
     }
     let survivor = &joiners[4].0;
     let last = survivor.cli(&["member", "remove", "6", "--yes"]);
@@ -237,7 +237,7 @@ async fn removal_that_would_lose_quorum_is_rejected() {
     group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "cache"})).await.expect(201);
     // The removed member learns of its removal when it restarts, and exits.
     group.members[dead].start();
-    assert_eq!(wait_for_exit(&mut group.members[dead]).await, 10);
+    assert_eq!(wait_for_exit(&mut group.members[dead]).await, 11);
     assert!(group.members[dead].log_text().contains("was removed"), "{}", group.members[dead].log_text());
 }
 

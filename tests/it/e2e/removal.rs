@@ -61,7 +61,7 @@ async fn forced_removal_warns_and_completes_when_quorum_returns() {
     }
 
     group.members[dead].start();
-    assert_eq!(wait_for_exit(&mut group.members[other]).await, 10, "{}", group.members[other].log_text());
+    assert_eq!(wait_for_exit(&mut group.members[other]).await, 11, "{}", group.members[other].log_text());
     assert!(group.members[other].log_text().contains("was removed from the group"));
     let mut remaining = vec![leader as u64 + 1, dead as u64 + 1];
     remaining.sort_unstable();
@@ -125,7 +125,7 @@ async fn paused_member_is_removed_without_force_and_exits_on_resume() {
     assert!(!voters(&group.members[leader]).await.contains(&(paused as u64 + 1)));
     create_cluster(&group.members[leader], "without-it").await;
     group.members[paused].signal("CONT");
-    assert_eq!(wait_for_exit(&mut group.members[paused]).await, 10);
+    assert_eq!(wait_for_exit(&mut group.members[paused]).await, 11);
     assert!(group.members[paused].log_text().contains("was removed"), "{}", group.members[paused].log_text());
     create_cluster(&group.members[(leader + 2) % 3], "after").await;
 }

@@ -30,7 +30,7 @@ async fn copied_store_is_rejected_and_the_original_continues() {
     assert!(copy.log_text().contains("outdated or copied data directory"), "{}", copy.log_text());
     // The rejection is persisted, so the next start fails without contacting peers.
     copy.start();
-    assert_eq!(wait_for_exit(&mut copy).await, 10);
+    assert_eq!(wait_for_exit(&mut copy).await, 11);
     assert!(copy.log_text().contains("can no longer be used"), "{}", copy.log_text());
 
     for member in &group.members {
