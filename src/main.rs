@@ -101,7 +101,7 @@ fn main() -> ExitCode {
         Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
         Command::Tether(args) => app::tether(&args),
         Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
-        Command::Other(command) => cli::run(&global, command, program(), app::start_local),
+        Command::Other(command) => cli::run(&global, command, program(), app::LOCAL_HOOKS),
     }
 }
 

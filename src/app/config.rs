@@ -246,14 +246,7 @@ fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<Sock
     if plaintext_peer.is_some() && args.peer_secret_file.is_none() && !args.insecure_dev {
         return Err(ConfigError::MissingPeerSecret);
     }
-    // Without authentication there is only one user, who can also read the password file.
-    if args.redis.trusts_every_address() && !args.insecure_dev {
-        return Err(inconsistent(
-            "[redis] password_file is set without allow_networks or tls, so any operator could make the controller \
-             send the password to their own server: set allow_networks to the networks of your Redis servers",
-        ));
-    }
-    Ok(())
+    args.redis.check_exposure(args.insecure_dev)
 }
 
 fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {

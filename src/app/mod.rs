@@ -10,6 +10,7 @@ mod options;
 mod recovery;
 mod redis_servers;
 mod redis;
+mod reload;
 mod run;
 mod telemetry;
 mod validation;
@@ -19,7 +20,7 @@ mod webhook;
 
 pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
 pub use config::{Config, InitialToken, JoinConfig};
-pub use local::start as start_local;
+pub use local::HOOKS as LOCAL_HOOKS;
 pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
 pub use redis::RedisTable;
 pub use redis_servers::tether;

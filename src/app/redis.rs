@@ -2,20 +2,16 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use slotkeeper_driver::health::Prober;
 use slotkeeper_driver::redis::{
-    Access, ConnectionPool, Credentials, Failpoints, MethodSetting, Networks, Origin, Secret, Settings, Tls, Trust,
+    Access, Credentials, Failpoints, MethodSetting, Networks, Origin, Secret, Settings, Tls, Trust,
 };
-use tracing::{error, info};
 
 use super::validation::{ConfigError, is_world_readable};
 
 const MAIN: &str = "[redis]";
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `[redis]` section as parsed. [`Self::load`] reads the files it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -65,8 +61,21 @@ impl RedisTable {
 
     /// Whether the controller would send the Redis password to every node address, with no TLS or network allowlist to
     /// restrict it. A user could then steal the password by adding their own server as a node.
-    pub(super) fn trusts_every_address(&self) -> bool {
+    fn trusts_every_address(&self) -> bool {
         self.password_file.is_some() && self.tls.is_none() && self.allow_networks.is_empty()
+    }
+
+    /// Rejects a password that could go anywhere. With `insecure_dev` there is only one user, who can also read the
+    /// password file.
+    pub(super) fn check_exposure(&self, insecure_dev: bool) -> Result<(), ConfigError> {
+        if insecure_dev || !self.trusts_every_address() {
+            return Ok(());
+        }
+        Err(ConfigError::Inconsistent(
+            "[redis] password_file is set without allow_networks or tls, so any operator could make the controller \
+             send the password to their own server: set allow_networks to the networks of your Redis servers"
+                .to_owned(),
+        ))
     }
 
     /// Builds the driver settings and reads the referenced files. `own` lists the controller's listen addresses, which
@@ -81,7 +90,10 @@ impl RedisTable {
             allowed.push(network.parse().map_err(|reason: String| inconsistent(&format!("allow_networks: {reason}")))?);
         }
         let defaults = Settings::default();
-        self.read_files(Settings {
+        Ok(Settings {
+            credentials: credentials(MAIN, self.username.as_deref(), self.password_file.as_deref())?,
+            tls: self.tls.as_ref().map(|tls| tls.load(MAIN)).transpose()?,
+            overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
             migration_method: self.migration_method,
@@ -91,40 +103,17 @@ impl RedisTable {
         })
     }
 
-    /// Returns `settings` with the passwords and certificates that the files have now.
-    fn read_files(&self, settings: Settings) -> Result<Settings, ConfigError> {
-        Ok(Settings {
-            credentials: credentials(MAIN, self.username.as_deref(), self.password_file.as_deref())?,
-            tls: self.tls.as_ref().map(|tls| tls.load(MAIN)).transpose()?,
-            overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
-            ..settings
-        })
-    }
-
-    /// Gives `pool` and `prober` the new passwords and certificates whenever their files change. Invalid files leave
-    /// the previous ones in use. Never returns.
-    pub async fn watch_files(self, pool: Arc<ConnectionPool>, prober: Arc<Prober>) {
-        let table = Arc::new(self);
-        let mut last_error = None;
-        loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
-            let current = pool.settings();
-            let (table, base) = (Arc::clone(&table), Settings::clone(&current));
-            let Ok(result) = tokio::task::spawn_blocking(move || table.read_files(base)).await else { continue };
-            let failure = result.as_ref().err().map(ToString::to_string);
-            if let Some(error) = failure.as_ref().filter(|_| failure != last_error) {
-                error!(%error, "failed to reload the Redis passwords and certificates; the previous ones stay in use");
-            }
-            last_error = failure;
-            if let Ok(new) = result
-                && (&new.credentials, &new.tls, &new.overrides)
-                    != (&current.credentials, &current.tls, &current.overrides)
-            {
-                prober.set_settings(new.clone());
-                pool.set_settings(new);
-                info!("reloaded the Redis passwords and certificates");
-            }
-        }
+    /// Takes the access settings of `new`. Returns the other keys in which it differs, which only a restart changes.
+    pub(super) fn replace_access(&mut self, new: Self) -> Vec<&'static str> {
+        let Self { big_key_bytes, max_block_time, migration_method, observe_interval, .. } = self.clone();
+        let differences = [
+            ("redis.big_key_bytes", big_key_bytes != new.big_key_bytes),
+            ("redis.max_block_time", max_block_time != new.max_block_time),
+            ("redis.migration_method", migration_method != new.migration_method),
+            ("redis.observe_interval", observe_interval != new.observe_interval),
+        ];
+        *self = Self { big_key_bytes, max_block_time, migration_method, observe_interval, ..new };
+        differences.into_iter().filter_map(|(key, differs)| differs.then_some(key)).collect()
     }
 }
 

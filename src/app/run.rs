@@ -26,6 +26,7 @@ use super::dev_welcome::print_banner;
 use super::listeners::{Listener, wait_for_stop};
 use super::options;
 use super::redis_servers::RedisServers;
+use super::reload::{Hangups, Reloader, Source};
 use super::runtimes::Runtimes;
 use super::telemetry;
 use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
@@ -44,7 +45,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const IMPORT_ATTEMPTS: u32 = 20;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// `slotkeeper serve`: runs until SIGTERM or SIGINT. `matches` holds the parsed [`super::ServeArgs`].
+/// `slotkeeper serve`: runs until SIGTERM or SIGINT, and reloads on SIGHUP. `matches` holds the parsed [`super::ServeArgs`].
 #[must_use]
 pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
     let (args, explicit) = match options::resolve(matches) {
@@ -58,7 +59,7 @@ pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
     match Config::from_serve_args(args) {
         Ok(config) => {
             telemetry::start(config.log_format, telemetry::filter(config.log_level));
-            run(config, |_, _| {})
+            run(config, Some(Source { matches: matches.clone(), options: explicit }), |_, _| {})
         }
         Err(error) => config_failure(format, &error),
     }
@@ -81,7 +82,7 @@ pub fn dev(args: DevArgs) -> ExitCode {
         Ok(servers) => {
             config.seed = servers.as_ref().map(RedisServers::seed);
             let ports: Vec<u16> = servers.iter().flat_map(RedisServers::ports).collect();
-            run(config, move |address, controller| print_banner(address, &data_dir, &ports, controller))
+            run(config, None, move |address, controller| print_banner(address, &data_dir, &ports, controller))
         }
         Err(error) => fail(config.log_format, &error),
     }
@@ -92,7 +93,7 @@ fn config_failure(format: LogFormat, error: &dyn std::fmt::Display) -> ExitCode 
     ExitCode::from(EXIT_CONFIGURATION)
 }
 
-fn run(config: Config, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
+fn run(config: Config, source: Option<Source>, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
     let format = config.log_format;
     // A connection writes only to the start of its buffers. With huge pages, the rest would be resident too.
     #[cfg(target_os = "linux")]
@@ -103,7 +104,7 @@ fn run(config: Config, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCod
         Ok(runtimes) => runtimes,
         Err(error) => return fail(format, &anyhow::Error::new(error).context("failed to start the async runtime")),
     };
-    match runtimes.serving.block_on(run_controller(config, &runtimes, started)) {
+    match runtimes.serving.block_on(run_controller(config, source, &runtimes, started)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(format, &error),
     }
@@ -134,18 +135,19 @@ fn server_config(
 /// Runs the controller until a signal arrives, then stops the listeners and finally Raft.
 async fn run_controller(
     config: Config,
+    source: Option<Source>,
     runtimes: &Runtimes,
     started: impl FnOnce(SocketAddr, &Controller),
 ) -> anyhow::Result<()> {
     // Install the handlers first so that a signal during startup also exits cleanly.
     let mut signals = Signals::listen()?;
+    // `dev` has no source, and ends with its terminal.
+    let hangups = source.map(Hangups::listen).transpose()?;
     let own = std::iter::once(config.listen).chain(config.peer_listen).collect();
     let redis = config.redis.load(own).map_err(|error| OpenError::Config(error.to_string()))?;
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     let prober = Arc::new(Prober::new(redis.clone()));
     let links = Arc::new(ConnectionPool::new(redis));
-    // The task ends with the runtime.
-    tokio::spawn(config.redis.clone().watch_files(Arc::clone(&links), Arc::clone(&prober)));
     let capacity = Capacity::claim(config.max_clients).map_err(|error| OpenError::Config(error.to_string()))?;
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, capacity, &runtimes.raft).await?;
@@ -162,6 +164,8 @@ async fn run_controller(
     let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
     let mut removed = raft.removed();
     let controller = Controller::new(raft);
+    // The task ends with the runtime.
+    tokio::spawn(Reloader::new(&config, controller.clone(), Arc::clone(&links), Arc::clone(&prober)).run(hangups));
     let (stop, stopping) = watch::channel(false);
 
     let drivers =

@@ -56,8 +56,8 @@ use crate::publish::Publisher;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 use crate::raft::{RaftError, off_thread};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Precondition, Receipt,
-    Resource, StateChange, SteerVerb, Token, Transition, Versioned,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, PendingChange, Place, PlanRecord, Precondition,
+    Receipt, Resource, StateChange, SteerVerb, Token, Transition, Versioned,
 };
 use crate::state::{AuditOnlyOp, Command, State};
 

@@ -13,7 +13,7 @@ pub const GROUPS: [(&str, &[&str]); 5] = [
     ("Change or check a cluster", &["apply", "check", "maintenance"]),
     ("Review changes as a team", &["plan", "rollout", "node", "shard", "cluster"]),
     ("Inspect", &["status", "topology", "slot", "audit", "compare"]),
-    ("Run controllers", &["dev", "serve", "member", "token", "cert", "snapshot", "force-new-group"]),
+    ("Run controllers", &["dev", "init", "serve", "member", "token", "cert", "snapshot", "force-new-group"]),
     ("Other commands", &["config", "whoami", "completions", "man", "version"]),
 ];
 
@@ -76,6 +76,7 @@ const EXAMPLES: &[&str] = &[
     "shard show 10.0.4.13:6379",
     "shard set 10.0.4.13:6379 --weight 2",
     "shard switchover 10.0.4.13:6379 --to 10.0.4.16:6379",
+    "cluster adopt prod-eu --seed 10.0.4.12:6379",
     "cluster import --seed 10.0.4.12:6379",
     "cluster create prod-eu --driver redis",
     "cluster list",
@@ -94,6 +95,7 @@ const EXAMPLES: &[&str] = &[
     "audit tail",
     "compare --nodes 10 --to 11",
     "dev --with-redis 3",
+    "init --dir group --host 10.0.0.1,10.0.0.2,10.0.0.3",
     "serve --config /etc/slotkeeper/slotkeeper.toml",
     "member list",
     "member add --advertise-peer-address 10.0.0.4:7474 --voter",

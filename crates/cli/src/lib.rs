@@ -19,11 +19,11 @@ pub use self::commands::snapshot::{
     SaveArgs, SnapshotError, VerifyArgs, create_group, save as save_snapshot, verify as verify_snapshot,
 };
 use self::commands::{
-    apply, audit, cert, check, cluster, compare, config, maintenance, member, node, plan, rollout, shard, slot, status,
-    token, topology, whoami,
+    apply, audit, cert, check, cluster, compare, config, init, maintenance, member, node, plan, rollout, shard, slot,
+    status, token, topology, whoami,
 };
 use self::error::CliError;
-use self::local::StartLocal;
+use self::local::LocalHooks;
 pub use self::settings::GlobalArgs;
 use self::settings::Settings;
 pub use self::shared::args::Driver;
@@ -64,6 +64,8 @@ pub enum Command {
     Slot(slot::SlotCommand),
     /// Compare the cost of a scaling event across hash families (no controller needed)
     Compare(Box<compare::CompareArgs>),
+    /// Write the configuration, certificates and secrets of a new group
+    Init(init::InitArgs),
     /// Manage Raft group members
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -98,16 +100,16 @@ pub enum Command {
 }
 
 /// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
-/// `start` provides the controller for a command that names a Redis server.
 #[must_use]
-pub fn run(global: &GlobalArgs, command: Command, program: clap::Command, start: StartLocal) -> ExitCode {
-    // Do not load TLS files for `cert`: the client configuration may name a CA file that this command will create.
-    let resolve = if matches!(command, Command::Cert(_)) { Settings::resolve_offline } else { Settings::resolve };
-    let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program, start));
+pub fn run(global: &GlobalArgs, command: Command, program: clap::Command, local: LocalHooks) -> ExitCode {
+    // Do not load TLS files for these commands: the client configuration may name a CA file that they will create.
+    let is_offline = matches!(command, Command::Cert(_) | Command::Init(_));
+    let resolve = if is_offline { Settings::resolve_offline } else { Settings::resolve };
+    let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program, local));
     outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)
 }
 
-fn dispatch(command: Command, settings: &Settings, program: clap::Command, start: StartLocal) -> Result<(), CliError> {
+fn dispatch(command: Command, settings: &Settings, program: clap::Command, local: LocalHooks) -> Result<(), CliError> {
     if settings.output.format == Format::Html && !matches!(&command, Command::Plan(plan) if plan::supports_html(plan)) {
         return Err(CliError::invalid(
             "-o html renders an entire plan; use it with `plan show` or `plan create --offline`",
@@ -117,11 +119,11 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command, start
         return Err(CliError::invalid("-o markdown renders a plan for a pull request; use it with `apply --dry-run`"));
     }
     match command {
-        Command::Apply(args) => apply::run(&args, settings, start),
-        Command::Check(args) => check::run(&args, settings, start),
-        Command::Maintenance(command) => maintenance::run(&command, settings, start),
+        Command::Apply(args) => apply::run(&args, settings, local.start),
+        Command::Check(args) => check::run(&args, settings, local.start),
+        Command::Maintenance(command) => maintenance::run(&command, settings, local.start),
         Command::Status => status::run(settings),
-        Command::Cluster(command) => cluster::run(command, settings, start),
+        Command::Cluster(command) => cluster::run(command, settings, local),
         Command::Node(command) => node::run(command, settings),
         Command::Shard(command) => shard::run(command, settings),
         Command::Plan(command) => plan::run(command, settings),
@@ -129,6 +131,7 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command, start
         Command::Topology(command) => topology::run(&command, settings),
         Command::Slot(command) => slot::run(&command, settings),
         Command::Compare(args) => compare::run(&args, settings),
+        Command::Init(args) => init::run(&args, settings),
         Command::Member(command) => member::run(command, settings),
         Command::Token(command) => token::run(command, settings),
         Command::Whoami => whoami::run(settings),

@@ -1,12 +1,38 @@
 //! The interface to a controller that runs in this process. The binary implements it, so that this crate contains no
 //! server code.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use secrecy::SecretString;
 use slotkeeper_client::Client;
-use slotkeeper_core::domain::{Address, NodeId};
+use slotkeeper_core::domain::{Address, NodeId, Weight, Zone};
+
+/// The functions that the binary provides.
+#[derive(Clone, Copy, Debug)]
+pub struct LocalHooks {
+    /// Provides the controller for a command that names a Redis server.
+    pub start: StartLocal,
+    /// Reads what such commands have recorded.
+    pub read: ReadLocal,
+}
+
+/// Finds the state of the cluster with these nodes in a directory of states, and reads it. Contacts no server.
+pub type ReadLocal = fn(&Path, &[NodeId]) -> Result<Option<LocalRecord>, LocalError>;
+
+/// What the state of a local controller knows and the servers do not.
+#[derive(Debug)]
+pub struct LocalRecord {
+    /// The directory that holds the state.
+    pub dir: PathBuf,
+    /// Whether a rollout has started and not ended.
+    pub has_unfinished_rollout: bool,
+    /// The zone of each node that has one.
+    pub zones: BTreeMap<NodeId, Zone>,
+    /// The weight of each node's shard.
+    pub weights: BTreeMap<NodeId, Weight>,
+}
 
 /// Starts a local controller for the Redis cluster that the options name.
 pub type StartLocal = fn(&LocalOptions) -> Result<Box<dyn LocalController>, LocalError>;

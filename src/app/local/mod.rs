@@ -2,6 +2,7 @@
 //!
 //! It is the controller of `serve` without its listeners: the client calls the HTTP router directly.
 
+mod record;
 mod state_dir;
 
 use std::cell::Cell;
@@ -17,7 +18,7 @@ use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use futures::future::join_all;
 use secrecy::{ExposeSecret as _, SecretString};
-use slotkeeper_cli::local::{LocalController, LocalError, LocalOptions, LocalTls, Pace, Seed};
+use slotkeeper_cli::local::{LocalController, LocalError, LocalHooks, LocalOptions, LocalTls, Pace, Seed};
 use slotkeeper_client::{Client, Transport};
 use slotkeeper_cluster_nodes::Health;
 use slotkeeper_core::domain::{Address, CheckName, ClusterScope, DriverKind, NodeId, Policy, PrincipalName, Role};
@@ -42,6 +43,10 @@ use crate::raft::{self, OpenError, Raft};
 use crate::server::listener::{self, Limits};
 use crate::server::{self, ServerConfig};
 
+/// What the CLI needs from this module.
+pub const HOOKS: LocalHooks = LocalHooks { start, read: record::read };
+
+const UNUSED_PEER_ADDRESS: &str = "127.0.0.1:0";
 const CONCURRENT_SEEDS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a request. There is no network to fail, and the controller limits its own queries.
@@ -68,15 +73,16 @@ struct Local {
 ///
 /// # Errors
 /// Fails if no seed replies, or if the state is in use or cannot be opened.
-pub fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError> {
+fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError> {
     let level = if options.verbose { LogLevel::Info } else { LogLevel::Error };
     telemetry::start(LogFormat::Text, telemetry::filter(level));
     let runtimes = Runtimes::start().map_err(|error| failed("cannot start the async runtime", &error))?;
     let pool = Arc::new(ConnectionPool::for_command(driver_settings(options)?, &describe_process()));
     let (seed, nodes) = runtimes.serving.block_on(find_cluster(&Servers::new(Arc::clone(&pool)), &options.seeds))?;
     let state_dir = StateDir::select(&options.state, &nodes)?;
-    let config = raft::Config::new(&state_dir.store_path(), "127.0.0.1:0");
-    let (raft, _) = runtimes.raft.block_on(Raft::open(config)).map_err(|error| describe_open_error(error, &seed))?;
+    let config = raft::Config::new(&state_dir.store_path(), UNUSED_PEER_ADDRESS);
+    let opened = runtimes.raft.block_on(Raft::open(config));
+    let (raft, _) = opened.map_err(|error| describe_open_error(error, &format!("the cluster of {}", seed.address)))?;
 
     let (stop, stopping) = watch::channel(false);
     let servers = Servers::new(Arc::clone(&pool));
@@ -209,11 +215,10 @@ fn failed(what: &str, error: &dyn std::fmt::Display) -> LocalError {
     LocalError::Failed(format!("{what}: {error}"))
 }
 
-fn describe_open_error(error: OpenError, seed: &Seed) -> LocalError {
+fn describe_open_error(error: OpenError, cluster: &str) -> LocalError {
     match error {
         OpenError::Locked { path } => LocalError::Conflict(format!(
-            "another slotkeeper is working on the cluster of {}: it holds the state in {}",
-            seed.address,
+            "another slotkeeper is working on {cluster}: it holds the state in {}",
             path.display()
         )),
         error => LocalError::Failed(error.to_string()),

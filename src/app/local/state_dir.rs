@@ -32,17 +32,21 @@ pub(super) enum StateDir {
 impl StateDir {
     /// Returns the directory for the cluster that has `nodes`, which is not empty.
     pub fn select(state: &LocalState, nodes: &[NodeId]) -> Result<Self, LocalError> {
-        let in_dir = |dir: &Path, error| LocalError::Failed(format!("state directory {}: {error}", dir.display()));
         let temporary = || {
             let dir = tempfile::Builder::new().prefix("slotkeeper-").tempdir();
-            dir.map(Self::Temporary).map_err(|error| in_dir(&std::env::temp_dir(), error))
+            dir.map(Self::Temporary).map_err(|error| in_dir(&std::env::temp_dir(), &error))
         };
         let (LocalState::Kept(root) | LocalState::KeptIfPresent(root)) = state else { return temporary() };
-        match find(root, nodes).map_err(|error| in_dir(root, error))? {
-            Some(dir) => Ok(Self::Kept(dir)),
+        match Self::find(root, nodes)? {
+            Some(dir) => Ok(dir),
             None if matches!(state, LocalState::KeptIfPresent(_)) => temporary(),
-            None => create(root, nodes).map(Self::Kept).map_err(|error| in_dir(root, error)),
+            None => create(root, nodes).map(Self::Kept).map_err(|error| in_dir(root, &error)),
         }
+    }
+
+    /// Returns the directory under `root` for the cluster that has `nodes`, if there is one.
+    pub fn find(root: &Path, nodes: &[NodeId]) -> Result<Option<Self>, LocalError> {
+        Ok(find(root, nodes).map_err(|error| in_dir(root, &error))?.map(Self::Kept))
     }
 
     pub fn path(&self) -> &Path {
@@ -55,6 +59,10 @@ impl StateDir {
     pub fn store_path(&self) -> PathBuf {
         self.path().join(STORE_DIR)
     }
+}
+
+fn in_dir(dir: &Path, error: &io::Error) -> LocalError {
+    LocalError::Failed(format!("state directory {}: {error}", dir.display()))
 }
 
 /// Returns the state that shares the most nodes with the cluster. They must be at least half of the smaller of the two,

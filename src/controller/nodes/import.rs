@@ -1,12 +1,12 @@
 //! Imports a running cluster from `CLUSTER NODES` output or from a seed node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use slotkeeper_cluster_nodes::{self as cluster_nodes, ImportedCluster, ParseError};
 use slotkeeper_core::domain::{
     Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Weight,
-    Zones, plural,
+    Zones, normalize_address, plural,
 };
 use slotkeeper_driver::nodes::{Discovery, NodeAdmin};
 
@@ -17,6 +17,8 @@ use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, R
 pub struct ImportOptions {
     /// How to assign zones to the nodes.
     pub zones: Zones,
+    /// The weight of each shard, by the ID or address of any of its nodes.
+    pub weights: BTreeMap<String, Weight>,
     /// Whether to replace an existing slot table.
     pub replace: bool,
     /// Nodes to leave out if they are primaries without slots and replicas.
@@ -219,11 +221,39 @@ async fn adopt(
         // have changed since, and the version check on commit would not detect that.
         notes.extend(preserve_settings(&*controller.cluster(cluster)?, &mut nodes, &mut shards));
     }
+    notes.extend(assign_weights(&options.weights, &nodes, &mut shards)?);
     let replaces = before.map(|before| before.version());
     let change = Change::Import { nodes, shards, table, replaces };
     let changed = controller.change(caller, cluster, vec![change], None, false).await?;
     let receipt = changed.receipt.expect("only a dry run has no receipt");
     Ok(ImportResult { receipt, cluster: changed.cluster, notes })
+}
+
+/// Sets the weights of the shards whose nodes `weights` names. Returns a note if it also names other servers.
+fn assign_weights(
+    weights: &BTreeMap<String, Weight>,
+    nodes: &[Node],
+    shards: &mut [Shard],
+) -> Result<Option<String>, Rejection> {
+    let mut assigned: BTreeMap<ShardId, (&Node, Weight)> = BTreeMap::new();
+    let mut unknown = Vec::new();
+    for (name, &weight) in weights {
+        let address = normalize_address(name).parse::<Address>().ok();
+        let is_named =
+            |node: &&Node| node.id.as_str() == name || address.as_ref().is_some_and(|at| *at == (*node).into());
+        let Some(node) = nodes.iter().find(is_named) else {
+            unknown.push(name.as_str());
+            continue;
+        };
+        for shard in shards.iter_mut().filter(|shard| shard.nodes().any(|id| *id == node.id)) {
+            if let Some((other, _)) = assigned.insert(shard.id.clone(), (node, weight)).filter(|old| old.1 != weight) {
+                let reason = format!("{other} and {node} are in one shard, but have different weights");
+                return Err(Rejection::invalid("weights", &reason));
+            }
+            shard.weight = weight;
+        }
+    }
+    Ok((!unknown.is_empty()).then(|| format!("weights specified for unknown nodes: {}", unknown.join(", "))))
 }
 
 /// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers.

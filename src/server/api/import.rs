@@ -64,6 +64,7 @@ impl Payload for ImportPayload {
                     infer_replicas,
                     zones,
                     zone_pattern,
+                    weights,
                     omit_empty,
                     replace,
                     reason,
@@ -77,6 +78,7 @@ impl Payload for ImportPayload {
                     source,
                     options: ImportOptions {
                         zones,
+                        weights,
                         replace,
                         omit_empty,
                         other_seeds,

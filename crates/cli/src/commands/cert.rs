@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::ServerName;
+use slotkeeper_core::domain::parse_duration;
 use time::OffsetDateTime;
 
 use crate::error::CliError;
@@ -16,6 +17,7 @@ use crate::settings::Settings;
 
 const CA_NAME: &str = "slotkeeper trial CA";
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
+const DEFAULT_LIFETIME: &str = "365d";
 /// Certificates are backdated so that a member with a slow clock accepts them.
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
@@ -34,11 +36,11 @@ pub struct GenerateArgs {
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
     host: Vec<String>,
     /// Lifetime of the server and peer certificates
-    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = slotkeeper_core::domain::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = DEFAULT_LIFETIME, value_parser = parse_duration)]
     valid_for: Duration,
 }
 
-fn parse_host(text: &str) -> Result<String, &'static str> {
+pub(super) fn parse_host(text: &str) -> Result<String, &'static str> {
     let name = ServerName::try_from(text.strip_prefix("*.").unwrap_or(text));
     name.map(|_| text.to_owned()).map_err(|_| "expected a host name or IP address without a port")
 }
@@ -48,12 +50,8 @@ pub fn run(command: &CertCommand, settings: &Settings) -> Result<(), CliError> {
     if args.valid_for.is_zero() || args.valid_for > CA_LIFETIME {
         return Err(CliError::invalid("--valid-for must be positive and at most 3650d"));
     }
-    let mut hosts = args.host.clone();
-    hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-    hosts.sort();
-    hosts.dedup();
-    let files = generate(read_ca_key(&args.dir)?, &hosts, args.valid_for)
-        .map_err(|error| CliError::error(format!("failed to generate certificates: {error}")))?;
+    let hosts = with_loopback(&args.host);
+    let files = generate(read_ca_key(&args.dir)?, &hosts, args.valid_for)?;
     for (name, pem) in &files {
         write(&args.dir, name, pem).map_err(|error| CliError::from(error).context(args.dir.join(name).display()))?;
     }
@@ -70,6 +68,25 @@ pub fn run(command: &CertCommand, settings: &Settings) -> Result<(), CliError> {
         names.join(", "),
         hosts.join(", "),
     ))
+}
+
+/// Returns the names and contents of the files that a first `cert generate` writes for `hosts`.
+pub(super) fn generate_with_new_ca(hosts: &[String]) -> Result<Vec<(&'static str, String)>, CliError> {
+    Ok(generate(None, &with_loopback(hosts), parse_duration(DEFAULT_LIFETIME)?)?)
+}
+
+fn with_loopback(hosts: &[String]) -> Vec<String> {
+    let mut hosts = hosts.to_vec();
+    hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    hosts.sort();
+    hosts.dedup();
+    hosts
+}
+
+impl From<rcgen::Error> for CliError {
+    fn from(error: rcgen::Error) -> Self {
+        Self::error(format!("failed to generate certificates: {error}"))
+    }
 }
 
 /// Returns the key of the CA that an earlier run created, or `None` if `dir` has no certificate files.

@@ -9,6 +9,7 @@ pub mod audit;
 pub mod cert;
 pub mod check;
 pub mod config;
+pub mod init;
 pub mod maintenance;
 pub mod member;
 pub mod node;

@@ -1,7 +1,7 @@
 //! Connects a command to a controller group, or to a controller in this process if the command names a Redis server.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use secrecy::SecretString;
@@ -224,6 +224,13 @@ pub const fn is_open(state: PlanState) -> bool {
     matches!(state, PlanState::Proposed | PlanState::Approved)
 }
 
+/// Returns the directory with the states of all clusters: the `given` one, or else the default if the user has one.
+pub fn find_state_root(given: Option<&Path>) -> Option<PathBuf> {
+    let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let base = || variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    given.map(Path::to_owned).or_else(|| Some(base()?.join("slotkeeper")))
+}
+
 impl ServerArgs {
     fn uses_tls(&self) -> bool {
         self.tls || self.seed.as_ref().is_some_and(|seed| seed.tls)
@@ -274,9 +281,7 @@ impl ServerArgs {
 
     /// Returns the directory with the states of all clusters.
     pub fn state_root(&self) -> Result<PathBuf, CliError> {
-        let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let base = || variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
-        let root = self.state_dir.clone().or_else(|| Some(base()?.join("slotkeeper")));
+        let root = find_state_root(self.state_dir.as_deref());
         root.ok_or_else(|| CliError::invalid("no state directory, because HOME is not set: pass --state-dir"))
     }
 

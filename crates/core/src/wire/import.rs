@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(feature = "openapi")]
 use super::schema;
 use super::{ClusterView, FieldError, Text};
-use crate::domain::{Address, Host, NodeId, Zone, ZonePattern};
+use crate::domain::{Address, Host, NodeId, Weight, Zone, ZonePattern};
 
 /// Imports a running cluster from `CLUSTER NODES` output or from a seed node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,15 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::ZonePatternText>))]
     pub zone_pattern: Option<ZonePattern>,
+    /// The weight of each shard, by the node id or `host:port` of any of its nodes. Other shards have the weight 1, or
+    /// keep theirs with `replace`.
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::WeightNumber>))]
+    pub weights: BTreeMap<String, Weight>,
     /// IDs of nodes to leave out if they are primaries without slots and replicas. A plan can then add them in any role.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::Name>, required = false))]

@@ -242,7 +242,7 @@ impl FromStr for Network {
 
 /// Restricts the addresses that the driver connects to. API clients supply node addresses, so unrestricted connections
 /// would permit server-side request forgery.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks {
     /// The allowed networks. If empty, only the built-in rules of [`Self::check`] apply.
     pub allowed: Vec<Network>,

@@ -17,6 +17,7 @@ mod moved_keys;
 mod pacing;
 mod pending_changes;
 mod proposals;
+mod reload;
 mod scoped_tokens;
 mod stats;
 mod tls;

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use clap::Args;
 use slotkeeper_core::domain::Host;
-use slotkeeper_core::wire::ImportRequest;
+use slotkeeper_core::wire::{ImportRequest, ImportResponse};
 
 use crate::api::Api;
 use crate::error::{CliError, Exit};
@@ -16,6 +16,8 @@ use crate::shared::session::is_open;
 use crate::shared::zones::ZoneArgs;
 use crate::term::output::plural;
 use crate::term::{input, table};
+
+pub const IMPORTING: &str = "importing the cluster";
 
 #[derive(Args, Clone, Debug)]
 pub struct ImportArgs {
@@ -41,10 +43,6 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     input::ensure_single_stdin("FILE and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
     let zones = args.zones.read()?;
     let body = ImportRequest {
-        infer_replicas: false,
-        other_seeds: Vec::new(),
-        keep_failed: Vec::new(),
-        omit_empty: Vec::new(),
         nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
         default_host: args.default_host.as_deref().map(Host::new).transpose()?,
         seed: args.seed.as_ref().map(|seed| seed.address_for_group(settings.output)),
@@ -52,16 +50,22 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         zone_pattern: zones.pattern,
         replace: args.replace,
         reason: args.reason.text()?,
+        ..ImportRequest::default()
     };
     if args.replace {
         let name = api.cluster.name();
         confirm(settings, &format!("Replace the topology of cluster {name} with the imported one?"))?;
     }
-    let response = api.call_while("importing the cluster", api.cluster.import(&body));
+    let response = api.call_while(IMPORTING, api.cluster.import(&body));
     let response =
         response.map_err(|error| if args.replace { add_withdrawal_hint(error, api, settings) } else { error })?;
+    report(&response, args.seed.is_some(), api, settings)
+}
+
+/// Prints the result of an import, and after one from a seed also the problems of the cluster.
+pub fn report(response: &ImportResponse, has_seed: bool, api: &Api, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
-        return settings.output.json(&response);
+        return settings.output.json(response);
     }
     let settings = &api.name_servers(settings);
     let cluster = &response.cluster;
@@ -73,7 +77,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         plural(cluster.unassigned, "slot"),
         response.epoch
     );
-    if !cluster.driver.capabilities().moves_data && args.file.is_some() {
+    if !cluster.driver.capabilities().moves_data && !has_seed {
         let _ = writeln!(
             text,
             "The cache driver only updates the slot table and sends nothing to the servers. To migrate their \
@@ -84,7 +88,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     }
     text += &table::notes(&response.notes);
     settings.prose(&text)?;
-    if args.seed.is_none() {
+    if !has_seed {
         return Ok(());
     }
     show_problems(api, settings).map_err(|error| error.context("the cluster was imported, but it could not be checked"))

@@ -1,5 +1,6 @@
 //! `slotkeeper cluster`: creates, inspects and configures clusters.
 
+mod adopt;
 mod import;
 mod stats;
 
@@ -11,11 +12,12 @@ use slotkeeper_core::wire::{
 };
 use slotkeeper_render::short_ids::has_redis_id;
 
+use self::adopt::AdoptArgs;
 use self::import::ImportArgs;
 use self::stats::StatsArgs;
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
-use crate::local::StartLocal;
+use crate::local::{LocalHooks, StartLocal};
 use crate::settings::Settings;
 use crate::shared::args::{Driver, PolicyArgs, ReasonArgs};
 use crate::shared::prompt::{confirm, require_interactive};
@@ -26,6 +28,8 @@ use crate::term::table::{left, render, right};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ClusterCommand {
+    /// Create a cluster from running Redis or Valkey servers, with the weights and zones of apply
+    Adopt(AdoptArgs),
     /// Create an empty cluster
     Create(CreateArgs),
     /// List clusters
@@ -97,8 +101,9 @@ pub struct ExportArgs {
     servers: ServerArgs,
 }
 
-pub fn run(command: ClusterCommand, settings: &Settings, start: StartLocal) -> Result<(), CliError> {
+pub fn run(command: ClusterCommand, settings: &Settings, local: LocalHooks) -> Result<(), CliError> {
     let settings = &match &command {
+        ClusterCommand::Adopt(args) => settings.for_cluster(&args.name),
         ClusterCommand::Show(NameArgs { name: None })
         | ClusterCommand::Set(SetArgs { name: None, .. })
         | ClusterCommand::Stats(StatsArgs { name: None, .. })
@@ -108,6 +113,7 @@ pub fn run(command: ClusterCommand, settings: &Settings, start: StartLocal) -> R
     let api = Api::open(settings)?;
     let select = |name: Option<ClusterName>| name.map_or_else(|| api.cluster.clone(), |name| api.client.cluster(&name));
     match command {
+        ClusterCommand::Adopt(args) => adopt::adopt(&args, &api, settings, local.read),
         ClusterCommand::Create(args) => create(&args, &api, settings),
         ClusterCommand::List => {
             let clusters = api.call(api.client.clusters())?;
@@ -142,7 +148,7 @@ pub fn run(command: ClusterCommand, settings: &Settings, start: StartLocal) -> R
         }
         ClusterCommand::Import(args) => import::import(&args, &api, settings),
         ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),
-        ClusterCommand::Export(args) => export(&args, settings, start),
+        ClusterCommand::Export(args) => export(&args, settings, local.start),
         ClusterCommand::Delete(args) => {
             require_interactive(settings)?;
             let cluster = api.client.cluster(&args.name);

@@ -94,9 +94,23 @@ impl ConnectionPool {
         self.settings.load_full()
     }
 
-    /// Replaces the settings, for example after a password has changed. Open connections stay in use.
+    /// Replaces the settings, for example after a password has changed. A pooled connection that they would not open
+    /// in the same way is not handed out again. Calls in progress, fences and holds are not affected.
     pub fn set_settings(&self, settings: Settings) {
-        self.settings.store(Arc::new(settings));
+        let new = Arc::new(settings);
+        let old = self.settings.swap(Arc::clone(&new));
+        let is_current = |conn: &Connection| {
+            conn.address().parse().is_ok_and(|Address { host, port }| {
+                old.access(&host, port) == new.access(&host, port)
+                    && new.networks.check((conn.ip(), port).into()).is_ok()
+            })
+        };
+        self.locked(|term| {
+            term.shared.retain(|_, conn| is_current(conn));
+            for idle in term.idle.values_mut() {
+                idle.retain(is_current);
+            }
+        });
     }
 
     /// Sets the addresses at which the nodes of `cluster` are dialed. From then on, [`Self::shared`] and
@@ -151,10 +165,11 @@ impl ConnectionPool {
         if let Some(conn) = self.locked(|term| term.shared.get(&key).filter(|conn| conn.is_reusable()).cloned()) {
             return Ok(conn);
         }
+        let settings = self.settings();
         let conn = Arc::new(self.dial(cluster, host, port).await?);
         self.locked(|term| {
-            // Do not pool the connection if this member lost Raft leadership while connecting.
-            if !conn.is_broken() {
+            // Do not pool the connection if this member lost Raft leadership or got new settings while connecting.
+            if !conn.is_broken() && Arc::ptr_eq(&settings, &self.settings()) {
                 term.shared.insert(key, Arc::clone(&conn));
             }
         });

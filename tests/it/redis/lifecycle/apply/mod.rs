@@ -1,6 +1,7 @@
 //! `slotkeeper apply`, and the other commands that work with `--seed`, on real servers.
 
 mod access;
+mod adoption;
 mod file;
 mod group;
 mod interruptions;

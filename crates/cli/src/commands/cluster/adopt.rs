@@ -1,0 +1,179 @@
+//! `slotkeeper cluster adopt`: creates a cluster and imports it with the weights and zones that `apply` knows.
+
+use std::collections::BTreeMap;
+use std::net::ToSocketAddrs as _;
+use std::path::PathBuf;
+
+use clap::Args;
+use slotkeeper_core::domain::{Address, ClusterName, DriverKind, NodeId, Weight, Zone};
+use slotkeeper_core::wire::{ClusterCreate, DesiredState, ImportRequest, ImportResponse, NodeRole, NodeView};
+
+use super::import::{IMPORTING, report};
+use crate::api::Api;
+use crate::error::CliError;
+use crate::local::{LocalRecord, ReadLocal};
+use crate::settings::Settings;
+use crate::shared::args::ReasonArgs;
+use crate::shared::cluster_toml;
+use crate::shared::seed::SeedArg;
+use crate::shared::session::find_state_root;
+use crate::shared::zones::ZoneArgs;
+use crate::term::input;
+use crate::term::output::plural;
+
+#[derive(Args, Clone, Debug)]
+pub struct AdoptArgs {
+    /// Name of the new cluster
+    #[arg(value_name = "NAME")]
+    pub name: ClusterName,
+    /// Any node, as HOST[:PORT] or a Redis URL; its cluster may be degraded or empty
+    #[arg(long, value_name = "ADDRESS")]
+    seed: SeedArg,
+    /// Cluster file of apply -f; its weights and zones take precedence over the state
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<String>,
+    /// State of apply, whose weights and zones are kept [default: ~/.local/state/slotkeeper]
+    #[arg(long, value_name = "DIR", env = "SLOTKEEPER_STATE_DIR", hide_env_values = true)]
+    state_dir: Option<PathBuf>,
+    #[command(flatten)]
+    zones: ZoneArgs,
+    #[command(flatten)]
+    reason: ReasonArgs,
+}
+
+/// Zones and weights by node ID, as an import takes them.
+#[derive(Default)]
+struct Placement {
+    zones: BTreeMap<String, Zone>,
+    weights: BTreeMap<String, Weight>,
+    notes: Vec<String>,
+}
+
+/// Adopts the cluster that `api` has selected, or leaves the group without it.
+pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadLocal) -> Result<(), CliError> {
+    input::ensure_single_stdin("--file and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
+    let file = args.file.as_deref().map(cluster_toml::read).transpose()?.unwrap_or_default();
+    let zones = args.zones.read()?;
+    let request = ImportRequest {
+        seed: Some(args.seed.address_for_group(settings.output)),
+        zones: zones.named,
+        zone_pattern: zones.pattern,
+        reason: args.reason.text()?,
+        ..ImportRequest::default()
+    };
+    let name = args.name.clone();
+    let create = ClusterCreate { name, driver: DriverKind::Redis, policy: None, reason: args.reason.text()? };
+    api.call(api.client.create_cluster(&create))?;
+    let response = import(args, &file, request, api, read_local).map_err(|error| undo(error, api, settings))?;
+    report(&response, true, api, settings)
+}
+
+/// Imports the cluster. Only its node IDs lead to the state of `apply`, so what that knows takes a second import.
+fn import(
+    args: &AdoptArgs,
+    file: &DesiredState,
+    request: ImportRequest,
+    api: &Api,
+    read_local: ReadLocal,
+) -> Result<ImportResponse, CliError> {
+    let mut response = api.call_while(IMPORTING, api.cluster.import(&request))?;
+    let nodes = api.call(api.cluster.nodes())?;
+    let mut placement = Placement::default();
+    placement.zones.extend(nodes.iter().filter_map(|node| Some((node.id.to_string(), node.zone.clone()?))));
+    let given_zones = placement.zones.len();
+    placement.add_file(file, &nodes);
+    if let Some(record) = read_state(args, &nodes, read_local)? {
+        placement.add_record(&record, &nodes);
+    }
+    let Placement { zones, weights, notes } = placement;
+    if zones.len() > given_zones || weights.values().any(|weight| *weight != Weight::ONE) {
+        let request = ImportRequest { zones, zone_pattern: None, weights, replace: true, ..request };
+        response = api.call_while(IMPORTING, api.cluster.import(&request))?;
+    }
+    response.notes.extend(notes);
+    Ok(response)
+}
+
+fn read_state(args: &AdoptArgs, nodes: &[NodeView], read_local: ReadLocal) -> Result<Option<LocalRecord>, CliError> {
+    let Some(root) = find_state_root(args.state_dir.as_deref()) else { return Ok(None) };
+    let ids: Vec<NodeId> = nodes.iter().map(|node| node.id.clone()).collect();
+    match read_local(&root, &ids)? {
+        Some(record) if record.has_unfinished_rollout => Err(CliError::conflict(format!(
+            "the state of `apply` in {} has an unfinished rollout; repeat that command to continue or abort it",
+            record.dir.display()
+        ))),
+        None if args.state_dir.is_some() && !root.is_dir() => {
+            Err(CliError::invalid(format!("--state-dir {}: no such directory", root.display())))
+        }
+        record => Ok(record),
+    }
+}
+
+/// Deletes the cluster after `error`, so that the same command can be repeated.
+fn undo(error: CliError, api: &Api, settings: &Settings) -> CliError {
+    let deleted = api.call(api.cluster.show()).and_then(|cluster| api.call(api.cluster.delete(cluster.revision)));
+    match error {
+        CliError::Exit(exit, message) if deleted.is_err() => {
+            let command = format!("slotkeeper{} cluster delete {}", settings.global_flags(), api.cluster.name());
+            CliError::Exit(exit, format!("{message}\n  hint: run `{command}` before you try again"))
+        }
+        error => error,
+    }
+}
+
+impl Placement {
+    /// Adds the weights of a cluster file, and its zones for the nodes that have none yet.
+    fn add_file(&mut self, file: &DesiredState, nodes: &[NodeView]) {
+        let weighted = file.shards.iter().flat_map(|shard| shard.nodes.iter().map(|address| (address, shard.weight)));
+        let mut ids = BTreeMap::new();
+        for (address, weight) in weighted.chain(file.nodes.iter().map(|address| (address, None))) {
+            let Some(node) = find_node(nodes, address) else {
+                self.notes.push(format!("{address} is in the file but is no node; its weight and zone are not kept"));
+                continue;
+            };
+            self.weights.extend(weight.map(|weight| (node.id.to_string(), weight)));
+            ids.insert(address, node.id.to_string());
+        }
+        for (zone, addresses) in &file.zones {
+            for id in addresses.iter().filter_map(|address| ids.get(address)) {
+                self.zones.entry(id.clone()).or_insert_with(|| zone.clone());
+            }
+        }
+    }
+
+    /// Adds what the state knows about the nodes and shards that have no zone or weight yet.
+    fn add_record(&mut self, record: &LocalRecord, nodes: &[NodeView]) {
+        let has_weight = |node: &&NodeView| self.weights.contains_key(node.id.as_str());
+        let weighted: Vec<_> = nodes.iter().filter(has_weight).map(|node| &node.shard).collect();
+        let (mut zones, mut weights) = (0_usize, 0_usize);
+        for node in nodes {
+            let id = node.id.to_string();
+            if let Some(zone) = record.zones.get(&node.id).filter(|_| !self.zones.contains_key(&id)) {
+                self.zones.insert(id.clone(), zone.clone());
+                zones += 1;
+            }
+            let lacks_weight = node.role == NodeRole::Primary && !weighted.contains(&&node.shard);
+            if let Some(weight) = record.weights.get(&node.id).filter(|_| lacks_weight) {
+                self.weights.insert(id, *weight);
+                weights += 1;
+            }
+        }
+        self.notes.push(format!(
+            "kept the weights of {} and the zones of {} from {}",
+            plural(weights, "shard"),
+            plural(zones, "node"),
+            record.dir.display()
+        ));
+    }
+}
+
+/// Returns the node that has or announces `address`, or that has an IP address to which this machine resolves it.
+fn find_node<'a>(nodes: &'a [NodeView], address: &Address) -> Option<&'a NodeView> {
+    let find = |address: &Address| {
+        nodes.iter().find(|node| node.address() == *address || node.announced.as_ref() == Some(address))
+    };
+    find(address).or_else(|| {
+        let mut resolved = (address.host.as_str(), address.port).to_socket_addrs().ok()?;
+        resolved.find_map(|resolved| find(&resolved.to_string().parse().ok()?))
+    })
+}

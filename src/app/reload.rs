@@ -1,0 +1,167 @@
+//! Applies new Redis access settings to a running member. See decision 0067.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ArgMatches;
+use futures::{StreamExt as _, stream};
+use slotkeeper_core::domain::{Address, ClusterName, DriverKind};
+use slotkeeper_driver::health::Prober;
+use slotkeeper_driver::redis::{ConnectionPool, Servers, Settings};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use toml::Table;
+use tracing::{error, info, warn};
+
+use super::config::Config;
+use super::options;
+use super::redis::RedisTable;
+use super::validation::ConfigError;
+use crate::controller::Controller;
+
+/// How often the password and TLS files are read.
+const FILE_INTERVAL: Duration = Duration::from_secs(1);
+const CONCURRENT_QUERIES: usize = 32;
+
+/// The command line of `serve`, and the options that it had at the start.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub matches: ArgMatches,
+    pub options: Table,
+}
+
+/// Receives SIGHUP, which then no longer terminates the process.
+pub(super) struct Hangups {
+    signal: Signal,
+    source: Source,
+}
+
+impl Hangups {
+    pub fn listen(source: Source) -> std::io::Result<Self> {
+        Ok(Self { signal: signal(SignalKind::hangup())?, source })
+    }
+}
+
+/// Why a reload has changed nothing.
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("cluster {cluster} has a rollout, and the new settings would cut it off from {address}: {reason}")]
+    Lockout { cluster: ClusterName, address: Address, reason: String },
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// Keeps the access settings of the driver and the health checks up to date.
+pub(super) struct Reloader {
+    /// The table whose access settings are in use.
+    table: RedisTable,
+    insecure_dev: bool,
+    controller: Controller,
+    pool: Arc<ConnectionPool>,
+    prober: Arc<Prober>,
+}
+
+impl Reloader {
+    pub fn new(config: &Config, controller: Controller, pool: Arc<ConnectionPool>, prober: Arc<Prober>) -> Self {
+        Self { table: config.redis.clone(), insecure_dev: config.insecure_dev, controller, pool, prober }
+    }
+
+    /// Reads the configuration file on each SIGHUP, and the files that it names every second. Never returns.
+    pub async fn run(mut self, mut hangups: Option<Hangups>) {
+        let mut last_error = None;
+        loop {
+            let hangup = async {
+                let hangups = hangups.as_mut()?;
+                hangups.signal.recv().await.map(|()| hangups.source.clone())
+            };
+            tokio::select! {
+                Some(source) = hangup => match self.reload_config(source).await {
+                    Ok(changed) => info!(changed, "reloaded the Redis access settings"),
+                    Err(error) => {
+                        error!(%error, "failed to reload the configuration; the previous settings stay in use");
+                    }
+                },
+                () = sleep(FILE_INTERVAL) => last_error = self.reload_files(last_error).await,
+            }
+        }
+    }
+
+    /// Returns whether the access settings have changed.
+    async fn reload_config(&mut self, source: Source) -> Result<bool, ReloadError> {
+        let Source { matches, options: before } = source;
+        let (args, now) = spawn_blocking(move || options::resolve(&matches)).await??;
+        args.redis.check_exposure(self.insecure_dev)?;
+        args.redis.observe_every()?;
+        let changed = self.apply(args.redis.clone()).await?;
+        let removed = before.keys().filter(|key| !now.contains_key(*key));
+        let differing = now.iter().filter(|(key, value)| before.get(*key) != Some(value)).map(|(key, _)| key);
+        let mut ignored: Vec<&str> = removed.chain(differing).map(String::as_str).collect();
+        ignored.extend(self.table.replace_access(args.redis));
+        if !ignored.is_empty() {
+            warn!(keys = ignored.join(", "), "some changed settings need a restart");
+        }
+        Ok(changed)
+    }
+
+    /// Returns the error, which is logged unless it equals `last_error`.
+    async fn reload_files(&self, last_error: Option<String>) -> Option<String> {
+        let result = self.apply(self.table.clone()).await.map_err(|error| error.to_string());
+        match &result {
+            Ok(true) => info!("reloaded the Redis passwords and certificates"),
+            Err(error) if last_error.as_ref() != Some(error) => {
+                error!(%error, "failed to reload the Redis passwords and certificates; the previous ones stay in use");
+            }
+            _ => {}
+        }
+        result.err()
+    }
+
+    /// Puts the access settings of `table` to use. Returns whether they differ from the previous ones.
+    async fn apply(&self, table: RedisTable) -> Result<bool, ReloadError> {
+        let old = self.pool.settings();
+        let own = old.networks.own.clone();
+        let Settings { credentials, tls, overrides, networks, .. } = spawn_blocking(move || table.load(own)).await??;
+        if (&credentials, &tls, &overrides, &networks) == (&old.credentials, &old.tls, &old.overrides, &old.networks) {
+            return Ok(false);
+        }
+        let new = Settings { credentials, tls, overrides, networks, ..Settings::clone(&old) };
+        self.check_rollouts(&old, &new).await?;
+        self.prober.set_settings(new.clone());
+        self.pool.set_settings(new);
+        Ok(true)
+    }
+
+    /// Fails if a node of a cluster with a rollout can be queried with the `old` settings, but not with the `new` ones.
+    /// The queries use connections of their own, which neither fence nor hold anything.
+    async fn check_rollouts(&self, old: &Settings, new: &Settings) -> Result<(), ReloadError> {
+        let clusters = self.controller.clusters();
+        let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.active.is_some());
+        let is_affected = |Address { host, port }: &Address| {
+            old.networks != new.networks || old.access(host, *port) != new.access(host, *port)
+        };
+        let mut queries = Vec::new();
+        for cluster in busy {
+            let addresses = cluster.nodes.values().map(|node| Address::from(&node.value));
+            queries.extend(addresses.filter(is_affected).map(|address| check_node(&cluster.name, address, old, new)));
+        }
+        let results: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
+        results.into_iter().collect()
+    }
+}
+
+async fn check_node(
+    cluster: &ClusterName,
+    address: Address,
+    old: &Settings,
+    new: &Settings,
+) -> Result<(), ReloadError> {
+    let servers = |settings: &Settings| Servers::new(Arc::new(ConnectionPool::new(settings.clone())));
+    let Err(error) = servers(new).read_view(&address).await else { return Ok(()) };
+    if servers(old).read_view(&address).await.is_err() {
+        return Ok(());
+    }
+    Err(ReloadError::Lockout { cluster: cluster.clone(), address, reason: error.to_string() })
+}

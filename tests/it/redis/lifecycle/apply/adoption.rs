@@ -1,0 +1,127 @@
+//! From `apply` to a controller group: `init` and `cluster adopt`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use slotkeeper_test_support::{eventually, free_port};
+
+use super::*;
+use crate::e2e::cli_json;
+use crate::redis::lifecycle::controller;
+use crate::support::harness::Member;
+
+/// Starts the member of `host` from the files of `init`, with its directory in place of those of the package.
+fn start_member(group: &Path, host: &str) -> Member {
+    let dir = group.join("hosts").join(host);
+    let text = std::fs::read_to_string(dir.join("slotkeeper.toml")).unwrap();
+    let text = text.replace("/etc/slotkeeper", dir.to_str().unwrap());
+    let config = dir.join("local.toml");
+    std::fs::write(&config, text.replace("/var/lib/slotkeeper", dir.join("data").to_str().unwrap())).unwrap();
+    let args = ["serve", "--config", config.to_str().unwrap()].map(str::to_owned).to_vec();
+    let mut member = Member::spawn(args, Vec::new(), dir.join("log"), format!("http://{host}:7373"));
+    member.use_tls(dir.join("tls/ca.pem"));
+    member
+}
+
+/// Returns the weight and the zone of each server of `user` in the cluster `name`.
+fn read_placement(user: &User, member: &Member, name: &str) -> Value {
+    let topology = cli_json(member, &["topology", "show", "--cluster", name]);
+    let shards = topology["shards"].as_array().unwrap().iter();
+    let by_id: BTreeMap<_, _> = shards
+        .map(|shard| (shard["primary"]["id"].as_str().unwrap(), json!([shard["weight"], shard["primary"]["zone"]])))
+        .collect();
+    user.cluster.servers.iter().map(|server| by_id[server.id().as_str()].clone()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_of_init_lead_to_a_reviewed_plan() {
+    let access = Access { password: Some("of-the-default-user".to_owned()), ..Access::default() };
+    let extra_args = format!("--user mover on >{PASSWORD} ~* &* +@all").split(' ').map(str::to_owned).collect();
+    let user = User::with_cluster(3, 0, &Options { access, extra_args, ..options(Flavor::Redis7) });
+    // The ports are fixed, so a reserved port number makes each address unique.
+    let hosts = [(); 3].map(|()| free_port().to_be_bytes()).map(|[high, low]| format!("127.73.{high}.{low}"));
+    std::fs::write(user.home.path().join("password"), PASSWORD).unwrap();
+    let redis = "--redis-network 127.0.0.0/8 --redis-user mover --redis-password-file password";
+    let init = format!("init --dir group --host {} {redis}", hosts.join(","));
+    user.run(&init, 0);
+    let group = user.home.path().join("group");
+    let read_secrets = || ["admin.token", "tls/ca.key"].map(|name| std::fs::read(group.join(name)).unwrap());
+    let secrets = read_secrets();
+    assert_contains(&user.run(&init, 2), "already exists");
+    assert_eq!(read_secrets(), secrets);
+    assert!(hosts.iter().all(|host| !group.join("hosts").join(host).join("tls/ca.key").exists()));
+
+    let members = hosts.each_ref().map(|host| start_member(&group, host));
+    let client = "--client-config group/client.toml";
+    eventually("the group accepts the token", || async {
+        user.command(&format!("token list {client}")).output().unwrap().status.success()
+    })
+    .await;
+    user.run(&format!("cluster adopt prod --seed {} {client}", user.address(0)), 0);
+    let token = user.command(&format!("token create bob --role approver {client}")).output().unwrap().stdout;
+    let create = format!("plan create --weight {}=2 -o json {client}", user.address(0));
+    let created: Value = serde_json::from_slice(&user.command(&create).output().unwrap().stdout).unwrap();
+    let [id, digest] = ["id", "digest"].map(|field| created["plan"][field].as_str().unwrap());
+    let mut approve = user.command(&format!("plan approve {id} --digest {digest} {client}"));
+    approve.env("SLOTKEEPER_TOKEN", String::from_utf8(token).unwrap().trim());
+    assert_contains(&user.spawn(&mut approve).finish(0), "is approved");
+
+    // `cert generate` renews with the CA of `init`.
+    user.run(&format!("cert generate --dir group/tls --host {}", hosts.join(",")), 0);
+    assert_eq!(read_secrets(), secrets);
+    drop(members);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adoption_keeps_the_weights_and_zones_of_the_state_or_the_file() {
+    let user = User::with_empty_servers(3, &options(Flavor::Redis7));
+    let [a, b, c] = [0, 1, 2].map(|index| user.address(index));
+    let shards = |weights: [u32; 3]| {
+        let tables = [&a, &b, &c].into_iter().zip(weights);
+        tables.map(|(node, weight)| format!("[[shard]]\nnodes = ['{node}']\nweight = {weight}\n")).collect::<Vec<_>>()
+    };
+    user.write_file(&format!("{}[zones]\neast = ['{a}', '{b}']\nwest = ['{c}']", shards([1, 2, 3]).concat()));
+    user.run("apply -f cluster.toml --yes", 0);
+    let member = controller(user.home.path(), "").await;
+    let adopt =
+        |rest: &str, code| user.run(&format!("cluster adopt {rest} --seed {a} --endpoint {}", member.url), code);
+
+    assert_contains(&adopt("state", 0), "kept the weights of 3 shards and the zones of 3 nodes");
+    assert_eq!(read_placement(&user, &member, "state"), json!([[1, "east"], [2, "east"], [3, "west"]]));
+    // A pending change would be discarded with the first plan that is rejected.
+    assert_eq!(
+        cli_json(&member, &["cluster", "show", "state"]).get("pending_changes").and_then(|all| all.get(0)),
+        None
+    );
+    assert_contains(&adopt("state", 3), "already exists");
+    assert_eq!(read_placement(&user, &member, "state")[1], json!([2, "east"]));
+
+    user.write_file(&format!("{}[zones]\nnorth = ['{a}', '{b}']", shards([5, 1, 7])[..2].concat()));
+    std::fs::write(user.home.path().join("zones.csv"), format!("{b},south")).unwrap();
+    adopt("mixed -f cluster.toml --zones zones.csv", 0);
+    assert_eq!(read_placement(&user, &member, "mixed"), json!([[5, "north"], [1, "south"], [3, "west"]]));
+
+    user.run_until_killed(&format!("apply --seed {a} --drain {c} --yes"), "before-import:1");
+    assert_contains(&adopt("busy", 3), "has an unfinished rollout");
+    assert_eq!(member.get("/v1/clusters/busy").await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_refuses_two_weights_for_one_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = controller(dir.path(), "").await;
+    let [primary, replica] = ["a", "b"].map(|digit| digit.repeat(40));
+    let text = format!(
+        "{primary} 10.0.0.1:6379@16379 myself,master - 0 0 1 connected 0-16383\n\
+         {replica} 10.0.0.2:6379@16379 slave {primary} 0 0 1 connected\n"
+    );
+    let import = async |weights: Value| {
+        member.post("/v1/clusters/default/import", json!({"nodes_text": text, "weights": weights})).await
+    };
+    let refused = import(json!({&primary: 2, "10.0.0.2:6379": 3})).await.expect(422);
+    assert_contains(&refused.to_string(), "are in one shard, but have different weights");
+    let imported = import(json!({"10.0.0.2:6379": 3, "10.0.0.9:6379": 1})).await.expect(200);
+    assert_contains(&imported["notes"].to_string(), "weights specified for unknown nodes: 10.0.0.9:6379");
+    assert_eq!(member.get(&format!("/v1/clusters/default/shards/{primary}")).await.expect(200)["weight"], 3);
+}
