@@ -58,6 +58,17 @@ class Machine:
 
 
 class Packages(unittest.TestCase):
+    def start_redis(self, seed):
+        """Starts a Redis cluster of three primaries on port 6379 of `seed` and two other addresses."""
+        hosts = [seed, "127.0.4.13", "127.0.4.14"]
+        for host in hosts:
+            options = f"--bind {host} --bind-source-addr {host} --cluster-enabled yes --protected-mode no"
+            self.addCleanup(Process(host, ["redis-server", "--dir", str(directory()), *options.split()]).stop)
+            eventually(lambda: "PONG" in run("redis-cli", "-h", host, "ping"))
+        run("redis-cli", "--cluster", "create", *(f"{host}:6379" for host in hosts), "--cluster-yes")
+        for host in hosts:
+            eventually(lambda: "cluster_state:ok" in run("redis-cli", "-h", host, "cluster", "info"))
+
     def test_installation_guide_creates_a_monitored_group(self):
         workstation = Machine(self, "127.0.3.10", (ROOT / "target/dist").iterdir())
         servers = [Machine(self, f"127.0.3.{n}") for n in (1, 2, 3)]
@@ -65,8 +76,16 @@ class Packages(unittest.TestCase):
         for server in servers:
             server.sh(f"mkdir .ssh; echo '{key}' > .ssh/authorized_keys")
 
-        output = workstation.sh(guide_commands("install.md", r"\d\. ").replace("10.0.0.", "127.0.3."))
+        self.start_redis("127.0.4.12")
+        commands = guide_commands("install.md", r"\d\. ").replace("10.0.0.", "127.0.3.").replace("10.0.4.", "127.0.4.")
+        output = workstation.sh(commands)
         (ROOT / "target/deploy-logs/install-guide.log").write_text(output)
+
+        def cli(arguments):
+            return workstation.sh(f"SLOTKEEPER_CLIENT_CONFIG=group/client.toml slotkeeper {arguments}")
+
+        plan = json.loads(cli("plan list -o json"))[0]
+        self.assertIn("is approved", cli(f"plan approve {plan['id']} --digest {plan['digest']} --token-file bob.token"))
 
         def count(query):
             return workstation.sh(f"promtool query instant http://localhost:9090 '{query}'").count("=>")
@@ -76,22 +95,29 @@ class Packages(unittest.TestCase):
         self.assertTrue(json.loads(workstation.sh("curl -f localhost:9090/api/v1/rules"))["data"]["groups"])
         eventually(lambda: count("ALERTS") == 0)
         with self.assertRaisesRegex(AssertionError, "error: 401"):
-            workstation.sh("curl -f --cacert secrets/tls/ca.pem https://127.0.3.1:7373/v1/clusters")
+            workstation.sh("curl -f --cacert group/tls/ca.pem https://127.0.3.1:7373/v1/clusters")
         self.assertEqual((workstation.service("ActiveState"), workstation.service("UnitFileState")),
                          ("inactive", "disabled"))
         # A backup creates files, so it exercises the sandbox.
-        workstation.sh("slotkeeper snapshot save backup --endpoint https://127.0.3.1:7373 "
-                       "--cacert secrets/tls/ca.pem --token-file secrets/admin.token")
+        cli("snapshot save backup --endpoint https://127.0.3.1:7373")
 
         server = servers[0]
         server.sh("systemd-analyze security --threshold=20 slotkeeper; man -w slotkeeper-serve")
         server.sh(". /usr/share/bash-completion/completions/slotkeeper; complete -p slotkeeper")
         self.assertIn("Seccomp:\t2", server.sh(f"cat /proc/{server.service('MainPID')}/status"))
+        pid = server.service("MainPID")
+        server.sh("sudo systemctl reload slotkeeper")
+        eventually(lambda: "reloaded the Redis access settings" in server.journal())
+        self.assertEqual(server.service("MainPID"), pid)
         for restart in ("sudo systemctl kill -s KILL slotkeeper", "sudo dpkg -i slotkeeper.deb"):
             pid = server.service("MainPID")
             server.sh(restart)
             eventually(lambda: server.service("MainPID") not in (pid, "0"))
-            eventually(lambda: workstation.sh("curl -fi --cacert secrets/tls/ca.pem https://127.0.3.1:7373/readyz"))
+            eventually(lambda: workstation.sh("curl -fi --cacert group/tls/ca.pem https://127.0.3.1:7373/readyz"))
+
+        eventually(lambda: cli("member remove 3 --yes"))
+        eventually(lambda: servers[2].service("ActiveState") == "failed")
+        self.assertEqual((servers[2].service("ExecMainStatus"), servers[2].service("NRestarts")), ("11", "0"))
 
         pid = server.service("MainPID")
         server.sh(f"sudo apt-get remove -y slotkeeper; test ! -e /proc/{pid}")
