@@ -15,6 +15,7 @@ use toml::Table;
 use tracing::{error, info, warn};
 
 use super::config::Config;
+use super::oidc::OidcTable;
 use super::options;
 use super::redis::RedisTable;
 use super::validation::ConfigError;
@@ -58,6 +59,7 @@ enum ReloadError {
 pub(super) struct Reloader {
     /// The table whose access settings are in use.
     table: RedisTable,
+    oidc: Option<OidcTable>,
     insecure_dev: bool,
     controller: Controller,
     pool: Arc<ConnectionPool>,
@@ -66,7 +68,14 @@ pub(super) struct Reloader {
 
 impl Reloader {
     pub fn new(config: &Config, controller: Controller, pool: Arc<ConnectionPool>, prober: Arc<Prober>) -> Self {
-        Self { table: config.redis.clone(), insecure_dev: config.insecure_dev, controller, pool, prober }
+        Self {
+            table: config.redis.clone(),
+            oidc: config.oidc.clone(),
+            insecure_dev: config.insecure_dev,
+            controller,
+            pool,
+            prober,
+        }
     }
 
     /// Reads the configuration file on each SIGHUP, and the files that it names every second. Never returns.
@@ -100,6 +109,7 @@ impl Reloader {
         let differing = now.iter().filter(|(key, value)| before.get(*key) != Some(value)).map(|(key, _)| key);
         let mut ignored: Vec<&str> = removed.chain(differing).map(String::as_str).collect();
         ignored.extend(self.table.replace_access(args.redis));
+        ignored.extend((args.oidc != self.oidc).then_some("oidc"));
         if !ignored.is_empty() {
             warn!(keys = ignored.join(", "), "some changed settings need a restart");
         }

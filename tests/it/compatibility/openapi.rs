@@ -12,7 +12,13 @@ const UPPER_BOUNDS: &[&str] = &["maximum", "maxLength", "maxItems"];
 const LOWER_BOUNDS: &[&str] = &["minimum", "minLength", "minItems"];
 /// Response enums that may gain values, by the end of their location. Add one only if a new value cannot reach the
 /// clients of the previous release unless an operator uses a new feature.
-const OPEN_ENUMS: &[&str] = &["Problem/properties/code"];
+const OPEN_ENUMS: &[&str] = &[
+    "Problem/properties/code",
+    "PrincipalBody/properties/role",
+    "TokenView/properties/role",
+    "WhoAmI/properties/role",
+    "PlanView/properties/author_role",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Direction {
