@@ -104,6 +104,7 @@ impl Reloader {
         let (args, now) = spawn_blocking(move || options::resolve(&matches)).await??;
         args.redis.check_exposure(self.insecure_dev)?;
         args.redis.observe_every()?;
+        args.oidc.as_ref().map(OidcTable::load).transpose()?;
         let changed = self.apply(args.redis.clone()).await?;
         let removed = before.keys().filter(|key| !now.contains_key(*key));
         let differing = now.iter().filter(|(key, value)| before.get(*key) != Some(value)).map(|(key, _)| key);

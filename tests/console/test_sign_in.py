@@ -15,7 +15,7 @@ PEOPLE = {
     "u1": {"preferred_username": "alice@example.org", "groups": ["staff", "platform"]},
     "u2": {"preferred_username": "bob", "groups": ["shop"]},
     "u3": {"preferred_username": "guest", "groups": ["contractors"]},
-    "u4": {"preferred_username": "nobody"},
+    "u4": {"preferred_username": "ungrouped"},
 }
 GROUPS = """
 [[oidc.groups]]
@@ -148,6 +148,7 @@ class SignIn(unittest.TestCase):
         for subject, forge, expected in [
             ("u1", {"claims": {"iss": "https://evil.example"}}, "wrong issuer"),
             ("u1", {"claims": {"aud": "another-client"}}, "wrong audience"),
+            ("u1", {"claims": {"aud": ["slotkeeper", "another-client"], "azp": "another-client"}}, "wrong audience"),
             ("u1", {"claims": {"nonce": "replayed"}}, "wrong nonce"),
             ("u1", {"claims": {"exp": 1_700_000_000}}, "has expired"),
             ("u1", {"other_key": True}, "invalid signature"),
@@ -160,6 +161,7 @@ class SignIn(unittest.TestCase):
             browser.submit("#continue", login=subject)
             browser.expect("#error", expected, 10)
         self.assertEqual(browser.accessibility_findings(), [])
+        self.assertIn("sign-in refused name=guest source=127.0.0.1", self.read_logs())
 
         # Two sign-ins of one browser do not share a state, and a browser that began none accepts no response.
         callback = browser.current_url
@@ -171,7 +173,7 @@ class SignIn(unittest.TestCase):
         self.assertEqual([token["name"] for token in self.api("/tokens")["items"]], ["admin"])
 
         # The forgery alone is accepted, so each fault above was refused for its own reason.
-        self.configure_provider(forge={"claims": {}})
+        self.configure_provider(forge={"claims": {"aud": ["slotkeeper", "account"], "azp": "slotkeeper"}})
         self.sign_in("u1", "alice")
 
     def test_sessions_and_tokens_outlast_the_provider_and_its_key(self):
@@ -185,7 +187,7 @@ class SignIn(unittest.TestCase):
         query = f"code=1&state={parse_qs(urlsplit(begun['url']).query)['state'][0]}"
         body = json.dumps({"attempt": begun["attempt"], "query": query})
         response = send(f"{self.servers.url}/v1/oidc/finish", "POST", body, {"Content-Type": "application/json"})
-        self.assertEqual(response.status, 503)
+        self.assertEqual(response.status, 409)
         self.assertIn(b"cannot use the identity provider", response.data)
         self.start_provider()
         self.sign_in("u2", "bob")
@@ -211,6 +213,7 @@ class SignIn(unittest.TestCase):
         login = self.enterContext(subprocess.Popen(command, env=environment, text=True, **pipes))
         self.addCleanup(login.kill)
         self.open(next(line for line in login.stderr if re.match(r" +http", line)).strip())
+        self.assertEqual(send(f"http://127.0.0.1:{self.cli_port}/callback?state=old&code=1").status, 200)
         browser.submit("#continue", login="u2")
         self.assertIn("Signed in as bob (engineer) until", login.stdout.read())
         self.assertEqual(run("whoami").stdout.strip(), "bob (engineer), limited to clusters shop")

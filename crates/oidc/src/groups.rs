@@ -30,7 +30,7 @@ pub fn find_access(groups: &[Group], memberships: &[String]) -> Option<(Role, Cl
 
 /// Converts a user name or an email address to a principal's name. Returns `None` if it has no ASCII letter or digit.
 pub fn derive_name(text: &str) -> Option<PrincipalName> {
-    let user = text.split('@').next()?;
+    let user = text.split('@').next()?.to_ascii_lowercase();
     let plain: String =
         user.chars().map(|c| if c.is_ascii_alphanumeric() || ".-_".contains(c) { c } else { '-' }).collect();
     let plain = plain.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
@@ -69,7 +69,7 @@ mod tests {
         let long = "é".to_owned() + &"x".repeat(100);
         for (text, expected) in [
             ("olga.k@example.org", Some("olga.k")),
-            ("CORP\\Zoë Li", Some("CORP-Zo--Li")),
+            ("CORP\\Zoë Li", Some("corp-zo--li")),
             (long.as_str(), Some(&long[2..58])),
             ("山田", None),
             ("@example.org", None),

@@ -52,9 +52,19 @@ pub enum SignInError {
     /// The provider could not be reached, or its response was unusable.
     #[error("{0}")]
     Unavailable(String),
-    /// The provider refused the sign-in, a check failed, or the person is in no mapped group.
+    /// The provider refused the sign-in, or a check failed.
     #[error("{0}")]
     Refused(String),
+    /// The provider has authenticated the person, who is in no mapped group.
+    #[error("{name} (subject {subject:?}) has no access: {reason}")]
+    NoAccess {
+        /// The person's user name.
+        name: PrincipalName,
+        /// The person's ID at the provider.
+        subject: String,
+        /// What the provider said of the groups.
+        reason: String,
+    },
 }
 
 /// Formats an error with all its causes.

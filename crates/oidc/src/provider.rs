@@ -24,7 +24,7 @@ use slotkeeper_core::domain::{PrincipalName, Role, hex};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
-use crate::SignInError::{Refused, Unavailable};
+use crate::SignInError::{NoAccess, Refused, Unavailable};
 use crate::http::Http;
 use crate::{Config, Person, SignInError, describe, groups};
 
@@ -37,7 +37,7 @@ const EXCHANGES_MAX: usize = 8;
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 /// The limit of OpenID Connect Core 1.0, section 2.
 const SUBJECT_MAX_BYTES: usize = 255;
-const NAME_CLAIMS: [&str; 3] = ["preferred_username", "email", "sub"];
+const NAME_CLAIMS: [&str; 2] = ["preferred_username", "email"];
 
 type Client =
     CoreClient<EndpointSet, EndpointNotSet, EndpointNotSet, EndpointNotSet, EndpointMaybeSet, EndpointMaybeSet>;
@@ -83,8 +83,11 @@ impl Provider {
             config.issuer.starts_with("https://") || config.issuer.starts_with("http://") && is_loopback
         });
         let issuer = issuer.ok_or_else(|| format!("invalid issuer {:?}: expected an https:// URL", config.issuer))?;
+        if config.client_id.is_empty() {
+            return Err("client_id is empty".to_owned());
+        }
         if config.groups.is_empty() {
-            return Err("nobody could sign in: add an [[oidc.groups]] table with a name and a role".to_owned());
+            return Err("no group is mapped: add an [[oidc.groups]] table with a name and a role".to_owned());
         }
         for group in &config.groups {
             if !Role::OF_TOKENS.contains(&group.role) {
@@ -142,12 +145,15 @@ impl Provider {
             verified = verify(&client, &token, attempt);
         }
         let (subject, mut claims) = verified.map_err(|error| Refused(explain(&error)))?;
-        if subject.len() > SUBJECT_MAX_BYTES {
-            return Err(Refused(format!("the ID token's subject is longer than {SUBJECT_MAX_BYTES} bytes")));
+        if !(1..=SUBJECT_MAX_BYTES).contains(&subject.len()) {
+            return Err(Refused(format!("the ID token's subject does not have 1 to {SUBJECT_MAX_BYTES} bytes")));
         }
         // Some providers keep the ID token small, and return the other claims only on request.
-        if !claims.contains_key(&self.config.groups_claim) {
-            claims.extend(self.fetch_user_info(&client, response.access_token(), &subject).await?);
+        let has_name = NAME_CLAIMS.iter().any(|claim| claims.contains_key(*claim));
+        if !has_name || !claims.contains_key(&self.config.groups_claim) {
+            for (claim, value) in self.fetch_user_info(&client, response.access_token(), &subject).await? {
+                claims.entry(claim).or_insert(value);
+            }
         }
         self.authorize(subject.to_string(), &claims)
     }
@@ -199,21 +205,20 @@ impl Provider {
 
     fn authorize(&self, subject: String, claims: &Map<String, Value>) -> Result<Person, SignInError> {
         let name = NAME_CLAIMS.iter().find_map(|claim| groups::derive_name(claims.get(*claim)?.as_str()?));
+        let name = name.or_else(|| groups::derive_name(&subject));
         let name = name.unwrap_or_else(|| PrincipalName::new("user").expect("`user` is a valid principal name"));
         let claim = &self.config.groups_claim;
         let memberships: Vec<String> = match claims.get(claim) {
             Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
             Some(Value::String(name)) => vec![name.clone()],
             _ => {
-                return Err(Refused(format!(
-                    "{name} (subject {subject:?}) has no access: the identity provider sent no claim {claim:?} with groups"
-                )));
+                let reason = format!("the identity provider sent no claim {claim:?} with groups");
+                return Err(NoAccess { name, subject, reason });
             }
         };
         let Some((role, clusters)) = groups::find_access(&self.config.groups, &memberships) else {
-            return Err(Refused(format!(
-                "{name} (subject {subject:?}) has no access: none of the groups {memberships:?} is mapped to a role"
-            )));
+            let reason = format!("none of the groups {memberships:?} is mapped to a role");
+            return Err(NoAccess { name, subject, reason });
         };
         Ok(Person { issuer: self.config.issuer.clone(), subject, name, role, clusters })
     }
@@ -269,7 +274,13 @@ fn verify(
     token: &Token,
     attempt: &str,
 ) -> Result<(SubjectIdentifier, Map<String, Value>), ClaimsVerificationError> {
-    let claims = token.claims(&client.id_token_verifier(), &Nonce::new(derive("nonce", attempt)))?;
+    let verifier = client.id_token_verifier().set_other_audience_verifier_fn(|_| true);
+    let claims = token.claims(&verifier, &Nonce::new(derive("nonce", attempt)))?;
+    // A token with further audiences is accepted only if it was issued to this client.
+    let is_own = claims.authorized_party().map_or(claims.audiences().len() == 1, |party| party == client.client_id());
+    if !is_own {
+        return Err(ClaimsVerificationError::InvalidAudience("its claim `azp` does not name this client".to_owned()));
+    }
     Ok((claims.subject().clone(), to_map(claims)))
 }
 

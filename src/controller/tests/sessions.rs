@@ -30,7 +30,10 @@ fn is_valid(fixture: &Fixture, secret: &str) -> bool {
 #[tokio::test]
 async fn name_follows_the_issuer_and_subject_instead_of_the_user_name() {
     let fixture = Fixture::empty();
+    let token_name = "Dana".parse().unwrap();
+    fixture.controller.create_token(&admin(), token_name, Role::Operator, ClusterScope::ALL, None).await.unwrap();
     for (issuer, subject, user_name, expected) in [
+        ("https://a", "0", "dana", "Dana"),
         ("https://a", "1", "olga", "olga"),
         ("https://a", "1", "renamed", "olga"),
         ("https://a", "2", "olga", "olga-2"),
@@ -68,6 +71,17 @@ async fn session_ends_by_expiry_by_sign_out_and_with_its_token() {
     assert!(matches!(last, Err(ControlError::Rejected(Rejection::LastAdminToken { .. }))), "{last:?}");
     fixture.submit(Op::RevokeToken { id, may_be_last: true }).await.unwrap();
     assert!(!is_valid(&fixture, &revoked));
+}
+
+#[tokio::test]
+async fn revoking_a_session_ends_those_of_the_same_person_and_keeps_the_name() {
+    let fixture = Fixture::empty();
+    let (session, _) = sign_in(&fixture, person("https://a", "1", "olga")).await.unwrap();
+    let (_, second) = sign_in(&fixture, person("https://a", "1", "olga")).await.unwrap();
+    let (_, other) = sign_in(&fixture, person("https://a", "2", "ravi")).await.unwrap();
+    fixture.submit(Op::RevokeToken { id: session.id, may_be_last: false }).await.unwrap();
+    assert_eq!([is_valid(&fixture, &second), is_valid(&fixture, &other)], [false, true]);
+    assert_eq!(sign_in(&fixture, person("https://a", "1", "renamed")).await.unwrap().0.name.as_str(), "olga");
 }
 
 #[tokio::test]

@@ -39,9 +39,24 @@ pub async fn finish_sign_in(
     OpenWrite(Body(body)): OpenWrite<Body<SignInFinish>>,
 ) -> Created {
     let redirect_url = redirect_url(&app, body.port);
-    let person = Box::pin(provider(&app)?.finish(&redirect_url, &body.attempt, &body.query)).await?;
-    let Person { issuer, subject, name, role, clusters } = person;
-    sign_in(&app, Credential::Person { issuer, subject, name, role, clusters }, source).await
+    let result = match Box::pin(provider(&app)?.finish(&redirect_url, &body.attempt, &body.query)).await {
+        Ok(Person { issuer, subject, name, role, clusters }) => {
+            sign_in(&app, Credential::Person { issuer, subject, name, role, clusters }, source).await
+        }
+        Err(error) => {
+            if let SignInError::NoAccess { name, .. } = &error {
+                app.refusals.observe_person(name, source, &error.to_string());
+            }
+            Err(error.into())
+        }
+    };
+    // Clients repeat a request after a 503, but the provider accepts a code only once.
+    result.map_err(|error| {
+        if error.status() != StatusCode::SERVICE_UNAVAILABLE {
+            return error;
+        }
+        ApiError::new(StatusCode::CONFLICT, "sign-in-failed", error.into_pending().0.detail)
+    })
 }
 
 /// Sign in with a token.
@@ -101,8 +116,11 @@ fn redirect_url(app: &App, port: Option<u16>) -> String {
 impl From<SignInError> for ApiError {
     fn from(error: SignInError) -> Self {
         match error {
-            SignInError::Unavailable(detail) => Self::unavailable(detail),
-            SignInError::Refused(detail) => Self::new(StatusCode::FORBIDDEN, "sign-in-refused", detail),
+            SignInError::Unavailable(reason) => {
+                tracing::warn!(target: "slotkeeper::auth", reason, "the identity provider is unavailable");
+                Self::unavailable(reason)
+            }
+            refusal => Self::new(StatusCode::FORBIDDEN, "sign-in-refused", refusal.to_string()),
         }
     }
 }

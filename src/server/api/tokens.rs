@@ -64,6 +64,7 @@ pub async fn create_token(
 
 /// Revoke a token.
 ///
+/// Also ends the sessions of that token. Revoking a session ends all sessions of its person or token.
 /// Except in development mode, the last non-expiring admin token cannot be revoked (409 `last-admin-token`).
 #[utoipa::path(delete, path = "/v1/tokens/{token}", tag = "access", params(TokenPath, RemovalQuery, WriteHeaders),
     responses((status = 200, description = "Revoked.", body = TokenResponse)))]

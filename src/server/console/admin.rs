@@ -42,7 +42,7 @@ async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
 pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, op: &str) -> Result<Reply> {
     let (action, effect) = match (collection, op) {
         ("tokens", "revoke") => {
-            ("Revoke token", "Its clients and console sessions lose access at once and permanently.")
+            ("Revoke token", "It stops working at once and permanently, and all sessions of its holder end.")
         }
         ("members", "remove") => ("Remove member", "The member stops and cannot rejoin with its data directory."),
         ("members", "promote") => ("Promote member", "The learner becomes a voter and counts towards the quorum."),

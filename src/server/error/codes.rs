@@ -47,6 +47,7 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
     ),
     ("plan-stale", 409, "Plan is stale", "Refresh the plan and review it again. `changes` lists the causes."),
     ("rollout-active", 409, "Rollout in progress", "Wait for the rollout of `plan` to end, or abort it."),
+    ("sign-in-failed", 409, "Sign-in failed", "Sign in again once the provider and the group's leader are available."),
     ("revision-mismatch", 412, "Revision mismatch", "Read the resource again and retry with its `ETag`."),
     ("too-large", 413, "Request body too large", "Send a smaller body. `detail` gives the limit."),
     ("uri-too-long", 414, "URI too long", "Keep the path and query within 8 KiB."),

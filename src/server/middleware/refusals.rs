@@ -23,7 +23,7 @@ use crate::server::extract::source::RequestSource;
 const TARGET: &str = "slotkeeper::access";
 /// How long repetitions are counted before their number is logged.
 const WINDOW: Duration = Duration::from_secs(30);
-/// How many callers without a valid token are told apart in one window.
+/// How many callers without a valid token get their own line in one window.
 const ANONYMOUS_MAX: usize = 32;
 const REASON_MAX_CHARS: usize = 300;
 
@@ -115,6 +115,14 @@ impl RefusalLog {
         let reason: Option<String> = problem.map(|problem| problem.0.detail.chars().take(REASON_MAX_CHARS).collect());
         let message = if status == StatusCode::UNAUTHORIZED { "authentication failed" } else { "request refused" };
         warn!(target: TARGET, client, forwarded_for, name, route, reason, "{message}");
+    }
+
+    /// Records that the identity provider has authenticated a person who has no access.
+    pub fn observe_person(&self, name: &PrincipalName, source: Source, reason: &str) {
+        if self.admit(Series::Principal { name: name.clone(), route: None }) {
+            let reason: String = reason.chars().take(REASON_MAX_CHARS).collect();
+            warn!(target: TARGET, %name, %source, reason, "sign-in refused");
+        }
     }
 
     fn admit(&self, series: Series) -> bool {

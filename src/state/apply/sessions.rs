@@ -76,10 +76,14 @@ impl State {
         if let Some(name) = self.accounts.get(account).and_then(|account| account.name.clone()) {
             return Ok(name);
         }
-        let taken: BTreeSet<_> = self.accounts.values().filter_map(|account| account.name.as_ref()).collect();
+        // A personal token must count as the same person, however the provider spells the name.
+        let is_same = |a: &PrincipalName, b: &PrincipalName| a.as_str().eq_ignore_ascii_case(b.as_str());
+        let wanted = self.tokens.values().map(|token| &token.name).find(|name| is_same(name, wanted)).unwrap_or(wanted);
+        let taken: BTreeSet<_> =
+            self.accounts.values().filter_map(|account| Some(account.name.as_ref()?.as_str().to_lowercase())).collect();
         let mut name = wanted.clone();
         let mut number = 1;
-        while taken.contains(&name) {
+        while taken.contains(&name.as_str().to_lowercase()) {
             number += 1;
             name = PrincipalName::new(&format!("{wanted}-{number}"))
                 .map_err(|error| Rejection::invalid("name", &error))?;

@@ -83,9 +83,10 @@ impl State {
             return Err(Rejection::LastAdminToken { token: id.to_string() });
         }
         self.tokens.remove(id);
-        let account = AccountId::from(id);
+        // Revoking one session signs its account out everywhere.
+        let account = token.session_of.unwrap_or_else(|| id.into());
         self.tokens.retain(|_, token| token.session_of.as_ref() != Some(&account));
-        self.accounts.remove(&account);
+        self.accounts.remove(&AccountId::from(id));
         Ok(outcome(id, AuditEvent::TokenRevoked { name: token.name, role: token.role }))
     }
 }

@@ -2,11 +2,12 @@
 //!
 //! The provider sends the browser to a loopback port of this process, as in RFC 8252. A controller redeems the code.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use slotkeeper_client::{ClientError, Request};
@@ -52,21 +53,29 @@ pub fn login(args: &LoginArgs, settings: &Settings) -> Result<(), CliError> {
 }
 
 pub fn logout(settings: &Settings) -> Result<(), CliError> {
-    let Some(secret) = sessions::read(&settings.endpoints) else {
-        return Err(CliError::Exit(
-            Exit::NotFound,
-            format!("no session is stored for {}", settings.endpoints.join(", ")),
-        ));
-    };
-    let api = Api::open(&settings.with_token(Some(secret.into())))?;
-    let request = api.client.call::<TokenResponse>(Request::delete("/v1/sessions/current"));
-    match api.try_while("signing out", request) {
-        Ok(_) => {}
-        // The session has already ended.
-        Err(ClientError::Problem(problem)) if problem.status == 401 => {}
-        Err(error) => return Err(CliError::from(error).context("the session may still be valid")),
+    let mut endpoints_by_secret: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for endpoint in &settings.endpoints {
+        if let Some(secret) = sessions::read(std::slice::from_ref(endpoint)) {
+            endpoints_by_secret.entry(secret).or_default().push(endpoint.clone());
+        }
     }
-    sessions::remove(&settings.endpoints)?;
+    if endpoints_by_secret.is_empty() {
+        let message = format!("no session is stored for {}", settings.endpoints.join(", "));
+        return Err(CliError::Exit(Exit::NotFound, message));
+    }
+    for (secret, endpoints) in endpoints_by_secret {
+        let mut settings = settings.with_token(Some(secret.into()));
+        settings.endpoints = endpoints;
+        let api = Api::open(&settings)?;
+        let request = api.client.call::<TokenResponse>(Request::delete("/v1/sessions/current"));
+        match api.try_while("signing out", request) {
+            Ok(_) => {}
+            // The session has already ended.
+            Err(ClientError::Problem(problem)) if problem.status == 401 => {}
+            Err(error) => return Err(CliError::from(error).context("the session may still be valid")),
+        }
+        sessions::remove(&settings.endpoints)?;
+    }
     settings.output.note("Signed out.");
     Ok(())
 }
@@ -76,20 +85,17 @@ fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
     let page = Url::parse(page).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let page =
         page.ok_or_else(|| CliError::error("the controller returned an invalid URL of the identity provider"))?;
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
-        .map_err(|error| CliError::error(format!("cannot listen on port {port} for the browser: {error}")))?;
     let (sender, receiver) = channel();
-    let pasted = sender.clone();
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            // Browsers open spare connections on which they send nothing.
-            let sender = sender.clone();
-            std::thread::spawn(move || serve_callback(&stream, &sender));
+    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+        Ok(listener) => accept_callbacks(listener, sender.clone()),
+        Err(error) => {
+            drop(writeln!(std::io::stderr(), "warning: cannot listen on port {port}, so paste the URL: {error}"))
         }
-    });
+    }
     std::thread::spawn(move || {
-        let mut lines = std::io::stdin().lines().map_while(Result::ok);
-        lines.find_map(|line| Some(Url::parse(line.trim()).ok()?.query()?.to_owned())).map(|query| pasted.send(query))
+        let lines = std::io::stdin().lines().map_while(Result::ok);
+        let mut queries = lines.filter_map(|line| Some(Url::parse(line.trim()).ok()?.query()?.to_owned()));
+        queries.try_for_each(|query| sender.send(query))
     });
     // Even --quiet must show the page.
     let _ = writeln!(
@@ -97,9 +103,30 @@ fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
         "Sign in at:\n\n  {page}\n\nIf the browser runs on another machine, paste the URL at which it ends here."
     );
     open_browser(&page);
-    receiver.recv_timeout(BROWSER_TIMEOUT).map_err(|_| {
-        CliError::Exit(Exit::Unavailable, format!("the browser did not return within {} s", BROWSER_TIMEOUT.as_secs()))
-    })
+    let deadline = Instant::now() + BROWSER_TIMEOUT;
+    let state = find_parameter(page.query().unwrap_or_default(), "state");
+    // An old tab or another web page can also request the callback.
+    let is_response = |query: &String| {
+        find_parameter(query, "state") == state
+            && ["code", "error"].iter().any(|name| find_parameter(query, name).is_some())
+    };
+    let mut queries =
+        std::iter::from_fn(|| receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok());
+    queries.find(is_response).ok_or_else(|| CliError::Exit(Exit::Unavailable, "the browser did not return".to_owned()))
+}
+
+fn find_parameter(query: &str, name: &str) -> Option<String> {
+    url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+}
+
+fn accept_callbacks(listener: TcpListener, sender: Sender<String>) {
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            // Browsers open spare connections on which they send nothing.
+            let sender = sender.clone();
+            std::thread::spawn(move || serve_callback(&stream, &sender));
+        }
+    });
 }
 
 fn serve_callback(mut stream: &TcpStream, sender: &Sender<String>) {

@@ -49,7 +49,7 @@ struct Placement {
     notes: Vec<String>,
 }
 
-/// Adopts the cluster that `api` has selected, or leaves the group without it.
+/// Adopts the cluster that `api` has selected, or leaves the group as it was.
 pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadLocal) -> Result<(), CliError> {
     input::ensure_single_stdin("--file and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
     let file = args.file.as_deref().map(cluster_toml::read).transpose()?.unwrap_or_default();
@@ -63,8 +63,14 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
     };
     let name = args.name.clone();
     let create = ClusterCreate { name, driver: DriverKind::Redis, policy: None, reason: args.reason.text()? };
-    api.call(api.client.create_cluster(&create))?;
-    let response = import(args, &file, request, api, read_local).map_err(|error| undo(error, api, settings))?;
+    // An interrupted run leaves the cluster empty.
+    let is_empty =
+        api.call(api.cluster.show()).is_ok_and(|found| found.nodes == 0 && found.driver == DriverKind::Redis);
+    if !is_empty {
+        api.call(api.client.create_cluster(&create))?;
+    }
+    let imported = import(args, &file, request, api, read_local);
+    let response = imported.map_err(|error| if is_empty { error } else { undo(error, api, settings) })?;
     report(&response, true, api, settings)
 }
 
