@@ -18,6 +18,8 @@ const SHARED_ROUTES: &[&str] = &[
     "GET /",
     "GET /metrics",
     "GET /v1/whoami",
+    "POST /v1/sessions",
+    "DELETE /v1/sessions/current",
     "GET /v1/status",
     "GET /v1/members",
     "GET /v1/audit",
