@@ -89,7 +89,7 @@ fn wait_for_browser(page: &str, port: u16) -> Result<String, CliError> {
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
         Ok(listener) => accept_callbacks(listener, sender.clone()),
         Err(error) => {
-            drop(writeln!(std::io::stderr(), "warning: cannot listen on port {port}, so paste the URL: {error}"))
+            drop(writeln!(std::io::stderr(), "warning: cannot listen on port {port}, so paste the URL: {error}"));
         }
     }
     std::thread::spawn(move || {
