@@ -1,4 +1,4 @@
-//! Sign-in with OpenID Connect: the authorization code flow with PKCE (RFC 7636), and the mapping of groups to roles.
+//! Sign-in with OIDC: the authorization code flow with PKCE (RFC 7636), and the mapping of groups to roles.
 
 mod groups;
 mod http;

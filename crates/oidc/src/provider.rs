@@ -35,7 +35,7 @@ const FAILURE_MAX_AGE: Duration = Duration::from_secs(1);
 /// Anyone can submit a code, so this limits the load that a member passes on to the provider.
 const EXCHANGES_MAX: usize = 8;
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
-/// The limit of OpenID Connect Core 1.0, section 2.
+/// The limit of OIDC Core 1.0, section 2.
 const SUBJECT_MAX_BYTES: usize = 255;
 const NAME_CLAIMS: [&str; 2] = ["preferred_username", "email"];
 
