@@ -79,7 +79,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Returns the number of sign-ins that count against [`SIGN_INS_PER_DAY_MAX`].
+    /// Returns the number of sign-ins that count against the daily limit.
     #[must_use]
     pub fn count_sign_ins(&self, now: Instant) -> u32 {
         let is_counted = self.counted_since <= now && now.since_ms(self.counted_since) < DAY_MS;
