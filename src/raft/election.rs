@@ -1,6 +1,6 @@
 //! Leader election on slow disks.
 //!
-//! A voter replies only after syncing its vote. Vote RPCs therefore extend their timeout (see `runtime`), and
+//! A voter replies only after syncing its vote. Vote RPCs therefore have a long timeout (see `peer::network`), and
 //! [`ElectionBackoff`] delays the next election by a random time so that equally slow members do not keep splitting the
 //! vote.
 
@@ -44,39 +44,11 @@ impl ElectionBackoff {
 
 #[cfg(test)]
 mod tests {
-    use std::future::{Future, pending};
-
-    use tokio::time::{sleep, timeout};
+    use tokio::time::timeout;
 
     use super::*;
-    use crate::raft::runtime::extend_timeout;
 
     const LONG: Duration = Duration::from_secs(3600);
-
-    async fn run_with_timeout(future: impl Future<Output = ()> + Send) -> (bool, Duration) {
-        let started = Instant::now();
-        let done = Runtime::timeout(Duration::from_millis(300), future).await.is_ok();
-        (done, started.elapsed())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn timeout_extension_applies_only_to_the_requesting_future() {
-        let ms = |ms| Duration::from_millis(ms);
-        let close = |elapsed: Duration, to: u64| elapsed >= ms(to) && elapsed < ms(to + 5);
-        let extending = |then: Duration| async move {
-            extend_timeout(ms(2000));
-            sleep(then).await;
-        };
-        let (done, elapsed) = run_with_timeout(extending(ms(1500))).await;
-        assert!(done && close(elapsed, 1500), "{elapsed:?}");
-        let (done, elapsed) = run_with_timeout(extending(LONG)).await;
-        assert!(!done && close(elapsed, 2000), "{elapsed:?}");
-        // Calling `extend_timeout` must not extend the timeout of a later or concurrent future on the same thread.
-        extend_timeout(LONG);
-        let ((first, _), (second, elapsed)) =
-            tokio::join!(run_with_timeout(extending(ms(1500))), run_with_timeout(pending()));
-        assert!(first && !second && close(elapsed, 300), "{elapsed:?}");
-    }
 
     #[tokio::test(start_paused = true)]
     async fn backoff_is_randomized_and_scales_with_sync_time() {

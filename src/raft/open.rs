@@ -19,6 +19,7 @@ use super::leader::membership::{ChangeLock, OwnAddress};
 use super::lifecycle::Bootstrap;
 use super::peer::auth::PeerAuthenticator;
 use super::peer::client::PeerClient;
+use super::peer::heartbeat_pause::HeartbeatPause;
 use super::peer::transport::{Http, Transport};
 use super::runtime::random_id;
 use super::state_machine::{AppliedState, Core, StateMachine};
@@ -102,13 +103,11 @@ impl Config {
             max_payload_entries: 512,
             install_snapshot_timeout: 10_000,
             enable_pre_vote: Some(true),
-            // Require a new election after a leader restarts. If it resumed leadership directly, it could serve reads
-            // before it has replayed its log.
+            // A restarted leader uses a pre-vote like any other member, so that it cannot disrupt its successor.
             enable_leader_restore: Some(false),
-            // This interval must cover the leader lease plus one election. With a shorter interval, a five-member group
-            // can deadlock in a partial network partition.
-            quorum_loss_probe_interval: Some(1300.max(2 * tuning.election_max_ms + tuning.heartbeat_ms)),
-            backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+            // `HeartbeatPause` replaces this setting.
+            quorum_loss_probe_interval: None,
+            backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
             ..openraft::Config::default()
         };
         config.validate().map_err(|error| OpenError::Config(error.to_string()))
@@ -192,7 +191,7 @@ impl Raft {
         let auth = PeerAuthenticator::new(identity, &boots, at_start, store.clone(), peers, on_fatal);
         let auth = Arc::new(auth.with_secret(config.peer_secret.as_deref()));
         let levels = Arc::new(FeatureLevels::new(config.level, Arc::clone(&applied_state)));
-        let network = PeerClient::new(Arc::clone(&auth), levels, transport);
+        let network = PeerClient::new(Arc::clone(&auth), levels, transport, HeartbeatPause::new(&config.tuning));
         let machine = StateMachine::new(Arc::clone(&applied_state), store.clone(), snapshot, config.on_fatal.clone());
         let core = Core::new(id, core_config, network.clone(), store.clone(), machine)
             .await

@@ -34,7 +34,7 @@ use super::protocol::{
 use super::request::parse_message;
 use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
 use super::status::{self, LeaderContact};
-use super::types::Freshness;
+use super::types::{Freshness, Vote};
 
 /// Body size limit for requests that carry no log entries, commands or snapshot chunks.
 const SMALL_MAX_BYTES: usize = 64 << 10;
@@ -162,6 +162,10 @@ impl RpcState {
         }
     }
 
+    fn vote(&self) -> Vote {
+        self.core.metrics().borrow_watched().vote
+    }
+
     fn address_of(&self, member: MemberId) -> Option<String> {
         let metrics = self.core.metrics();
         let metrics = metrics.borrow_watched();
@@ -218,7 +222,8 @@ async fn append(
         (StatusCode::BAD_REQUEST, reason)
     })?;
     let committed = batch.leader_commit.map_or(0, |id| id.index);
-    let response = member.core.append_entries(batch).await.map(AppendResponse::from);
+    let last = batch.last_log_id();
+    let response = member.core.append_entries(batch).await.map(|result| AppendResponse::from_raft(&result, last));
     let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
     if !matches!(response, AppendResponse::HigherVote { .. }) {
         member.contact.record(committed, member.applied_state.index());
@@ -234,7 +239,7 @@ async fn vote(
 ) -> Reply {
     member.admit(target, &headers).await?;
     let request: VoteRequest = parse(&body)?;
-    reply(member.core.vote(request.into()).await.map(VoteResponse::from))
+    reply(member.core.vote(request.into_raft(member.vote())).await.map(VoteResponse::from))
 }
 
 async fn pre_vote(
@@ -245,7 +250,7 @@ async fn pre_vote(
 ) -> Reply {
     member.admit(target, &headers).await?;
     let request: VoteRequest = parse(&body)?;
-    reply(member.core.pre_vote(request.into()).await.map(VoteResponse::from))
+    reply(member.core.pre_vote(request.into_raft(member.vote())).await.map(VoteResponse::from))
 }
 
 async fn transfer_leader(

@@ -1,18 +1,15 @@
-//! The openraft runtime: tokio with extendable timeouts and seedable randomness, which makes simulations repeatable.
+//! The openraft runtime: tokio with seedable randomness, which makes simulations repeatable.
 
-use std::cell::Cell;
 use std::future::Future;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};
+use openraft::{AsyncRuntime, OptionalSend};
+use openraft_rt_tokio::TokioRuntime;
 use rand::Rng as _;
 use slotkeeper_core::domain::hex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, spawn_blocking};
-use tokio::time::{Instant, Sleep, sleep_until};
 
 #[cfg(feature = "test-util")]
 use super::seeding;
@@ -44,7 +41,7 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Tokio with [`ExtendableTimeout`] and, with the `test-util` feature, seedable randomness.
+/// Tokio, with seedable randomness if the `test-util` feature is enabled.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -53,8 +50,8 @@ impl AsyncRuntime for Runtime {
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
-    type TimeoutError = Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = ExtendableTimeout<T>;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     #[cfg(feature = "test-util")]
     type ThreadLocalRng = seeding::Rng;
     #[cfg(not(feature = "test-util"))]
@@ -85,11 +82,11 @@ impl AsyncRuntime for Runtime {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        ExtendableTimeout::new(duration, future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        ExtendableTimeout::new(deadline.saturating_duration_since(Self::Instant::now()), future)
+        TokioRuntime::timeout_at(deadline, future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -120,52 +117,6 @@ impl AsyncRuntime for Runtime {
 
 pub(crate) fn random_id() -> String {
     hex(&random_bits())
-}
-
-thread_local! {
-    /// Passes a new time limit from `extend_timeout` to the `ExtendableTimeout` that this thread is polling.
-    static REQUESTED_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
-}
-
-/// Extends the `ExtendableTimeout` that openraft wrapped around the calling future, so that it expires `time_limit`
-/// after it was created.
-pub(crate) fn extend_timeout(time_limit: Duration) {
-    REQUESTED_TIMEOUT.set(Some(time_limit));
-}
-
-/// A timeout that the inner future can extend. openraft cancels vote RPCs after `election_timeout_min`. Without an
-/// extension, no election could succeed if syncing a vote to disk takes longer than that.
-pub(crate) struct ExtendableTimeout<F> {
-    future: Pin<Box<F>>,
-    started: Instant,
-    deadline: Pin<Box<Sleep>>,
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("deadline elapsed")]
-pub(crate) struct Elapsed;
-
-impl<F> ExtendableTimeout<F> {
-    pub(crate) fn new(time_limit: Duration, future: F) -> Self {
-        let started = Instant::now();
-        Self { future: Box::pin(future), started, deadline: Box::pin(sleep_until(started + time_limit)) }
-    }
-}
-
-impl<F: Future> Future for ExtendableTimeout<F> {
-    type Output = Result<F::Output, Elapsed>;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { future, started, deadline } = self.get_mut();
-        REQUESTED_TIMEOUT.set(None);
-        if let Poll::Ready(output) = future.as_mut().poll(context) {
-            return Poll::Ready(Ok(output));
-        }
-        if let Some(time_limit) = REQUESTED_TIMEOUT.take() {
-            deadline.as_mut().reset(*started + time_limit);
-        }
-        deadline.as_mut().poll(context).map(|()| Err(Elapsed))
-    }
 }
 
 #[cfg(test)]

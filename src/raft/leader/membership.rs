@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError as CoreError};
-use openraft::{BasicNode, ChangeMembers, RaftMetrics};
+use openraft::raft::Precondition;
+use openraft::{BasicNode, ChangeMembers, EntryPayload, Membership, RaftMetrics};
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::MemberId;
 use tokio::sync::{Mutex, watch};
@@ -214,7 +215,7 @@ async fn promote(core: &Core, peers: &PeerClient, metrics: &RaftMetrics<Types>, 
     if let Err(reason) = check_learner(core, peers, &member).await {
         return ChangeOutcome::Refused(format!("cannot promote member {id}: {reason}"));
     }
-    to_outcome(core.change_membership(ChangeMembers::AddVoterIds([id].into()), false).await)
+    change_voters(core, metrics, metrics.membership_config.voter_ids().chain([id]).collect()).await
 }
 
 async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: bool, dry_run: bool) -> ChangeOutcome {
@@ -260,22 +261,35 @@ async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: 
             None => ChangeOutcome::Refused("cannot remove the leader: no other voter is reachable".to_owned()),
         };
     }
-    let change = core.change_membership(ChangeMembers::RemoveVoters([id].into()), false);
+    let change = change_voters(core, metrics, remaining.clone());
     if alive >= needed {
-        return to_outcome(change.await);
+        return change.await;
     }
     // This forced removal lacks a quorum, so stop waiting and report it as pending. Its entry stays in the log, and a
     // leader completes the change once enough voters return.
-    timeout(PENDING_AFTER, change).await.map_or_else(
-        |_| {
-            ChangeOutcome::Pending(format!(
-                "removal of member {id} is pending: it needs {needed} of the {} remaining voters, {alive} \
+    timeout(PENDING_AFTER, change).await.unwrap_or_else(|_| {
+        ChangeOutcome::Pending(format!(
+            "removal of member {id} is pending: it needs {needed} of the {} remaining voters, {alive} \
                  reachable; writes are blocked until then",
-                remaining.len()
-            ))
-        },
-        to_outcome,
-    )
+            remaining.len()
+        ))
+    })
+}
+
+/// Replaces the voters through joint consensus. openraft would change one voter with a single entry, which drops a
+/// removed voter from the member list and from replication while its removal still waits for a quorum.
+async fn change_voters(core: &Core, metrics: &RaftMetrics<Types>, voters: BTreeSet<MemberId>) -> ChangeOutcome {
+    let current = &metrics.membership_config;
+    let nodes: BTreeMap<_, _> = current.nodes().map(|(id, node)| (*id, node.clone())).collect();
+    let joint = match Membership::new(vec![current.voter_ids().collect(), voters], nodes) {
+        Ok(joint) => joint,
+        Err(error) => return ChangeOutcome::Refused(error.to_string()),
+    };
+    let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
+    match to_outcome(core.append_membership(joint, EntryPayload::Blank, [unchanged]).await) {
+        ChangeOutcome::Done => finish_joint_change(core).await,
+        other => other,
+    }
 }
 
 /// Leaves joint consensus by committing an empty change.

@@ -14,16 +14,19 @@ use reqwest::Body;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use slotkeeper_core::domain::MemberId;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED, sender_of};
+use super::heartbeat_pause::HeartbeatPause;
 use super::log_reversion::{AckTracker, AppendAttempt};
 use super::outgoing::OutgoingSnapshots;
 use super::signature::{Scope, signature_of};
 use super::transport::{Lane, Transport, TransportError, chain};
 use crate::raft::config::replication_timeout;
 use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
+use crate::raft::leader::requests::unconfirmed_ms;
 use crate::raft::protocol::{self, AppendResponse, OTHER_VERSION};
+use crate::raft::status::millis;
 use crate::raft::types::{Metrics, Types};
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,16 +59,22 @@ pub(crate) struct PeerClient {
     pub(crate) levels: Arc<FeatureLevels>,
     transport: Arc<dyn Transport>,
     pub(crate) outgoing: Arc<OutgoingSnapshots>,
-    /// Source of current peer addresses. Set once Raft has started.
+    heartbeat_pause: HeartbeatPause,
+    /// Set once Raft has started.
     pub(crate) metrics: Arc<OnceLock<Metrics>>,
 }
 
 impl PeerClient {
-    pub(crate) fn new(auth: Arc<PeerAuthenticator>, levels: Arc<FeatureLevels>, transport: Arc<dyn Transport>) -> Self {
+    pub(crate) fn new(
+        auth: Arc<PeerAuthenticator>,
+        levels: Arc<FeatureLevels>,
+        transport: Arc<dyn Transport>,
+        heartbeat_pause: HeartbeatPause,
+    ) -> Self {
         let acknowledged = Arc::default();
         let outgoing = Arc::default();
         let metrics = Arc::default();
-        Self { auth, acknowledged, levels, transport, outgoing, metrics }
+        Self { auth, acknowledged, levels, transport, outgoing, heartbeat_pause, metrics }
     }
 
     /// Exchanges identities with a peer.
@@ -244,24 +253,29 @@ pub(crate) struct Peer {
     pub(crate) peers: PeerClient,
     pub(crate) target: MemberId,
     address: String,
+    created: Instant,
 }
 
 impl Peer {
     pub(crate) fn new(lane: Lane, peers: &PeerClient, target: MemberId, node: &openraft::BasicNode) -> Self {
-        Self { lane, peers: peers.clone(), target, address: node.addr.clone() }
+        Self { lane, peers: peers.clone(), target, address: node.addr.clone(), created: Instant::now() }
     }
 
-    /// Returns the peer's address from the current membership. `self.address` can be outdated, because openraft keeps
-    /// using the same `Peer` after a member's address changes.
-    pub(crate) fn address(&self) -> String {
-        let Some(metrics) = self.peers.metrics.get() else { return self.address.clone() };
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.get_node(&self.target).map_or(&self.address, |node| &node.addr).clone()
+    /// Whether this leader must not send a heartbeat now. Until a quorum has acknowledged the leader, its lease counts
+    /// from the creation of this client.
+    fn pauses_heartbeats(&self) -> bool {
+        let pause = self.peers.heartbeat_pause;
+        let metrics = self.peers.metrics.get();
+        let unconfirmed = metrics.and_then(|metrics| unconfirmed_ms(&metrics.borrow_watched(), pause.lease_ms));
+        pause.is_active(unconfirmed.unwrap_or_else(|| millis(self.created.elapsed())))
     }
 
     /// Records that `batch` is about to be sent, and returns the value to pass to `after_append`. Fails if log
-    /// compaction is purging the batch's entries.
+    /// compaction is purging the batch's entries, or if the batch is a heartbeat during a [`HeartbeatPause`].
     pub(crate) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
+        if self.lane == Lane::Heartbeats && self.pauses_heartbeats() {
+            return Err(NetworkError::from_string("heartbeats are paused, because the leader has no quorum").into());
+        }
         if !batch.entries.is_empty() {
             let after = batch.prev_log_id.map_or(0, |id| id.index);
             self.peers.outgoing.check_not_purged(after).map_err(|purged| NetworkError::new(&purged))?;
@@ -290,7 +304,7 @@ impl Peer {
         body: Vec<u8>,
         time_limit: Duration,
     ) -> Result<A, RPCError<Types>> {
-        Ok(self.peers.call(self.lane, (self.target, &self.address()), route, body, time_limit).await?)
+        Ok(self.peers.call(self.lane, (self.target, &self.address), route, body, time_limit).await?)
     }
 }
 

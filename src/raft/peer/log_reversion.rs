@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
 use slotkeeper_core::domain::MemberId;
 
@@ -33,8 +32,7 @@ impl AckTracker {
     pub(crate) fn begin_append(&self, target: MemberId, request: &AppendEntriesRequest<Types>) -> AppendAttempt {
         let known = self.0.lock().expect("lock poisoned");
         let acknowledged = known.get(&target).filter(|(vote, _)| *vote == request.vote).map(|(_, id)| *id);
-        let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
-        AppendAttempt { vote: request.vote, previous: request.prev_log_id, last, acknowledged }
+        AppendAttempt { vote: request.vote, previous: request.prev_log_id, last: request.last_log_id(), acknowledged }
     }
 
     /// Records a response. Returns true if the follower lacks an entry that it acknowledged in this term.
@@ -50,7 +48,8 @@ impl AckTracker {
         if let Some(matching) = matching {
             let mut known = self.0.lock().expect("lock poisoned");
             let entry = known.entry(target).or_insert((attempt.vote, matching));
-            if entry.0 != attempt.vote || entry.1 < matching {
+            // A response from an earlier term can arrive after those from the current term.
+            if *entry < (attempt.vote, matching) {
                 *entry = (attempt.vote, matching);
             }
         }
@@ -101,6 +100,17 @@ mod tests {
         let append = acknowledged.begin_append(7, &request(2, 4, 5..=5));
         assert!(!acknowledged.detect_reversion(7, &append, AppendResponse::Success));
         assert!(!acknowledged.detect_reversion(7, &heartbeat, AppendResponse::Conflict));
+    }
+
+    #[test]
+    fn late_response_from_an_earlier_term_does_not_hide_a_reversion() {
+        let acknowledged = AckTracker::default();
+        let earlier = acknowledged.begin_append(7, &request(2, 4, 5..=5));
+        let current = acknowledged.begin_append(7, &request(4, 6, 7..=9));
+        acknowledged.detect_reversion(7, &current, AppendResponse::Success);
+        acknowledged.detect_reversion(7, &earlier, AppendResponse::Success);
+        let heartbeat = acknowledged.begin_append(7, &request(4, 9, NONE));
+        assert!(acknowledged.detect_reversion(7, &heartbeat, AppendResponse::Conflict));
     }
 
     #[test]

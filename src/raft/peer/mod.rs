@@ -3,6 +3,7 @@
 pub(super) mod auth;
 pub(super) mod client;
 mod connector;
+pub(crate) mod heartbeat_pause;
 pub(super) mod log_reversion;
 pub(super) mod network;
 pub(super) mod outgoing;

@@ -7,8 +7,8 @@ use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use serde::Serialize;
 use slotkeeper_core::domain::MemberId;
@@ -17,14 +17,13 @@ use super::client::{Peer, PeerClient, append_timeout};
 use super::snapshot;
 use super::transport::Lane;
 use crate::raft::protocol;
-use crate::raft::runtime::extend_timeout;
 use crate::raft::state_machine::{Snapshot, SnapshotContent};
 use crate::raft::types::{Types, Vote};
 
 /// Timeout of a vote request. It is long enough for a voter with a slow disk to sync its vote. A vote that arrives
 /// after its term has ended is harmless.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// openraft would discard a heartbeat's reply after 75 ms, although a later one still renews the lease of 600 ms.
+/// openraft suggests a heartbeat timeout of 75 ms, although a later reply still renews the lease of 600 ms.
 /// Heartbeats are sent one at a time, so the timeout must leave time to repeat a lost one within the lease.
 const HEARTBEAT_TIMEOUT_FACTOR: u32 = 3;
 
@@ -51,16 +50,13 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let attempt = self.before_append(&request)?;
         let body = encode(&protocol::AppendRequest::from(&request))?;
         let time_limit = append_timeout(&request, body.len(), HEARTBEAT_TIMEOUT_FACTOR * option.soft_ttl());
-        if self.lane == Lane::Heartbeats {
-            extend_timeout(time_limit);
-        }
         let response = self.send("append", body, time_limit).await?;
         self.after_append(&attempt, response).await?;
-        Ok(response.into())
+        Ok(response.into_raft(attempt.previous, attempt.last).map_err(|error| NetworkError::new(&error))?)
     }
 
     async fn vote(
@@ -68,7 +64,6 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        extend_timeout(VOTE_TIMEOUT);
         let body = encode(&protocol::VoteRequest::from(request))?;
         self.send::<protocol::VoteResponse>("vote", body, VOTE_TIMEOUT).await.map(Into::into)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use openraft::raft::{self, TransferLeaderError};
+use openraft::raft::{self, AppendError, AppendResult, TransferLeaderError};
 use openraft::{BasicNode, EntryPayload};
 use slotkeeper_core::domain::MemberId;
 
@@ -80,15 +80,24 @@ impl Entry {
 
 impl From<raft::VoteRequest<Types>> for VoteRequest {
     fn from(request: raft::VoteRequest<Types>) -> Self {
-        let raft::VoteRequest { vote, last_log_id, leadership_transfer } = request;
+        let raft::VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        let leadership_transfer = leadership_transfer_from.is_some();
         Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
     }
 }
 
-impl From<VoteRequest> for raft::VoteRequest<Types> {
-    fn from(request: VoteRequest) -> Self {
-        let VoteRequest { vote, last_log_id, leadership_transfer } = request;
-        Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
+impl VoteRequest {
+    /// Converts the request for a recipient whose vote is `own`.
+    ///
+    /// openraft lets a transfer override the recipient's lease only if the recipient's leader asked for it. That leader
+    /// has the term before the request's, and a term has one leader.
+    pub(crate) fn into_raft(self, own: types::Vote) -> raft::VoteRequest<Types> {
+        let follows_previous_term = own.committed && self.vote.term.checked_sub(1) == Some(own.leader_id.term);
+        raft::VoteRequest {
+            vote: self.vote.into(),
+            last_log_id: self.last_log_id.map(Into::into),
+            leadership_transfer_from: (self.leadership_transfer && follows_previous_term).then_some(own),
+        }
     }
 }
 
@@ -130,25 +139,34 @@ impl TryFrom<AppendRequest> for raft::AppendEntriesRequest<Types> {
     }
 }
 
-impl From<raft::AppendEntriesResponse<Types>> for AppendResponse {
-    fn from(response: raft::AppendEntriesResponse<Types>) -> Self {
-        match response {
-            raft::AppendEntriesResponse::Success => Self::Success,
-            raft::AppendEntriesResponse::PartialSuccess(id) => Self::PartialSuccess { matched: id.map(Into::into) },
-            raft::AppendEntriesResponse::Conflict => Self::Conflict,
-            raft::AppendEntriesResponse::HigherVote(vote) => Self::HigherVote { vote: vote.into() },
+/// A follower reported a conflict with the start of the log, which every log has.
+#[derive(Debug, thiserror::Error)]
+#[error("the follower reported a conflict for a request without a previous entry")]
+pub(crate) struct InvalidConflict;
+
+impl AppendResponse {
+    /// Converts the result of a request that ends at `last`.
+    pub(crate) fn from_raft(result: &AppendResult<Types>, last: Option<types::LogId>) -> Self {
+        match *result {
+            Ok(matched) if matched == last => Self::Success,
+            Ok(matched) => Self::PartialSuccess { matched: matched.map(Into::into) },
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote { vote: vote.into() },
         }
     }
-}
 
-impl From<AppendResponse> for raft::AppendEntriesResponse<Types> {
-    fn from(response: AppendResponse) -> Self {
-        match response {
-            AppendResponse::Success => Self::Success,
-            AppendResponse::PartialSuccess { matched } => Self::PartialSuccess(matched.map(Into::into)),
-            AppendResponse::Conflict => Self::Conflict,
-            AppendResponse::HigherVote { vote } => Self::HigherVote(vote.into()),
-        }
+    /// Converts the response to a request for the entries after `previous`, up to `last`.
+    pub(crate) fn into_raft(
+        self,
+        previous: Option<types::LogId>,
+        last: Option<types::LogId>,
+    ) -> Result<AppendResult<Types>, InvalidConflict> {
+        Ok(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess { matched } => Ok(matched.map(Into::into)),
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous.ok_or(InvalidConflict)?, hint: None }),
+            Self::HigherVote { vote } => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 

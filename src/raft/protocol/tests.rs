@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use openraft::raft::{self, TransferLeaderError};
+use openraft::raft::{self, AppendError, TransferLeaderError};
 use openraft::testing::log_id;
 use openraft::{BasicNode, EntryPayload};
 use serde::de::DeserializeOwned;
@@ -47,19 +47,37 @@ where
 
 #[test]
 fn vote_messages() {
-    assert_json::<VoteRequest, _>(
-        &raft::VoteRequest::<Types> { vote: candidate(), last_log_id: Some(id(7)), leadership_transfer: true },
-        &format!(r#"{{"vote":{CANDIDATE},"last_log_id":{{"term":3,"index":7}},"leadership_transfer":true}}"#),
-    );
-    assert_json::<VoteRequest, _>(
-        &raft::VoteRequest::<Types>::new(candidate(), None),
-        &format!(r#"{{"vote":{CANDIDATE},"last_log_id":null,"leadership_transfer":false}}"#),
-    );
+    let transfer = raft::VoteRequest::<Types> {
+        vote: candidate(),
+        last_log_id: Some(id(7)),
+        leadership_transfer_from: Some(leader()),
+    };
+    for (request, json) in [
+        (
+            transfer,
+            format!(r#"{{"vote":{CANDIDATE},"last_log_id":{{"term":3,"index":7}},"leadership_transfer":true}}"#),
+        ),
+        (
+            raft::VoteRequest::new(candidate(), None),
+            format!(r#"{{"vote":{CANDIDATE},"last_log_id":null,"leadership_transfer":false}}"#),
+        ),
+    ] {
+        assert_eq!(serde_json::to_string(&VoteRequest::from(request.clone())).unwrap(), json);
+        assert_eq!(serde_json::from_str::<VoteRequest>(&json).unwrap().into_raft(leader()), request);
+    }
     for vote_granted in [false, true] {
         assert_json::<VoteResponse, _>(
             &raft::VoteResponse::<Types> { vote: candidate(), vote_granted, last_log_id: Some(id(7)) },
             &format!(r#"{{"vote":{CANDIDATE},"granted":{vote_granted},"last_log_id":{{"term":3,"index":7}}}}"#),
         );
+    }
+}
+
+#[test]
+fn transfer_overrides_only_the_lease_of_the_previous_term() {
+    for own in [types::Vote::new_committed(2, 1), types::Vote::new(3, 1), types::Vote::new_committed(4, 3)] {
+        let request = VoteRequest { vote: candidate().into(), last_log_id: None, leadership_transfer: true };
+        assert_eq!(request.into_raft(own).leadership_transfer_from, None, "{own}");
     }
 }
 
@@ -96,15 +114,17 @@ fn append_request() {
 
 #[test]
 fn append_responses() {
-    type Response = raft::AppendEntriesResponse<Types>;
-    for (response, json) in [
-        (Response::Success, r#"{"result":"success"}"#),
-        (Response::PartialSuccess(Some(id(7))), r#"{"result":"partial_success","matched":{"term":3,"index":7}}"#),
-        (Response::Conflict, r#"{"result":"conflict"}"#),
-        (Response::HigherVote(candidate()), &format!(r#"{{"result":"higher_vote","vote":{CANDIDATE}}}"#)),
+    let (previous, last) = (Some(id(6)), Some(id(9)));
+    for (result, json) in [
+        (Ok(last), r#"{"result":"success"}"#),
+        (Ok(Some(id(7))), r#"{"result":"partial_success","matched":{"term":3,"index":7}}"#),
+        (Err(AppendError::Conflict { log_id: id(6), hint: None }), r#"{"result":"conflict"}"#),
+        (Err(AppendError::HigherVote(candidate())), &format!(r#"{{"result":"higher_vote","vote":{CANDIDATE}}}"#)),
     ] {
-        assert_json::<AppendResponse, _>(&response, json);
+        assert_eq!(serde_json::to_string(&AppendResponse::from_raft(&result, last)).unwrap(), json);
+        assert_eq!(serde_json::from_str::<AppendResponse>(json).unwrap().into_raft(previous, last).unwrap(), result);
     }
+    assert!(AppendResponse::Conflict.into_raft(None, last).is_err());
 }
 
 #[test]
