@@ -128,7 +128,7 @@ pub fn peer_address(number: u64) -> String {
 /// Most seeds use short timeouts to fit more elections into a run. A short log forces snapshot transfers.
 fn tuning(seed: u64) -> Tuning {
     let times = if seed.is_multiple_of(4) { Tuning::default() } else { Tuning::fast_lan() };
-    Tuning { snapshot_every: 12, entries_kept: 12, ..times }
+    Tuning { snapshot_every: 8, entries_kept: 8, ..times }
 }
 
 /// Runs a member until it crashes or is removed.
