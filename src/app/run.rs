@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::select_all;
+use reqwest::StatusCode;
 use slotkeeper_client::Client;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
 use slotkeeper_core::wire::ClusterPatch;
@@ -296,7 +297,14 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
             client.authorities(std::fs::read(path).map_err(|error| OpenError::Config(format!("{flags}: {error}")))?);
     }
     let client = client.build().map_err(|error| OpenError::Config(format!("{flags}: {error}")))?;
-    let response = client.join().await.with_context(|| format!("joining through {}", join.endpoints.join(", ")))?;
+    let response = match client.join().await {
+        // Another attempt cannot succeed, so the exit code must not cause a restart.
+        Err(error) if error.status() == Some(StatusCode::UNAUTHORIZED.as_u16()) => {
+            let file = join.token_file.display();
+            return Err(OpenError::Config(format!("the group refused the join token in {file}: {error}")).into());
+        }
+        outcome => outcome.with_context(|| format!("joining through {}", join.endpoints.join(", ")))?,
+    };
     info!(member = response.member_id, group = response.group_id, "joining");
     if config.peer_address.as_ref() != Some(&response.peer_address) {
         warn!(

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::membership::voters;
+use super::membership::{prepare_joiner, voters};
 use super::*;
-use crate::support::harness::Group;
+use crate::support::harness::{Group, GroupConfig, free_port};
 
 fn member_id(index: usize) -> String {
     (index + 1).to_string()
@@ -128,4 +128,19 @@ async fn paused_member_is_removed_without_force_and_exits_on_resume() {
     assert_eq!(wait_for_exit(&mut group.members[paused]).await, 11);
     assert!(group.members[paused].log_text().contains("was removed"), "{}", group.members[paused].log_text());
     create_cluster(&group.members[(leader + 2) % 3], "after").await;
+}
+
+/// The unit file prevents a restart after exit code 2.
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_was_removed_before_it_joined_stays_stopped() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let group = Group::start_with(temp_dir.path(), &[0], &GroupConfig::direct(1)).await;
+    let member = &group.members[0];
+    let (mut joiner, peer) = prepare_joiner(temp_dir.path(), "joiner", &member.url, &member.token, free_port());
+    let token_file = joiner.argument("--join-token-file");
+    member.cli_ok(&["member", "add", "--advertise-peer-address", &peer, "--join-token-file", &token_file]);
+    member.cli_ok(&["member", "remove", "2", "--yes"]);
+    joiner.start();
+    assert_eq!(wait_for_exit(&mut joiner).await, 2);
+    assert!(joiner.log_text().contains("refused the join token"), "{}", joiner.log_text());
 }
