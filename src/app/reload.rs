@@ -145,8 +145,8 @@ impl Reloader {
         Ok(true)
     }
 
-    /// Fails if a node of a cluster with a rollout can be queried with the `old` settings, but not with the `new` ones.
-    /// The queries use connections of their own, which neither fence nor hold anything.
+    /// Fails if a node of a cluster with a rollout allows a command with the `old` settings, but not with the `new`
+    /// ones. The queries use connections of their own, which neither fence nor hold anything.
     async fn check_rollouts(&self, old: &Settings, new: &Settings) -> Result<(), ReloadError> {
         let clusters = self.controller.clusters();
         let busy = clusters.iter().filter(|cluster| cluster.driver == DriverKind::Redis && cluster.active.is_some());
@@ -170,9 +170,20 @@ async fn check_node(
     new: &Settings,
 ) -> Result<(), ReloadError> {
     let servers = |settings: &Settings| Servers::new(Arc::new(ConnectionPool::new(settings.clone())));
-    let Err(error) = servers(new).read_view(&address).await else { return Ok(()) };
-    if servers(old).read_view(&address).await.is_err() {
+    let outcome = servers(new).list_denied_commands(&address).await;
+    if outcome.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(());
     }
-    Err(ReloadError::Lockout { cluster: cluster.clone(), address, reason: error.to_string() })
+    let Ok(denied_before) = servers(old).list_denied_commands(&address).await else { return Ok(()) };
+    let reason = match outcome {
+        Ok(mut denied) => {
+            denied.retain(|command| !denied_before.contains(command));
+            if denied.is_empty() {
+                return Ok(());
+            }
+            format!("the user may not run {}", denied.join(", "))
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(ReloadError::Lockout { cluster: cluster.clone(), address, reason })
 }

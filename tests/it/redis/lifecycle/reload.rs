@@ -138,7 +138,11 @@ async fn rollout_keeps_its_hold_and_its_access_across_reloads() {
         assert_refuses(member, text, "cluster default has a rollout").await;
     }
     for server in &cluster.servers {
-        server.query(&["ACL", "SETUSER", "mover", "on", ">new", "~*", "&*", "+@all"]);
+        server.query(&["ACL", "SETUSER", "mover", "on", ">new", "~*", "&*", "+@all", "-migrate", "-eval"]);
+    }
+    assert_refuses(member, &mover, "the user may not run MIGRATE, EVAL").await;
+    for server in &cluster.servers {
+        server.query(&["ACL", "SETUSER", "mover", "+@all"]);
     }
     assert_reloads(member, &mover).await;
     assert_eq!(list_holds(), holds);

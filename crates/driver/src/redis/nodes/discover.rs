@@ -286,6 +286,16 @@ impl Servers {
         parse_own_view(self, address, &text, &facts)
     }
 
+    /// Returns the commands that a rollout needs and that a server denies to this user. The list is empty if the server
+    /// does not tell.
+    ///
+    /// # Errors
+    /// Fails if the server does not reply.
+    pub async fn list_denied_commands(&self, address: &Address) -> Result<Vec<String>, NodesError> {
+        let (_, facts) = self.client(address).status().await?;
+        Ok(facts.denied)
+    }
+
     /// Describes an atomic migration that runs in the cluster of `seed`. Skips the servers that do not reply.
     pub async fn find_atomic_migration(&self, seed: &Address) -> Option<String> {
         let nodes = self.read_view(seed).await.ok()?.nodes.into_iter();
