@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::select_all;
-use reqwest::StatusCode;
 use slotkeeper_client::Client;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, Policy};
 use slotkeeper_core::wire::ClusterPatch;
@@ -299,7 +298,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
     let client = client.build().map_err(|error| OpenError::Config(format!("{flags}: {error}")))?;
     let response = match client.join().await {
         // Another attempt cannot succeed, so the exit code must not cause a restart.
-        Err(error) if error.status() == Some(StatusCode::UNAUTHORIZED.as_u16()) => {
+        Err(error) if error.code() == Some("unauthenticated") => {
             let file = join.token_file.display();
             return Err(OpenError::Config(format!("the group refused the join token in {file}: {error}")).into());
         }
