@@ -328,6 +328,7 @@ class Valkey(unittest.TestCase):
         eventually(lambda: re.search("still waiting.*wrong-identity", self.kubelet.logs["valkey-4"].read_text()))
         self.assertEqual(self.count_allowed_evictions(), 0)
         plan = re.search(r"\bp-\w{8}", self.sh(f"slotkeeper node remove valkey-4.{DOMAIN}:6379 --yes"))[0]
+        self.approve(plan)
         self.sh(f"slotkeeper plan start {plan} --yes --watch")
         self.apply(6)
         eventually(lambda: self.count_allowed_evictions() == 1)
