@@ -134,11 +134,10 @@ impl Field {
         if effects.failed_over.is_some() {
             judge::wait_for_shape(&self.deployment, &request.goal, judge::FAILOVER_SETTLE_TIMEOUT)?;
         }
+        self.operator.check()?;
+        let layout = judge::wait_for_shape(&self.deployment, &request.goal, judge::SETTLE_TIMEOUT)?;
         let reported = self.layout.shards.iter().filter(|shard| self.losses.names_any(&shard.slots));
         let reported: Vec<_> = reported.flat_map(|shard| shard.hosts.clone()).collect();
-        let sources: Vec<_> = reported.iter().map(|&host| self.deployment.address(host)).collect();
-        self.operator.check(&sources)?;
-        let layout = judge::wait_for_shape(&self.deployment, &request.goal, judge::SETTLE_TIMEOUT)?;
         judge::check_removals(&self.deployment, &request.removals, &reported)?;
         judge::check_restarts(&self.layout, &layout, request.goal.is_restarted, effects.crashed)?;
         self.applications.probe()?;

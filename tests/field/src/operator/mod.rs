@@ -31,7 +31,6 @@ use crate::security::{CA_FILE, CERT_FILE, KEY_FILE, SLOTKEEPER_USER};
 /// A command or a rollout that takes longer than this hangs.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const BINARY_LINK: &str = "./slotkeeper";
-const DISCARD_STRAY_KEYS: [&str; 5] = ["apply", "--yes", "--repair", "--discard-stray-keys", "--ack=discard-keys"];
 const ROLL: [&str; 5] = ["maintenance", "roll", "--yes", "--exec", RESTART_COMMAND];
 
 pub struct Operator {
@@ -140,19 +139,7 @@ impl Operator {
     }
 
     /// Fails unless `slotkeeper check` exits with 0.
-    ///
-    /// `sources` has the addresses of the shards that had the slots of a data loss report. After a late hand-over, Redis
-    /// 8 keeps their keys. If `check` finds nothing else, the operator discards them as its hint says, and checks again.
-    pub fn check(&self, sources: &[String]) -> Result<()> {
-        let run = Run::execute(&self.user(), &["check"], &self.connection, &Mutex::default())?;
-        if run.status.success() {
-            return Ok(());
-        }
-        let is_kept_copy = |line: &&str| sources.iter().any(|source| line.contains(&format!(" stray-keys: {source} ")));
-        let failures: Vec<_> = run.text.lines().filter(|line| line.starts_with("FAIL ")).collect();
-        let is_expected = !failures.is_empty() && failures.iter().all(is_kept_copy);
-        ensure!(is_expected, "`slotkeeper check` ended with {}", run.status);
-        run_once(&self.user(), &DISCARD_STRAY_KEYS, &self.direct_connection)?;
+    pub fn check(&self) -> Result<()> {
         run_once(&self.user(), &["check"], &self.connection)
     }
 
