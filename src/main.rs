@@ -36,8 +36,6 @@ enum Command {
     Snapshot(Snapshot),
     /// Force a new single-member group from a stopped member's data directory
     ForceNewGroup(app::ForceNewGroupArgs),
-    #[command(hide = true)]
-    Tether(app::TetherArgs),
     #[command(flatten)]
     Other(cli::Command),
 }
@@ -99,7 +97,6 @@ fn main() -> ExitCode {
         Command::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
         Command::Snapshot(Snapshot::Verify(args)) => cli::verify_snapshot(&global, &args, inspect),
         Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
-        Command::Tether(args) => app::tether(&args),
         Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
         Command::Other(command) => cli::run(&global, command, program(), app::LOCAL_HOOKS),
     }

@@ -175,17 +175,6 @@ pub struct DevArgs {
     pub redis_port: u16,
 }
 
-/// Runs a program that exits with its parent process. Used by `dev` to start Redis servers.
-#[derive(Args, Clone, Debug)]
-pub struct TetherArgs {
-    /// Process ID of the parent
-    #[arg(long, value_name = "ID")]
-    pub parent: u32,
-    /// The program and its arguments
-    #[arg(required = true, last = true, value_name = "COMMAND")]
-    pub command: Vec<String>,
-}
-
 /// The lowest severity that is logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogLevel {

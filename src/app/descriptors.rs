@@ -14,6 +14,8 @@ const CONNECTIONS_MIN: usize = 64;
 const SPARE_CONNECTIONS: usize = 256;
 /// The largest open file limit that is used. Some container runtimes set one of a billion.
 const OPEN_FILES_MAX: usize = 1 << 20;
+/// macOS reports no hard limit, but may refuse a soft limit above its `OPEN_MAX`; see its manual of `setrlimit`.
+const MACOS_OPEN_FILES_MAX: u64 = 10_240;
 
 /// What the listeners of a member may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +37,9 @@ impl Capacity {
     /// Fails if `max_clients` does not fit.
     pub fn claim(max_clients: Option<u32>) -> Result<Self, ConfigError> {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        if current != maximum
-            && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        let wanted = maximum.unwrap_or(MACOS_OPEN_FILES_MAX);
+        if current.is_some_and(|current| current < wanted)
+            && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
         {
             warn!(%error, "failed to raise the open file limit");
         }

@@ -19,11 +19,10 @@ mod runtimes;
 mod sample;
 mod webhook;
 
-pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
+pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs};
 pub use config::{Config, InitialToken, JoinConfig};
 pub use local::HOOKS as LOCAL_HOOKS;
 pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
 pub use redis::RedisTable;
-pub use redis_servers::tether;
 pub use run::{dev, serve};
 pub use validation::ConfigError;

@@ -2,23 +2,21 @@
 //! their data across restarts.
 
 use std::fs::File;
-use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use redis::{Connection, Value, cmd};
-use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
 use slotkeeper_core::domain::{Address, Host};
 
-use super::args::TetherArgs;
 use crate::raft;
 
 const PROGRAM: &str = "redis-server";
-const HINT: &str = "install it (Debian: apt-get install redis-server), or start without --with-redis";
+const HINT: &str =
+    "install it (Debian: apt-get install redis-server; macOS: brew install redis), or start without --with-redis";
 const BUS_PORT_OFFSET: u16 = 10_000;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a restarted cluster to become healthy. Startup continues after the timeout, because the cluster
@@ -31,6 +29,8 @@ const FORMED: &str = "formed";
 /// Running servers, stopped on drop.
 pub struct RedisServers {
     servers: Vec<Server>,
+    /// See [`start_watchdog`].
+    watchdog: Child,
 }
 
 struct Server {
@@ -40,8 +40,7 @@ struct Server {
 }
 
 impl RedisServers {
-    /// Starts `count` servers under `data_dir/redis` and forms a cluster on first use. Call this from the main thread:
-    /// the servers exit with the thread that spawned them.
+    /// Starts `count` servers under `data_dir/redis` and forms a cluster on first use.
     ///
     /// # Errors
     /// Fails if redis-server is missing, a port is in use, the directory was created with a different server count, or
@@ -71,9 +70,10 @@ impl RedisServers {
             ports.len(),
             ports.len(),
         );
-        let mut servers = Self { servers: Vec::new() };
+        let mut servers = Self { servers: Vec::new(), watchdog: start_watchdog()? };
+        let process_group = servers.watchdog.id().cast_signed();
         for port in ports {
-            servers.servers.push(Server::launch(&dir.join(port.to_string()), port)?);
+            servers.servers.push(Server::launch(&dir.join(port.to_string()), port, process_group)?);
         }
         let mut connections = Vec::new();
         for server in &mut servers.servers {
@@ -108,11 +108,8 @@ impl RedisServers {
 impl Drop for RedisServers {
     /// Sends SIGTERM, then SIGKILL after a timeout.
     fn drop(&mut self) {
-        for server in &self.servers {
-            if let Ok(Some(id)) = i32::try_from(server.child.id()).map(Pid::from_raw) {
-                let _ = kill_process(id, Signal::TERM);
-            }
-        }
+        drop(self.watchdog.stdin.take());
+        drop(self.watchdog.wait());
         let deadline = Instant::now() + STOP_TIMEOUT;
         for server in &mut self.servers {
             while server.child.try_wait().is_ok_and(|status| status.is_none()) && Instant::now() < deadline {
@@ -125,7 +122,7 @@ impl Drop for RedisServers {
 }
 
 impl Server {
-    fn launch(dir: &Path, port: u16) -> anyhow::Result<Self> {
+    fn launch(dir: &Path, port: u16, process_group: i32) -> anyhow::Result<Self> {
         for port in [port, port + BUS_PORT_OFFSET] {
             let address = (Ipv4Addr::LOCALHOST, port);
             TcpListener::bind(address).with_context(|| {
@@ -137,13 +134,11 @@ impl Server {
         }
         std::fs::create_dir_all(dir)?;
         let log = File::options().create(true).append(true).open(dir.join("redis.log"))?;
-        let port_text = port.to_string();
-        let child = Command::new(std::env::current_exe().context("cannot locate the slotkeeper executable")?)
-            .args(["tether", "--parent", &std::process::id().to_string(), "--", PROGRAM, "--port", &port_text])
+        let child = Command::new(PROGRAM)
+            .args(["--port", &port.to_string()])
             .args(["--bind", "127.0.0.1", "--cluster-enabled", "yes", "--cluster-allow-replica-migration", "no"])
             .args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--daemonize", "no"])
-            // Ctrl-C must reach only the controller, which then stops the servers.
-            .process_group(0)
+            .process_group(process_group)
             .current_dir(dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -178,6 +173,20 @@ impl Server {
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(5)..].join("\n")
     }
+}
+
+/// Starts a shell that leads a new process group, and sends SIGTERM to that group when its input ends. The kernel closes
+/// the input when this process exits, even after SIGKILL. The separate group also keeps Ctrl-C from reaching the servers
+/// before the controller has stopped.
+fn start_watchdog() -> anyhow::Result<Child> {
+    Command::new("/bin/sh")
+        .args(["-c", "read -r line; kill -s TERM 0"])
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .context("failed to start /bin/sh, which stops the servers with the controller")
 }
 
 fn require_program() -> anyhow::Result<()> {
@@ -227,7 +236,9 @@ fn form_cluster(servers: &RedisServers, connections: &mut [Connection]) -> anyho
         if info.contains("cluster_slots_assigned:0\r") && info.contains("cluster_known_nodes:1\r") {
             let first = (16384 * index).div_ceil(count);
             let last = (16384 * (index + 1)).div_ceil(count) - 1;
-            let () = cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(first).arg(last).query(connection)?;
+            // Redis 6.2 lacks ADDSLOTSRANGE.
+            let slots: Vec<usize> = (first..=last).collect();
+            let () = cmd("CLUSTER").arg("ADDSLOTS").arg(slots).query(connection)?;
             // Fails harmlessly if the config epoch is already set.
             drop(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(index + 1).query::<Value>(connection));
         }
@@ -274,22 +285,6 @@ fn is_healthy(info: &str, count: Option<usize>) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[error("timed out waiting for the Redis cluster to form: {0}")]
 struct ClusterTimeout(String);
-
-/// Replaces this process with `args.command`, and has the kernel send it SIGTERM when the parent process exits. This
-/// works because Linux keeps the parent-death signal setting across `exec`.
-#[must_use]
-pub fn tether(args: &TetherArgs) -> ExitCode {
-    let error = match set_parent_process_death_signal(Some(Signal::TERM)) {
-        // The parent may have exited before the signal was configured.
-        Ok(()) if getppid().map(|id| id.as_raw_nonzero().get().unsigned_abs()) != Some(args.parent) => {
-            return ExitCode::FAILURE;
-        }
-        Ok(()) => Command::new(&args.command[0]).args(&args.command[1..]).exec(),
-        Err(error) => error.into(),
-    };
-    let _ = writeln!(std::io::stderr(), "{}: {error}; {HINT}", args.command[0]);
-    ExitCode::FAILURE
-}
 
 #[cfg(test)]
 mod tests {

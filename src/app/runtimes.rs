@@ -32,8 +32,10 @@ impl Runtimes {
             builder
         };
         let lower_priority = || {
-            // On Linux, `nice` affects only the calling thread. If it fails, the thread keeps its normal priority.
-            _ = rustix::process::nice(EXECUTOR_NICE);
+            // Elsewhere, `nice` would affect the entire process. If it fails, the thread keeps its priority.
+            if cfg!(target_os = "linux") {
+                _ = rustix::process::nice(EXECUTOR_NICE);
+            }
         };
         Ok(Self {
             serving: runtime("serving", (cores - 1).max(1)).build()?,

@@ -207,8 +207,8 @@ async fn list_witnesses(servers: &Servers, seed: &Address) -> Vec<Address> {
 /// Returns `USER@HOST/PID`, with which a colleague can find this command.
 fn describe_process() -> String {
     let user = std::env::var("USER").map(|user| user + "@").unwrap_or_default();
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(|| std::env::var("HOSTNAME").ok());
-    format!("{user}{}/{}", host.as_deref().map_or("unknown", str::trim), std::process::id())
+    let system = rustix::system::uname();
+    format!("{user}{}/{}", system.nodename().to_string_lossy(), std::process::id())
 }
 
 fn failed(what: &str, error: &dyn std::fmt::Display) -> LocalError {

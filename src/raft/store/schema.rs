@@ -67,6 +67,8 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
         Sync::Off => "OFF",
     };
     connection.pragma_update(None, "synchronous", synchronous).map_err(failed)?;
+    // On macOS, a plain fsync leaves the data in the cache of the drive. Other systems ignore this setting.
+    connection.pragma_update(None, "fullfsync", true).map_err(failed)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(failed)?;
     // Disable automatic checkpoints, which ignore sync failures. The writer calls `checkpoint_if_large` instead.
     connection.pragma_update(None, "wal_autocheckpoint", 0).map_err(failed)?;

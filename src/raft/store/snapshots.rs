@@ -96,8 +96,10 @@ fn remove_gradually(dir: &Path, snapshot: &Path) -> io::Result<()> {
 fn run_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
-            // Lower the CPU priority, which on Linux affects only this thread. If that fails, run at normal priority.
-            _ = rustix::process::nice(NICE);
+            // Elsewhere, `nice` would affect the entire process. If it fails, the thread keeps its priority.
+            if cfg!(target_os = "linux") {
+                _ = rustix::process::nice(NICE);
+            }
             work()
         })?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -116,6 +116,7 @@ async fn metrics_cover_requests_clusters_raft_and_process() {
         "slotkeeper_raft_leader_id 1\n",
         "slotkeeper_raft_has_leader 1\n",
         "\nslotkeeper_raft_staleness_seconds 0",
+        #[cfg(target_os = "linux")]
         "\nprocess_open_fds ",
         "# EOF\n",
     ] {

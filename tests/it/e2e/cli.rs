@@ -70,8 +70,10 @@ struct BackgroundCommand {
 impl BackgroundCommand {
     fn start(member: &Member, args: &[&str]) -> Self {
         // A shell ignores SIGINT in background jobs, and child processes inherit that setting.
-        let mut command = Command::new("env");
-        command.args(["--default-signal=INT", BINARY]).args(args).args(["--endpoint", &member.url]);
+        const RESET_SIGINT: &str =
+            "import os, signal, sys; signal.signal(signal.SIGINT, signal.SIG_DFL); os.execv(sys.argv[1], sys.argv[1:])";
+        let mut command = Command::new("python3");
+        command.args(["-c", RESET_SIGINT, BINARY]).args(args).args(["--endpoint", &member.url]);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());
         let (send, lines) = mpsc::channel();
