@@ -54,8 +54,8 @@ impl Flavor {
 /// `test_on!(example: redis7, valkey)` defines `example::redis7` and `example::valkey`. The `redis8` and `valkey` tests
 /// are ignored by default; `scripts/run-tests` runs them if the server is installed.
 ///
-/// In `test_on!(example: redis7; matrix: redis8)`, Redis 8 has no behaviour of its own in the scenario. Its test is
-/// `example::matrix::redis8`, which `make test-full` runs and CI leaves out.
+/// List one server for each migration method that the scenario uses, and the others after `matrix:`. With
+/// `test_on!(example: redis7, valkey; matrix: redis8)`, only `make test-full` runs `example::matrix::redis8`.
 #[macro_export]
 macro_rules! test_on {
     ($test:ident: $($server:ident),+) => {

@@ -142,4 +142,4 @@ async fn add_drain_and_rebalance_keep_all_keys(flavor: Flavor) {
     let options = Options { binary: flavor.binary(), ..long_timeout_options() };
     add_drain_and_rebalance(&format!("{flavor:?}, atomic"), size(6_000, 1), &options).await;
 }
-test_on!(add_drain_and_rebalance_keep_all_keys: redis8, valkey);
+test_on!(add_drain_and_rebalance_keep_all_keys: valkey; matrix: redis8);

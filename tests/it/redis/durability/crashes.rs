@@ -68,20 +68,20 @@ async fn classic_migration_survives_target_crash_at_handover() {
 async fn atomic_migration_survives_controller_crash(flavor: Flavor) {
     crash_atomic(flavor, Victim::Controller, "in-task", Some(Phase::Replicating)).await;
 }
-test_on!(atomic_migration_survives_controller_crash: redis8, valkey);
+test_on!(atomic_migration_survives_controller_crash: redis8; matrix: valkey);
 
 async fn atomic_migration_survives_source_crash(flavor: Flavor) {
     crash_atomic(flavor, Victim::Source, "in-task", Some(Phase::Replicating)).await;
 }
-test_on!(atomic_migration_survives_source_crash: redis8, valkey);
+test_on!(atomic_migration_survives_source_crash: valkey; matrix: redis8);
 
 async fn atomic_migration_survives_target_crash(flavor: Flavor) {
     let latest = if flavor == Flavor::Valkey { Phase::Granted } else { Phase::Replicating };
     crash_atomic(flavor, Victim::Target, "in-task", Some(latest)).await;
 }
-test_on!(atomic_migration_survives_target_crash: redis8, valkey);
+test_on!(atomic_migration_survives_target_crash: redis8; matrix: valkey);
 
 async fn atomic_migration_survives_target_crash_at_start(flavor: Flavor) {
     crash_atomic(flavor, Victim::Target, "after-ask", None).await;
 }
-test_on!(atomic_migration_survives_target_crash_at_start: redis8, valkey);
+test_on!(atomic_migration_survives_target_crash_at_start: redis8; matrix: valkey);

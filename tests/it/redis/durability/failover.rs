@@ -404,4 +404,4 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     drop(scenario);
     std::fs::remove_dir_all(dir).unwrap();
 }
-test_on!(failovers_during_rollouts_keep_replicated_keys: redis7, redis8, valkey);
+test_on!(failovers_during_rollouts_keep_replicated_keys: redis7, redis8; matrix: valkey);

@@ -282,7 +282,7 @@ async fn address_outside_the_allowed_networks_is_not_followed() {
     assert_healthy(&fixture).await;
 }
 
-test_on!(clients_get_announced_host_names_and_ports: redis7, valkey; matrix: redis8);
+test_on!(clients_get_announced_host_names_and_ports: valkey; matrix: redis7, redis8);
 /// The announced name does not resolve, so the controller must keep using the recorded address.
 async fn clients_get_announced_host_names_and_ports(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();

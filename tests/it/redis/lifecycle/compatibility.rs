@@ -60,7 +60,7 @@ fn assert_cannot_join(fixture: &Fixture, server: &Server, flags: &[&str], text: 
     assert_eq!(server.query(&["CLUSTER", "NODES"]).text().lines().count(), 1, "the server was introduced");
 }
 
-test_on!(plan_shows_method_and_needs_a_writable_target: redis7, redis8, valkey);
+test_on!(plan_shows_method_and_needs_a_writable_target: redis7, redis8; matrix: valkey);
 async fn plan_shows_method_and_needs_a_writable_target(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let fixture = two_primaries(dir.path(), &options(flavor, &[]), "").await;
@@ -125,7 +125,7 @@ async fn memory_check_covers_all_databases(flavor: Flavor) {
     assert_check(&propose_drain(&fixture).await, "memory", "fail", "would use");
 }
 
-test_on!(drain_of_a_node_with_stray_keys_needs_an_ack: redis7, redis8, valkey);
+test_on!(drain_of_a_node_with_stray_keys_needs_an_ack: redis7, valkey; matrix: redis8);
 async fn drain_of_a_node_with_stray_keys_needs_an_ack(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let fixture = two_primaries(dir.path(), &options(flavor, &[]), "").await;
@@ -174,7 +174,7 @@ async fn new_server_is_compared_with_the_members() {
     assert!(!checks.contains("server-settings"), "{checks}");
 }
 
-test_on!(incompatible_server_is_refused_before_meet: redis8, valkey);
+test_on!(incompatible_server_is_refused_before_meet: redis8; matrix: valkey);
 async fn incompatible_server_is_refused_before_meet(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let fixture = two_primaries(dir.path(), &options(flavor, &[]), "").await;
@@ -194,7 +194,7 @@ async fn redis8_cannot_join_valkey() {
     assert_cannot_join(&fixture, &Server::start(dir.path(), &options(Flavor::Redis8, &[])), &[], "cluster bus");
 }
 
-test_on!(rollback_to_older_servers_is_refused: redis8, valkey);
+test_on!(rollback_to_older_servers_is_refused: valkey; matrix: redis8);
 async fn rollback_to_older_servers_is_refused(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &[]), "").await;

@@ -262,7 +262,7 @@ async fn check_case(member: &Member, case: &Case, address: &str) {
     expect_text("the cluster page", &[&badge], async || get_page(member, "").await).await;
 }
 
-test_on!(every_condition_is_shown_everywhere: redis7, valkey; matrix: redis8);
+test_on!(every_condition_is_shown_everywhere: redis7; matrix: redis8, valkey);
 async fn every_condition_is_shown_everywhere(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut servers = Servers::start(dir.path(), flavor);

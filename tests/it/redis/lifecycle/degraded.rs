@@ -101,7 +101,7 @@ fn for_each_key(cluster: &Cluster, keys: &[String], command: fn(&str) -> Vec<&st
     assert_eq!(count, keys.len());
 }
 
-test_on!(killed_reshard_is_adopted_and_repaired: redis7, redis8, valkey);
+test_on!(killed_reshard_is_adopted_and_repaired: redis7; matrix: redis8, valkey);
 async fn killed_reshard_is_adopted_and_repaired(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let fixture = start(dir.path(), flavor, 3, 0).await;
@@ -165,7 +165,7 @@ async fn migration_to_a_lost_owner_is_closed_by_the_plan_that_reassigns_its_slot
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
 }
 
-test_on!(reshard_whose_source_failed_over_is_repaired: redis7, redis8);
+test_on!(reshard_whose_source_failed_over_is_repaired: redis7; matrix: redis8);
 /// Valkey is left out because it updates open slots after a failover.
 async fn reshard_whose_source_failed_over_is_repaired(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
@@ -199,7 +199,7 @@ async fn reshard_whose_source_failed_over_is_repaired(flavor: Flavor) {
     fixture.wait_for_drift(&[]).await;
 }
 
-test_on!(owner_without_address_is_adopted_and_replaced: redis7, valkey);
+test_on!(owner_without_address_is_adopted_and_replaced: valkey; matrix: redis7);
 async fn owner_without_address_is_adopted_and_replaced(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start_with_small_shard(dir.path(), flavor).await;
@@ -255,7 +255,7 @@ async fn replica_replaces_an_owner_without_address() {
     assert_eq!(servers[3].query(&["GET", "hello"]).text(), "world");
 }
 
-test_on!(repair_forgets_only_dead_nodes: redis7, redis8; matrix: valkey);
+test_on!(repair_forgets_only_dead_nodes: redis7; matrix: redis8, valkey);
 async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), flavor, 3, 0).await;
@@ -276,7 +276,7 @@ async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     fixture.wait_for_drift(&[]).await;
 }
 
-test_on!(repair_reattaches_an_empty_former_primary: redis7, valkey; matrix: redis8);
+test_on!(repair_reattaches_an_empty_former_primary: valkey; matrix: redis7, redis8);
 async fn repair_reattaches_an_empty_former_primary(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), flavor, 2, 1).await;

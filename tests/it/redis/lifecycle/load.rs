@@ -83,7 +83,7 @@ async fn shards_show_the_load_of_their_servers() {
     fixture.cluster.skip_final_check("a server was removed");
 }
 
-test_on!(routine_plan_has_no_warnings_and_predicts_memory: redis8, valkey);
+test_on!(routine_plan_has_no_warnings_and_predicts_memory: redis8; matrix: valkey);
 async fn routine_plan_has_no_warnings_and_predicts_memory(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = start(dir.path(), flavor, 0, "").await;

@@ -83,7 +83,7 @@ async fn scale_out_forks_at_most_twelve_times(flavor: Flavor) {
     assert!(forks.iter().sum::<u64>() <= 12 && forks.iter().all(|forks| *forks >= 2), "{forks:?}");
     assert_has_all_keys(&fixture.cluster);
 }
-test_on!(scale_out_forks_at_most_twelve_times: redis8, valkey);
+test_on!(scale_out_forks_at_most_twelve_times: valkey; matrix: redis8);
 
 async fn moves_are_not_merged_beyond_the_size_limit(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
@@ -125,7 +125,7 @@ async fn key_loss_in_a_merged_move_blocks_the_rollout(flavor: Flavor) {
     fixture.member.post(&format!("{path}/resume"), json!({"acks": [rollout["required_ack"]]})).await.expect(200);
     wait_for(&fixture, &path, "the rollout ends", |rollout| rollout["state"] == "completed_with_data_loss").await;
 }
-test_on!(key_loss_in_a_merged_move_blocks_the_rollout: redis8, valkey);
+test_on!(key_loss_in_a_merged_move_blocks_the_rollout: redis8; matrix: valkey);
 
 /// Lets the first action finish, stalls the transfer of the other seven, and restarts the controller.
 async fn crash_during_merged_transfer(dir: &Path, flavor: Flavor) -> (Fixture, String) {
@@ -158,7 +158,7 @@ async fn abort_cancels_all_merged_moves(flavor: Flavor) {
     fixture.wait_for_drift(&[]).await;
     assert_has_all_keys(&fixture.cluster);
 }
-test_on!(abort_cancels_all_merged_moves: redis8, valkey);
+test_on!(abort_cancels_all_merged_moves: valkey; matrix: redis8);
 
 /// Only Valkey can resume a stalled transfer.
 async fn new_leader_finishes_and_rolls_back_merged_moves(flavor: Flavor) {

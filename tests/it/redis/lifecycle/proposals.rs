@@ -115,4 +115,4 @@ async fn proposals_send_no_command_that_changes_a_server(flavor: Flavor) {
     fixture.apply(&["node", "add", &replica, "--replica-of", &servers[1].id()]).await;
     assert!(recorder.finish().contains(&"cluster|replicate".to_owned()));
 }
-test_on!(proposals_send_no_command_that_changes_a_server: redis7, redis8, valkey);
+test_on!(proposals_send_no_command_that_changes_a_server: redis7, redis8; matrix: valkey);

@@ -111,4 +111,4 @@ async fn stats_report_load_during_the_sampling_interval(flavor: Flavor) {
     assert_eq!((rows[&hot][0], rows[&quiet][0]), (100, 100));
     assert!(rows[&hot][2] > 1000 && rows[&hot][2] > 10 * rows[&quiet][2], "{:?} {:?}", rows[&hot], rows[&quiet]);
 }
-test_on!(stats_report_load_during_the_sampling_interval: redis8, valkey);
+test_on!(stats_report_load_during_the_sampling_interval: valkey; matrix: redis8);

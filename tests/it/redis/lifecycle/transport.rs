@@ -53,7 +53,7 @@ fn count_keys(fixture: &Fixture) -> Vec<i64> {
     fixture.cluster.servers.iter().map(|server| server.query(&["DBSIZE"]).number()).collect()
 }
 
-test_on!(start_is_refused_if_the_source_cannot_reach_its_target: redis7, redis8, valkey);
+test_on!(start_is_refused_if_the_source_cannot_reach_its_target: redis7, redis8; matrix: valkey);
 async fn start_is_refused_if_the_source_cannot_reach_its_target(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let fixture = start(dir.path(), flavor, true).await;
@@ -116,13 +116,13 @@ async fn migrate_with_other_protocol(flavor: Flavor, controller_uses_tls: bool) 
     assert_eq!(count_keys(&fixture), [0, KEYS + 1]);
 }
 
-test_on!(keys_move_over_tls_with_a_plain_controller: redis7, redis8, valkey);
+test_on!(keys_move_over_tls_with_a_plain_controller: redis7, valkey; matrix: redis8);
 async fn keys_move_over_tls_with_a_plain_controller(flavor: Flavor) {
     migrate_with_other_protocol(flavor, false).await;
 }
 
 // Before Redis 7.2, such servers tell TLS clients their plain ports.
-test_on!(keys_move_in_plain_text_with_a_tls_controller: redis8, valkey);
+test_on!(keys_move_in_plain_text_with_a_tls_controller: redis8; matrix: valkey);
 async fn keys_move_in_plain_text_with_a_tls_controller(flavor: Flavor) {
     migrate_with_other_protocol(flavor, true).await;
 }

@@ -109,7 +109,7 @@ async fn concurrent_moves_share_the_window_and_continue(flavor: Flavor) {
     let owner = cluster.servers[REPLICA].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
     assert_eq!(owner, cluster.servers[TARGET].id(), "the replica knows the owner when the action ends");
 }
-test_on!(concurrent_moves_share_the_window_and_continue: redis7, valkey; matrix: redis8);
+test_on!(concurrent_moves_share_the_window_and_continue: redis7; matrix: redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_outside_the_topology_must_confirm() {
@@ -147,7 +147,7 @@ async fn failover_loses_at_most_the_window_and_names_it(flavor: Flavor) {
     assert_eq!(report.slots.to_string(), SLOT.to_string());
     assert!(report.evidence.message.contains(&format!("and {lost} keys")), "{}", report.evidence);
 }
-test_on!(failover_loses_at_most_the_window_and_names_it: redis7, redis8, valkey);
+test_on!(failover_loses_at_most_the_window_and_names_it: redis7; matrix: redis8, valkey);
 
 async fn lossless_failover_causes_no_report(flavor: Flavor) {
     let (cluster, job) = start(flavor);
@@ -156,7 +156,7 @@ async fn lossless_failover_causes_no_report(flavor: Flavor) {
     assert_eq!(cluster.servers[REPLICA].keys_in(SLOT), KEYS);
     assert_eq!((job.progress.pending_data_loss(), job.progress.warning()), (None, None));
 }
-test_on!(lossless_failover_causes_no_report: redis7, redis8, valkey);
+test_on!(lossless_failover_causes_no_report: redis7; matrix: redis8, valkey);
 
 async fn keys_that_expired_before_their_move_are_not_reported(flavor: Flavor) {
     let (cluster, job) = start(flavor);
@@ -219,7 +219,7 @@ async fn transfer_is_cancelled_when_a_replica_falls_behind(flavor: Flavor) {
     result.unwrap();
     assert_eq!((cluster.servers[REPLICA].keys_in(SLOT), job.progress.pending_data_loss()), (KEYS, None));
 }
-test_on!(transfer_is_cancelled_when_a_replica_falls_behind: redis8, valkey);
+test_on!(transfer_is_cancelled_when_a_replica_falls_behind: redis8; matrix: valkey);
 
 /// The replica has the keys, but drops the cluster bus messages that announce the new owner.
 #[tokio::test(flavor = "multi_thread")]
@@ -274,7 +274,7 @@ async fn stray_keys_on_the_target_stay_hidden(flavor: Flavor) {
         assert_eq!(cluster.on_owner::<Option<String>>(&key, cmd("GET").arg(&key)), None);
     }
 }
-test_on!(stray_keys_on_the_target_stay_hidden: redis7, redis8, valkey);
+test_on!(stray_keys_on_the_target_stay_hidden: redis7, redis8; matrix: valkey);
 
 /// Checks the arrival of a finished job with a new driver, as a new leader would.
 async fn check_arrival(cluster: &Cluster, job: &Job, evidence: &Evidence) -> (ShardReport, Option<DataLossReport>) {
@@ -307,7 +307,7 @@ async fn failover_after_the_action_is_proven_lossless_despite_deletes(flavor: Fl
     let (report, loss) = check_arrival(&cluster, &job, &evidence).await;
     assert_eq!((report.outage, loss, report.checkpoints.len()), (None, None, 1));
 }
-test_on!(failover_after_the_action_is_proven_lossless_despite_deletes: redis7, redis8, valkey);
+test_on!(failover_after_the_action_is_proven_lossless_despite_deletes: redis7, redis8; matrix: valkey);
 
 async fn new_keys_do_not_hide_a_restart(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
@@ -325,7 +325,7 @@ async fn new_keys_do_not_hide_a_restart(flavor: Flavor) {
         assert_eq!((loss.slots.to_string(), loss.evidence.code), (SLOT.to_string(), code));
     }
 }
-test_on!(new_keys_do_not_hide_a_restart: redis7, redis8, valkey);
+test_on!(new_keys_do_not_hide_a_restart: redis7, valkey; matrix: redis8);
 
 /// The settings promise that a restart loses nothing, but the append-only file is gone.
 async fn restart_without_the_files_is_reported(flavor: Flavor) {
@@ -340,7 +340,7 @@ async fn restart_without_the_files_is_reported(flavor: Flavor) {
         assert_eq!(check_arrival(&cluster, &job, &evidence).await.1.map(|loss| loss.evidence.code), expected);
     }
 }
-test_on!(restart_without_the_files_is_reported: redis7, redis8, valkey);
+test_on!(restart_without_the_files_is_reported: redis7, redis8; matrix: valkey);
 
 /// A new leader knows no key names, and `appendfsync everysec` proves nothing about a recent action.
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,7 @@ async fn new_leader_resumes_after_each_step(flavor: Flavor) {
     cluster.execute(&cluster.job(&topology, 0, 2, &[(600, 606)])).await.unwrap();
     assert_moved(&cluster, 2);
 }
-test_on!(new_leader_resumes_after_each_step: redis7, redis8, valkey);
+test_on!(new_leader_resumes_after_each_step: redis7, valkey; matrix: redis8);
 
 async fn source_failover_after_each_step_keeps_keys(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
@@ -120,7 +120,7 @@ async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
     assert_eq!(report.slots.to_string(), "602-606");
     assert_moved(&cluster, promoted);
 }
-test_on!(target_failover_after_each_step_keeps_keys: redis7, redis8, valkey);
+test_on!(target_failover_after_each_step_keeps_keys: redis7, redis8; matrix: valkey);
 
 async fn restart_with_aof_after_each_step_keeps_keys(flavor: Flavor) {
     let mut cluster =
@@ -143,4 +143,4 @@ async fn restart_with_aof_after_each_step_keeps_keys(flavor: Flavor) {
     result.unwrap();
     assert_moved(&cluster, 2);
 }
-test_on!(restart_with_aof_after_each_step_keeps_keys: redis7, redis8, valkey);
+test_on!(restart_with_aof_after_each_step_keeps_keys: redis7, valkey; matrix: redis8);

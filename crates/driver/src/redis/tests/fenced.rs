@@ -152,7 +152,7 @@ async fn stalled_command_does_not_reach_the_server(flavor: Flavor) {
     assert_eq!(old.shared(&cluster.name, target).await.unwrap_err(), ConnectionError::SteppedDown);
     cluster.assert_owned(0, 0);
 }
-test_on!(stalled_command_does_not_reach_the_server: redis7, redis8, valkey);
+test_on!(stalled_command_does_not_reach_the_server: redis7, redis8; matrix: valkey);
 
 /// A server that cannot be fenced does not stop the others from being used, and receives no command itself.
 #[tokio::test(flavor = "multi_thread")]

@@ -93,7 +93,7 @@ async fn move_recovers_slots_and_reattaches_node(flavor: Flavor) {
     assert!(!cluster.servers[FORMER].is_primary());
     assert_eq!(job.progress.pending_data_loss(), None);
 }
-test_on!(move_recovers_slots_and_reattaches_node: redis7, redis8, valkey);
+test_on!(move_recovers_slots_and_reattaches_node: redis7, valkey; matrix: redis8);
 
 /// The replica had confirmed the keys, but had not learned of the slots.
 async fn move_recovers_slots_whose_keys_were_replicated(flavor: Flavor) {
@@ -181,7 +181,7 @@ async fn repair_resolves_two_primaries(flavor: Flavor) {
     assert_keys_readable(&cluster);
     assert!(!cluster.servers[FORMER].is_primary());
 }
-test_on!(repair_resolves_two_primaries: redis7, valkey; matrix: redis8);
+test_on!(repair_resolves_two_primaries: redis7; matrix: redis8, valkey);
 
 async fn assert_blocked(cluster: &Cluster, job: &Job) {
     let result = cluster.execute(job).await;

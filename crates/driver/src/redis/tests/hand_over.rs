@@ -133,7 +133,7 @@ async fn replica_that_missed_the_claim_cannot_win_the_slots_back(flavor: Flavor)
     }
     assert!(has_stood.load(Ordering::Relaxed));
 }
-test_on!(replica_that_missed_the_claim_cannot_win_the_slots_back: redis7, valkey; matrix: redis8);
+test_on!(replica_that_missed_the_claim_cannot_win_the_slots_back: redis7; matrix: redis8, valkey);
 
 /// The new primary serves the slots until the driver has opened them there, and its writes must move too.
 #[tokio::test(flavor = "multi_thread")]
@@ -166,7 +166,7 @@ async fn veto_of_a_dead_controller_stops_neither_clients_nor_an_election(flavor:
     driver(classic()).execute(&Job { resumed: true, ..job.clone() }).await.unwrap();
     assert_eq!((cluster.servers[TARGET].keys_in(SLOT + 1), job.progress.pending_data_loss()), (KEYS, None));
 }
-test_on!(veto_of_a_dead_controller_stops_neither_clients_nor_an_election: redis7, valkey; matrix: redis8);
+test_on!(veto_of_a_dead_controller_stops_neither_clients_nor_an_election: redis7; matrix: redis8, valkey);
 
 /// Makes the source the owner again with a higher epoch, as a replica that is promoted without votes would be.
 fn win_back(cluster: &Cluster) {
@@ -187,7 +187,7 @@ async fn claim_that_is_won_back_is_reported_by_the_next_leader(flavor: Flavor) {
     assert_eq!((loss.slots.to_string(), loss.evidence.code), (SLOT.to_string(), CauseCode::DataLoss));
     assert!(loss.evidence.message.contains("300 keys"), "{}", loss.evidence);
 }
-test_on!(claim_that_is_won_back_is_reported_by_the_next_leader: redis7, redis8);
+test_on!(claim_that_is_won_back_is_reported_by_the_next_leader: redis7; matrix: redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn claim_that_was_rolled_back_is_no_loss() {

@@ -70,7 +70,7 @@ async fn unexplained_loss_names_the_slots(flavor: Flavor) {
     assert_eq!(slots.to_string(), "100");
     assert!(message.contains("20 fewer keys"), "{message}");
 }
-test_on!(unexplained_loss_names_the_slots: redis7, redis8, valkey);
+test_on!(unexplained_loss_names_the_slots: redis7, redis8; matrix: valkey);
 
 async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
@@ -105,7 +105,7 @@ async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
     fill(&cluster, 300, &["PX", "50"]);
     assert_quiet(migrate_with(&cluster, 300, BEFORE, SOURCE, |_| std::thread::sleep(Duration::from_millis(100))).await);
 }
-test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
+test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, valkey; matrix: redis8);
 
 /// Without its counters, the check can neither show nor exclude that missing keys were deleted by clients.
 #[tokio::test(flavor = "multi_thread")]

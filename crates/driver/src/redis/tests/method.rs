@@ -31,7 +31,7 @@ fn driver_with(migration_method: MethodSetting) -> Redis {
     driver(Settings { migration_method, ..Settings::default() })
 }
 
-test_on!(setting_selects_the_method: redis8, valkey);
+test_on!(setting_selects_the_method: redis8; matrix: valkey);
 async fn setting_selects_the_method(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &["--rename-command", "FLUSHALL", "hidden"]);
     for (slot, setting) in (1..).zip([MethodSetting::Auto, MethodSetting::Atomic, MethodSetting::Classic]) {
@@ -39,7 +39,7 @@ async fn setting_selects_the_method(flavor: Flavor) {
     }
 }
 
-test_on!(documented_acl_permits_atomic_migration: redis8, valkey);
+test_on!(documented_acl_permits_atomic_migration: valkey; matrix: redis8);
 async fn documented_acl_permits_atomic_migration(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/how-to/adopt.md")).unwrap();
@@ -65,7 +65,7 @@ async fn min_replicas_is_checked_before_every_action(flavor: Flavor) {
     assert_eq!(cluster.servers[0].keys_in(3), 1);
 }
 
-test_on!(disabled_or_unknown_commands_select_classic: redis8, valkey);
+test_on!(disabled_or_unknown_commands_select_classic: redis8; matrix: valkey);
 async fn disabled_or_unknown_commands_select_classic(flavor: Flavor) {
     let snapshot_command = if flavor == Flavor::Valkey { "HMSET" } else { "RESTORE" };
     for (name, new_name) in [(snapshot_command, ""), ("INCR", "hidden"), ("COMMAND", "")] {

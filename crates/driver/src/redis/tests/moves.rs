@@ -53,7 +53,7 @@ async fn migration_preserves_all_key_types(flavor: Flavor) {
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(100, 2);
 }
-test_on!(migration_preserves_all_key_types: redis7, redis8, valkey);
+test_on!(migration_preserves_all_key_types: redis7, valkey; matrix: redis8);
 
 /// Every broadcast makes all other nodes write and sync `nodes.conf`, so one broadcast per slot is expensive.
 async fn target_batches_ownership_broadcasts(flavor: Flavor) {
@@ -73,7 +73,7 @@ async fn target_batches_ownership_broadcasts(flavor: Flavor) {
         cluster.assert_owned(slot, 2);
     }
 }
-test_on!(target_batches_ownership_broadcasts: redis7, redis8, valkey);
+test_on!(target_batches_ownership_broadcasts: redis7, redis8; matrix: valkey);
 
 async fn migration_works_without_eval_permission(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
@@ -91,7 +91,7 @@ async fn migration_works_without_eval_permission(flavor: Flavor) {
         cluster.assert_owned(slot, 1);
     }
 }
-test_on!(migration_works_without_eval_permission: redis7, redis8, valkey);
+test_on!(migration_works_without_eval_permission: redis7, valkey; matrix: redis8);
 
 async fn emptied_source_stays_primary_without_replica_migration(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (3, 1, 0), &["--cluster-allow-replica-migration", "no"]);
@@ -113,7 +113,7 @@ async fn emptied_source_stays_primary_without_replica_migration(flavor: Flavor) 
     }
     assert!(cluster.servers[2].is_primary());
 }
-test_on!(emptied_source_stays_primary_without_replica_migration: redis7, redis8, valkey);
+test_on!(emptied_source_stays_primary_without_replica_migration: redis7, redis8; matrix: valkey);
 
 /// If the source resolved the hostname itself, it could reach a different server from the one that was validated.
 async fn migrate_uses_resolved_target_address(flavor: Flavor) {

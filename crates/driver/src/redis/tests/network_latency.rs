@@ -343,7 +343,7 @@ async fn concurrent_repairs_in_a_cycle_keep_keys() {
     }
 }
 
-test_on!(aborted_slots_keep_their_keys_when_moved_again: redis8, valkey);
+test_on!(aborted_slots_keep_their_keys_when_moved_again: valkey; matrix: redis8);
 /// This scenario loses keys on the Redis releases affected by redis#12564. On those releases, a preflight check
 /// requires the operator to acknowledge the risk.
 async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {

@@ -245,7 +245,7 @@ async fn cluster_hash_ignores_gossip_but_not_ownership(flavor: Flavor) {
     server.call(&["CLUSTER", "ADDSLOTS", "5"]);
     cluster.settle();
 }
-test_on!(cluster_hash_ignores_gossip_but_not_ownership: redis7, redis8, valkey);
+test_on!(cluster_hash_ignores_gossip_but_not_ownership: valkey; matrix: redis7, redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_for_a_busy_primary_does_not_say_to_start_it() {

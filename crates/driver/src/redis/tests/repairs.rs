@@ -128,7 +128,7 @@ async fn repair_finds_leftover_keys_in_closed_slot(flavor: Flavor) {
     cluster.execute(&repair(&cluster, &topology, OTHER, 0)).await.unwrap();
     assert_slot_intact(&cluster, OTHER, 0, 10);
 }
-test_on!(repair_finds_leftover_keys_in_closed_slot: redis7, redis8);
+test_on!(repair_finds_leftover_keys_in_closed_slot: redis7; matrix: redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repairs_in_opposite_directions_do_not_block_each_other() {

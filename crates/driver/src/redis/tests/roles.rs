@@ -49,7 +49,7 @@ async fn replica_is_promoted_demoted_and_reassigned(flavor: Flavor) {
     let result = driver.execute(&cluster.job_for(&topology, reassign)).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("owns slots")), "{result:?}");
 }
-test_on!(replica_is_promoted_demoted_and_reassigned: redis7, redis8, valkey);
+test_on!(replica_is_promoted_demoted_and_reassigned: valkey; matrix: redis7, redis8);
 
 #[tokio::test]
 async fn promotion_waits_for_former_primary_if_topology_already_names_successor() {
@@ -109,7 +109,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_primary());
 }
-test_on!(forced_promotion_of_stale_replica_requires_acknowledgement: redis7, valkey; matrix: redis8);
+test_on!(forced_promotion_of_stale_replica_requires_acknowledgement: redis7; matrix: redis8, valkey);
 
 async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (4, 0, 0), &["--cluster-require-full-coverage", "no"]);
@@ -138,7 +138,7 @@ async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
     cluster.assert_owned(12288, 2);
     cluster.assert_owned(16383, 2);
 }
-test_on!(unassigned_and_lost_slots_are_assigned: redis7, redis8, valkey);
+test_on!(unassigned_and_lost_slots_are_assigned: redis7; matrix: redis8, valkey);
 
 /// A replica of a lost shard comes back online. If the shard's slots were then reassigned, the replica would follow
 /// their new owner and drop the last copy of the data.
@@ -225,7 +225,7 @@ async fn unsynced_replica_of_dead_primary_returns_to_its_shard(flavor: Flavor) {
     cluster.servers[0].restart();
     cluster.settle();
 }
-test_on!(unsynced_replica_of_dead_primary_returns_to_its_shard: redis7, valkey; matrix: redis8);
+test_on!(unsynced_replica_of_dead_primary_returns_to_its_shard: valkey; matrix: redis7, redis8);
 
 /// The failover would replace the other shard's healthy primary.
 async fn replica_of_another_shard_is_not_force_promoted(flavor: Flavor) {
@@ -284,7 +284,7 @@ async fn repair_succeeds_after_empty_shard_becomes_replica(flavor: Flavor) {
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[0].view().flag(slot(5)).is_none());
 }
-test_on!(repair_succeeds_after_empty_shard_becomes_replica: redis7, redis8, valkey);
+test_on!(repair_succeeds_after_empty_shard_becomes_replica: redis7; matrix: redis8, valkey);
 
 async fn repair_consolidates_slot_on_one_owner(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]);
@@ -314,7 +314,7 @@ async fn repair_consolidates_slot_on_one_owner(flavor: Flavor) {
     let finding = format!("slot 800: owned by 127.0.0.1:{}; recorded owner", third.port);
     assert!(matches!(&result, Err(DriverError::Retry(reason)) if reason.contains(&finding)), "{result:?}");
 }
-test_on!(repair_consolidates_slot_on_one_owner: redis7, redis8, valkey);
+test_on!(repair_consolidates_slot_on_one_owner: redis7; matrix: redis8, valkey);
 
 async fn fence_rejects_deposed_leader(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);

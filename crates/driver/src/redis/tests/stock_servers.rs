@@ -61,7 +61,7 @@ async fn emptied_shard_copies_nothing_and_keeps_its_setting(flavor: Flavor) {
         assert!(format!("{setting:?}").contains("yes"), "{setting:?}");
     }
 }
-test_on!(emptied_shard_copies_nothing_and_keeps_its_setting: redis7, redis8, valkey);
+test_on!(emptied_shard_copies_nothing_and_keeps_its_setting: redis7, redis8; matrix: valkey);
 
 async fn move_does_not_wait_for_a_replica_that_cannot_be_elected(flavor: Flavor) {
     let (cluster, job) = prepare_last_move(flavor, 0).await;
@@ -245,7 +245,7 @@ async fn removal_recalls_the_replica_that_has_migrated(flavor: Flavor) {
     assert!(cluster.servers[new].text(&["INFO", "replication"]).contains("master_link_status:up"));
     assert_eq!(cluster.servers[old].view().nodes.len(), 1);
 }
-test_on!(removal_recalls_the_replica_that_has_migrated: redis7, valkey; matrix: redis8);
+test_on!(removal_recalls_the_replica_that_has_migrated: redis7; matrix: redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removal_recalls_the_replica_that_an_emptied_primary_has_displaced() {
@@ -269,4 +269,4 @@ async fn promotion_recalls_the_replica_that_has_migrated(flavor: Flavor) {
     assert!(replicates(&cluster.servers[0], &cluster.servers[new]));
     assert!(cluster.servers[1].is_primary());
 }
-test_on!(promotion_recalls_the_replica_that_has_migrated: redis7, redis8; matrix: valkey);
+test_on!(promotion_recalls_the_replica_that_has_migrated: redis7; matrix: redis8, valkey);

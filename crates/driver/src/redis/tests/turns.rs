@@ -64,7 +64,7 @@ async fn slot_is_migrating_only_during_its_turn(flavor: Flavor) {
         assert_eq!(usize::try_from(cluster.servers[TARGET].keys_in(slot)), Ok(keys));
     }
 }
-test_on!(slot_is_migrating_only_during_its_turn: redis7, redis8, valkey);
+test_on!(slot_is_migrating_only_during_its_turn: redis7; matrix: redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partly_moved_slot_does_not_wait() {

@@ -302,7 +302,7 @@ async fn one_command_each_changes_a_cluster_with_a_password_and_tls(flavor: Flav
     user.spawn(&mut user.command_of(BINARY, &format!("{check} --tls --insecure"))).finish(0);
     user.run(&format!("{check} --sni elsewhere"), 6);
 }
-test_on!(one_command_each_changes_a_cluster_with_a_password_and_tls: redis7, redis8, valkey);
+test_on!(one_command_each_changes_a_cluster_with_a_password_and_tls: redis7, valkey; matrix: redis8);
 
 async fn removed_server_keeps_no_keys_on_disk(flavor: Flavor) {
     for durable in [true, false] {

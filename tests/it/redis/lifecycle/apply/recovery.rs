@@ -73,7 +73,7 @@ async fn keys_that_have_left_a_dead_source_are_kept(flavor: Flavor) {
     user.assert_serves(&surviving);
     assert_eq!(user.layout(0), [(8192, 0), (8192, 0)]);
 }
-test_on!(keys_that_have_left_a_dead_source_are_kept: redis7, redis8, valkey);
+test_on!(keys_that_have_left_a_dead_source_are_kept: redis7, redis8; matrix: valkey);
 
 async fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
     let mut user = User::with_cluster(3, 1, &quick_failures(flavor));
@@ -96,7 +96,7 @@ async fn replicas_take_over_from_a_lost_majority(flavor: Flavor) {
     assert_eq!(user.primaries(), [0, 4, 5]);
     user.assert_intact();
 }
-test_on!(replicas_take_over_from_a_lost_majority: redis7, valkey; matrix: redis8);
+test_on!(replicas_take_over_from_a_lost_majority: redis7; matrix: redis8, valkey);
 
 async fn file_reconnects_nodes_that_all_have_new_addresses(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &Options { durable: true, ..quick_failures(flavor) });

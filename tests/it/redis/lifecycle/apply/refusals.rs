@@ -104,4 +104,4 @@ async fn atomic_migration_by_another_tool_is_not_taken_over(flavor: Flavor) {
     assert_eq!(user.layout(3), [(4096, 0); 4]);
     user.assert_intact();
 }
-test_on!(atomic_migration_by_another_tool_is_not_taken_over: redis8, valkey);
+test_on!(atomic_migration_by_another_tool_is_not_taken_over: valkey; matrix: redis8);

@@ -96,7 +96,7 @@ async fn stray_keys_return_or_are_deleted_only_on_request(flavor: Flavor) {
     user.assert_serves(&(&all - &unwanted));
     user.check_seed(0);
 }
-test_on!(stray_keys_return_or_are_deleted_only_on_request: redis7, redis8, valkey);
+test_on!(stray_keys_return_or_are_deleted_only_on_request: redis7; matrix: redis8, valkey);
 
 #[test]
 fn user_chooses_between_two_values() {
@@ -124,7 +124,7 @@ async fn primary_without_its_configuration_takes_its_slots_back(flavor: Flavor) 
     user.assert_intact();
     assert_eq!(user.layout(0), before);
 }
-test_on!(primary_without_its_configuration_takes_its_slots_back: redis7, redis8, valkey);
+test_on!(primary_without_its_configuration_takes_its_slots_back: valkey; matrix: redis7, redis8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn group_finds_a_replica_without_its_configuration() {

@@ -53,7 +53,7 @@ async fn roll_restarts_servers_without_persistence(flavor: Flavor) {
         server.restart();
     });
 }
-test_on!(roll_restarts_servers_without_persistence: redis7, valkey; matrix: redis8);
+test_on!(roll_restarts_servers_without_persistence: redis7; matrix: redis8, valkey);
 
 #[test]
 fn roll_stops_at_a_node_that_does_not_come_back_and_continues_later() {

@@ -33,7 +33,7 @@ async fn one_plan_replaces_and_removes_every_primary(flavor: Flavor) {
     user.cluster.servers[..3].iter().for_each(assert_removed);
     user.assert_intact();
 }
-test_on!(one_plan_replaces_and_removes_every_primary: redis7, valkey; matrix: redis8);
+test_on!(one_plan_replaces_and_removes_every_primary: valkey; matrix: redis7, redis8);
 
 async fn repeated_switchover_is_final_when_it_succeeds(flavor: Flavor) {
     let user = User::with_cluster(3, 1, &options(flavor));
@@ -50,7 +50,7 @@ async fn repeated_switchover_is_final_when_it_succeeds(flavor: Flavor) {
     assert_eq!(user.primaries(), [1, 2, 3]);
     user.assert_no_failed_election();
 }
-test_on!(repeated_switchover_is_final_when_it_succeeds: redis7, valkey; matrix: redis8);
+test_on!(repeated_switchover_is_final_when_it_succeeds: redis7; matrix: redis8, valkey);
 
 /// Redis 7.0 does not announce that a node has become a replica, so its peers learn that only from its next ping.
 #[tokio::test(flavor = "multi_thread")]

@@ -111,7 +111,7 @@ async fn new_leader_adopts_running_task(flavor: Flavor) {
     assert_eq!(states(&cluster, dialect, (0, 3)), [final_states(dialect).0], "the migration was requested again");
     assert_keys_on(&cluster, 100..=103, 3);
 }
-test_on!(new_leader_adopts_running_task: redis8, valkey);
+test_on!(new_leader_adopts_running_task: redis8; matrix: valkey);
 
 /// Kills and restarts `victim` at `stall`, and asserts that the migration completes.
 async fn assert_survives_crash((dialect, binary): (Dialect, &std::path::Path), victim: usize, stall: StallPoint) {
@@ -136,7 +136,7 @@ async fn stalled_task_survives_source_crash(flavor: Flavor) {
         assert_survives_crash((dialect, &binary), 0, StallPoint::Granted).await;
     }
 }
-test_on!(stalled_task_survives_source_crash: redis8, valkey);
+test_on!(stalled_task_survives_source_crash: valkey; matrix: redis8);
 
 async fn stalled_task_survives_target_crash(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
@@ -145,7 +145,7 @@ async fn stalled_task_survives_target_crash(flavor: Flavor) {
         assert_survives_crash((dialect, &binary), 3, StallPoint::Granted).await;
     }
 }
-test_on!(stalled_task_survives_target_crash: redis8, valkey);
+test_on!(stalled_task_survives_target_crash: redis8; matrix: valkey);
 
 async fn stalled_task_survives_failover(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
@@ -180,7 +180,7 @@ async fn stalled_task_survives_failover(flavor: Flavor) {
         assert_keys_on(&cluster, 300..=303, if victim == 3 { promoted } else { 3 });
     }
 }
-test_on!(stalled_task_survives_failover: redis8, valkey);
+test_on!(stalled_task_survives_failover: valkey; matrix: redis8);
 
 async fn cancelled_task_is_retried_up_to_five_attempts(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
@@ -214,7 +214,7 @@ async fn cancelled_task_is_retried_up_to_five_attempts(flavor: Flavor) {
     assert_eq!(states(&cluster, dialect, (0, 3)).len(), 2 + 5);
     assert_keys_on(&cluster, 402..=403, 0);
 }
-test_on!(cancelled_task_is_retried_up_to_five_attempts: redis8, valkey);
+test_on!(cancelled_task_is_retried_up_to_five_attempts: redis8; matrix: valkey);
 
 /// Redis runs one task at a time and rejects further requests. These rejections must not count as failed attempts.
 async fn migration_waits_for_busy_server(flavor: Flavor) {
@@ -245,7 +245,7 @@ async fn migration_waits_for_busy_server(flavor: Flavor) {
         "expected atomic migration"
     );
 }
-test_on!(migration_waits_for_busy_server: redis8, valkey);
+test_on!(migration_waits_for_busy_server: valkey; matrix: redis8);
 
 /// A Redis target retries an import indefinitely unless the driver cancels it.
 async fn abandoned_task_does_not_resume_after_source_restart(flavor: Flavor) {
@@ -266,7 +266,7 @@ async fn abandoned_task_does_not_resume_after_source_restart(flavor: Flavor) {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_keys_on(&cluster, 800..=803, 0);
 }
-test_on!(abandoned_task_does_not_resume_after_source_restart: redis8, valkey);
+test_on!(abandoned_task_does_not_resume_after_source_restart: redis8; matrix: valkey);
 
 /// A Redis source keeps the export after the target cancels it, and rejects `SETSLOT` for its slots.
 async fn failed_export_does_not_block_classic_migration(flavor: Flavor) {
@@ -345,7 +345,7 @@ async fn abort_cancels_slow_atomic_migration(flavor: Flavor) {
     assert_eq!(states(&cluster, dialect, (0, 3)), [cancelled]);
     assert_keys_on(&cluster, 500..=503, 0);
 }
-test_on!(abort_cancels_slow_atomic_migration: redis8, valkey);
+test_on!(abort_cancels_slow_atomic_migration: valkey; matrix: redis8);
 
 /// The driver must not cancel a task once the source has allowed the target to take the slots. A Valkey source would
 /// accept writes again, and then discard them when it learns of the new owner.
@@ -466,4 +466,4 @@ async fn failing_route_falls_back_to_classic_migration(flavor: Flavor) {
     assert_eq!(states(&cluster, dialect, (0, 3)).len(), 5, "the second action must start no task");
     assert_keys_on(&cluster, 400..=403, 3);
 }
-test_on!(failing_route_falls_back_to_classic_migration: redis8, valkey);
+test_on!(failing_route_falls_back_to_classic_migration: redis8; matrix: valkey);

@@ -64,7 +64,7 @@ async fn atomic_migration_preserves_all_key_types(flavor: Flavor) {
     cluster.execute(&job).await.unwrap();
     assert_eq!(completed_ranges(&cluster, dialect, (0, 3)).len(), 1);
 }
-test_on!(atomic_migration_preserves_all_key_types: redis8, valkey);
+test_on!(atomic_migration_preserves_all_key_types: valkey; matrix: redis8);
 
 async fn slots_migrate_back_and_forth(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
@@ -79,7 +79,7 @@ async fn slots_migrate_back_and_forth(flavor: Flavor) {
     assert_eq!(completed_ranges(&cluster, dialect, (0, 3)), ["300-301 303-303", "300-301 303-303"]);
     cluster.assert_owned(302, 0);
 }
-test_on!(slots_migrate_back_and_forth: redis8, valkey);
+test_on!(slots_migrate_back_and_forth: redis8; matrix: valkey);
 
 /// An unreachable source must not cause a fallback to classic migration.
 async fn migration_waits_for_restarting_source(flavor: Flavor) {
@@ -99,7 +99,7 @@ async fn migration_waits_for_restarting_source(flavor: Flavor) {
     cluster.settle();
     assert_keys_on(&cluster, 300..=303, 3);
 }
-test_on!(migration_waits_for_restarting_source: redis8, valkey);
+test_on!(migration_waits_for_restarting_source: valkey; matrix: redis8);
 
 /// A new leader must wait for the source too, although it does not know yet whether the source supports atomic
 /// migration.
@@ -118,7 +118,7 @@ async fn new_leader_waits_for_restarting_source(flavor: Flavor) {
     cluster.settle();
     assert_keys_on(&cluster, 300..=301, 3);
 }
-test_on!(new_leader_waits_for_restarting_source: redis8, valkey);
+test_on!(new_leader_waits_for_restarting_source: redis8; matrix: valkey);
 
 /// A paused server executes buffered commands when it resumes, possibly after the rollout has ended. A start command
 /// that arrives so late must be rejected.
@@ -145,7 +145,7 @@ async fn request_to_paused_server_expires(flavor: Flavor) {
     cluster.execute(&job).await.unwrap();
     assert_keys_on(&cluster, 300..=301, 3);
 }
-test_on!(request_to_paused_server_expires: redis8, valkey);
+test_on!(request_to_paused_server_expires: valkey; matrix: redis8);
 
 async fn concurrent_jobs_share_source_and_target(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
@@ -170,7 +170,7 @@ async fn concurrent_jobs_share_source_and_target(flavor: Flavor) {
     let retry_counts: Vec<_> = requested_tasks(&cluster, dialect, (0, 3)).iter().filter_map(retries).collect();
     assert!(retry_counts.iter().all(|retries| retries == "0"), "{retry_counts:?}");
 }
-test_on!(concurrent_jobs_share_source_and_target: redis8, valkey);
+test_on!(concurrent_jobs_share_source_and_target: redis8; matrix: valkey);
 
 async fn byte_rate_limit_delays_task_starts(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
@@ -230,7 +230,7 @@ async fn open_slots_force_classic_migration(flavor: Flavor) {
     assert_eq!(completed_ranges(&cluster, dialect, (0, 3)), [""; 0]);
     assert_keys_on(&cluster, 500..=503, 3);
 }
-test_on!(open_slots_force_classic_migration: redis8, valkey);
+test_on!(open_slots_force_classic_migration: valkey; matrix: redis8);
 
 /// Redis does not replicate `MIGRATING` and `IMPORTING` flags. After the source and the target both fail over, an
 /// atomic import would delete the keys that had already moved to the target.
@@ -258,7 +258,7 @@ async fn migrated_keys_survive_loss_of_open_slot_state(flavor: Flavor) {
     cluster.execute(&job).await.unwrap();
     assert_keys_on(&cluster, 500..=500, 3);
 }
-test_on!(migrated_keys_survive_loss_of_open_slot_state: redis8, valkey);
+test_on!(migrated_keys_survive_loss_of_open_slot_state: redis8; matrix: valkey);
 
 fn is_open_slot_error(text: &str) -> bool {
     text.contains("being manually")
@@ -286,7 +286,7 @@ async fn fenced_leader_cannot_start_a_task(flavor: Flavor) {
     assert_keys_on(&cluster, 600..=601, 3);
     cluster.assert_owned(602, 0);
 }
-test_on!(fenced_leader_cannot_start_a_task: redis8, valkey);
+test_on!(fenced_leader_cannot_start_a_task: valkey; matrix: redis8);
 
 async fn migration_succeeds_when_emptied_source_becomes_replica(flavor: Flavor) {
     let binary = flavor.binary();
@@ -299,7 +299,7 @@ async fn migration_succeeds_when_emptied_source_becomes_replica(flavor: Flavor) 
     cluster.execute(&cluster.job(&topology, 0, 1, &[(0, 5460)])).await.unwrap();
     assert_keys_on(&cluster, 700..=701, 1);
 }
-test_on!(migration_succeeds_when_emptied_source_becomes_replica: redis8, valkey);
+test_on!(migration_succeeds_when_emptied_source_becomes_replica: redis8; matrix: valkey);
 
 #[test]
 fn task_slot_ranges_are_parsed() {
@@ -318,4 +318,4 @@ async fn transfer_waits_for_a_target_that_is_out_of_memory(flavor: Flavor) {
     cluster.execute(&job).await.unwrap();
     assert_keys_on(&cluster, 0..3, 1);
 }
-test_on!(transfer_waits_for_a_target_that_is_out_of_memory: redis8, valkey);
+test_on!(transfer_waits_for_a_target_that_is_out_of_memory: valkey; matrix: redis8);
