@@ -1,6 +1,6 @@
 //! Invariants of the replicated state. A violation is a bug and panics before the corrupt state is persisted.
 //!
-//! The full check runs on loaded snapshots and, in debug builds, after every command. Release builds check only what a
+//! The full check runs on loaded snapshots and, in test builds, after every command. Release builds check only what a
 //! command changed; see `incremental`.
 
 mod incremental;
@@ -37,7 +37,7 @@ pub(super) fn assert_bounds_after(state: &State, touched: Option<&ClusterName>) 
     if let Some((name, cluster)) = touched.and_then(|name| state.clusters.get_key_value(name)) {
         assert_cluster_entry(state, name, cluster);
     }
-    if cfg!(debug_assertions) {
+    if cfg!(feature = "test-util") {
         assert_bounds(state);
     }
 }
@@ -45,7 +45,7 @@ pub(super) fn assert_bounds_after(state: &State, touched: Option<&ClusterName>) 
 /// Checks the invariants of `after`, assuming that they hold for `before`.
 pub(super) fn assert_cluster_after(before: &Cluster, after: &Cluster) {
     incremental::assert_changes(before, after);
-    if cfg!(debug_assertions) {
+    if cfg!(feature = "test-util") {
         assert_cluster(after);
     }
 }

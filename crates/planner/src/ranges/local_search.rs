@@ -61,7 +61,7 @@ pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: 
         && let Some(Reverse((count, exchange))) = search.queue.pop()
     {
         let table = apply_exchange(&search.tables[exchange.table], exchange);
-        debug_assert_eq!(count, ranges(&table), "the predicted range count must match the result");
+        assert_eq!(count, ranges(&table), "the predicted range count must match the result");
         if count < ranges(&best) {
             best.clone_from(&table);
         }

@@ -236,7 +236,8 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
 pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
     let source = pair.source;
     let target = pair.target;
-    debug_assert!(target.owner.as_ref() != Some(&target.me), "a slot that the target owns needs a reverse migration");
+    #[cfg(any(test, feature = "test-util"))]
+    assert!(target.owner.as_ref() != Some(&target.me), "a slot that the target owns needs a reverse migration");
     if source.owner.as_ref() != Some(&source.me) {
         return Err(match &source.owner {
             Some(owner) => Obstacle::OwnedElsewhere { node: source.me.clone(), owner: owner.clone() },
