@@ -1,15 +1,16 @@
 # Helpers for the scripts in this directory. A script that sources this file continues in a temporary directory, with
 # the built binary on its PATH. Its background jobs and that directory are removed on exit.
+# The scripts must work with bash 3.2 and the BSD tools of macOS.
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD
-PATH=$(realpath "${CARGO_TARGET_DIR:-target}")/debug:$PATH
+PATH=$(cd "${CARGO_TARGET_DIR:-target}/debug" && pwd):$PATH
 work=$(mktemp -d)
 cd "$work"
 
 # The user's own settings could point the commands at a real controller.
-unset "${!SLOTKEEPER_@}" VALKEYCLI_AUTH
+unset ${!SLOTKEEPER_*} VALKEYCLI_AUTH
 touch client.toml
 export SLOTKEEPER_CLIENT_CONFIG=$work/client.toml SLOTKEEPER_STATE_DIR=$work/state
 export REDISCLI_AUTH=demo-$RANDOM$RANDOM
@@ -62,6 +63,8 @@ await() { # DESCRIPTION COMMAND...
   done
 }
 
+count_lines() { awk 'END { print NR }' "$@"; }
+
 # Prints ports that the kernel has chosen, one per line.
 free_ports() { # COUNT
   python3 -c '
@@ -84,7 +87,7 @@ create_cluster() { # KEYS PORT...
   local port
   printf 'replicas = 0\nnodes = [%s]\n' "$(printf '"127.0.0.1:%s", ' "${@:2}")" >cluster.toml
   quietly slotkeeper apply -f cluster.toml --yes
-  seq "$1" | sed 's/.*/SET key:& &\r/' >keys.txt
+  seq "$1" | awk '{ printf "SET key:%d %d\r\n", $1, $1 }' >keys.txt
   for port in "${@:2}"; do
     # Each primary accepts the keys of its own slots and rejects the others.
     redis-cli -p "$port" --pipe <keys.txt >/dev/null 2>&1 || true

@@ -1,11 +1,13 @@
 """Starts and polls processes on loopback for tests, demos and benchmarks. Needs only the standard library."""
 
+import fcntl
 import os
 import random
 import secrets
 import signal
 import socket
 import subprocess
+import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -15,15 +17,31 @@ BINARY = os.environ.get("SLOTKEEPER") or ROOT / os.environ.get("CARGO_TARGET_DIR
 TIMEOUT = 120
 # These ports lie below the ephemeral range, so no outgoing connection takes the port of a restarting server. They lie
 # above the ports of the Rust tests.
-_ports = iter(random.sample(range(27000, 32000), 5000))
+_PORT_BLOCKS = range(27000, 32000, 50)
+_ports = []
+
+
+def _reserve_ports():
+    """Returns a block of ports that no other suite uses until this process exits."""
+    directory = Path(tempfile.gettempdir(), f"slotkeeper-test-ports-{os.geteuid()}")
+    directory.mkdir(exist_ok=True)
+    for first in random.sample(_PORT_BLOCKS, len(_PORT_BLOCKS)):
+        lock = os.open(directory / str(first), os.O_CREAT | os.O_WRONLY, 0o600)
+        with suppress(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return range(first, first + _PORT_BLOCKS.step)
+        os.close(lock)
+    raise RuntimeError(f"all port blocks in {directory} are locked")
 
 
 def free_port():
-    for port in _ports:
+    while True:
+        if not _ports:
+            _ports.extend(_reserve_ports())
+        port = _ports.pop()
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port
-    raise RuntimeError("no free port")
 
 
 def eventually(poll, description="the condition", seconds=TIMEOUT, *, interval=0.1, ignore=()):

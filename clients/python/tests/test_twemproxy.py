@@ -42,7 +42,7 @@ def start_watch(fleet, kind):
 
 @pytest.mark.parametrize(("kind", "hash_tags"), [("memcached", "true"), ("redis", "false")])
 def test_keys_reach_their_owners_before_and_after_a_scale_out(fleet, kind, hash_tags):
-    assert NUTCRACKER, "twemproxy is not installed; run `make deps`"
+    assert NUTCRACKER, "twemproxy is not installed; run `make test-python`"
     fleet.start_controllers()
     *nodes, added = (fleet.start_server(kind) for _ in range(4))
     fleet.configure("--plain-keys=true", "--overlap=0s", f"--hash-tags={hash_tags}", *FAST_MOVES)

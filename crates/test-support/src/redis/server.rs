@@ -45,7 +45,7 @@ impl Default for Options {
 pub fn require_redis() {
     for binary in ["redis-server", "redis-cli"] {
         let installed = Command::new(binary).arg("--version").output().is_ok_and(|output| output.status.success());
-        assert!(installed, "{binary} is not installed; run `make deps` or `apt-get install redis-server`");
+        assert!(installed, "{binary} is not on the PATH; run the tests with `make test`");
     }
 }
 
@@ -116,7 +116,7 @@ impl Server {
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
-            .unwrap_or_else(|error| panic!("cannot run {}: {error}; try `make deps`", self.options.binary.display()));
+            .unwrap_or_else(|error| panic!("cannot run {}: {error}", self.options.binary.display()));
         self.child = Some(child);
     }
 
