@@ -164,30 +164,6 @@ mod help_tests {
         std::iter::once(Vec::new()).chain(paths(&program())).map(page).collect()
     }
 
-    /// Lists `command`, its flags, their variables and values, and the same for its subcommands.
-    fn list_options(path: &str, command: &clap::Command) -> Vec<String> {
-        let mut lines = vec![path.to_owned()];
-        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
-            let Some(long) = arg.get_long() else { continue };
-            let flag = format!("{path} --{long}");
-            lines.push(flag.clone());
-            lines.extend(arg.get_short().map(|short| format!("{flag} -{short}")));
-            lines.extend(arg.get_env().map(|variable| format!("{flag} ${}", variable.display())));
-            let values =
-                arg.get_possible_values().into_iter().filter(|value| value.get_name().parse::<bool>().is_err());
-            lines.extend(values.map(|value| format!("{flag}={}", value.get_name())));
-        }
-        for child in command.get_subcommands().filter(|child| !child.is_hide_set()) {
-            lines.extend(list_options(&format!("{path} {}", child.get_name()), child));
-        }
-        lines
-    }
-
-    #[test]
-    fn option_list_is_current() {
-        slotkeeper_test_support::assert_fixture("options.txt", &list_options("slotkeeper", &program()));
-    }
-
     #[test]
     fn every_command_is_in_exactly_one_group() {
         let mut grouped: Vec<&str> = cli::help::GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();

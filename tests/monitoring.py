@@ -199,7 +199,7 @@ def start_waiting_rollout():
 
 
 def check_metric_list(text):
-    """Compares the name, type and labels of each metric with the list that each release freezes."""
+    """Compares the name, type and labels of each metric with the committed list."""
     lines = []
     for name, kind in sorted(re.findall(r"# TYPE (slotkeeper_\w+) (\w+)", text)):
         series = re.findall(rf"^{name}(?:_count)?(?:{{(.*)}})? ", text, re.MULTILINE)

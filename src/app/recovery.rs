@@ -87,7 +87,7 @@ impl AuditArgs {
 /// Verifies a snapshot file and returns its summary.
 ///
 /// # Errors
-/// Returns [`OpenError`] if the file is corrupt or has a newer format.
+/// Returns [`OpenError`] if the file is corrupt or has another format.
 pub fn inspect(file: &Path) -> Result<SnapshotSummary, OpenError> {
     raft::inspect(file)
 }

@@ -76,6 +76,10 @@ pub fn dev(args: DevArgs) -> ExitCode {
         Err(error) => return config_failure(LogFormat::Text, &error),
     };
     telemetry::start(config.log_format, "warn,openraft=error");
+    // The servers write to the data directory before the store is opened.
+    if let Err(error) = raft::check_format(&config.data_dir) {
+        return fail(config.log_format, &error.into());
+    }
     // The servers exit with the thread that spawned them, so start them from the main thread.
     let started = count.map(|count| RedisServers::start(&config.data_dir, count, base)).transpose();
     match started {

@@ -14,7 +14,8 @@ use tracing::{info, warn};
 use super::nodes::takeover;
 use super::tokens::{self, Bearer, FIRST_TOKEN};
 use super::{Caller, ControlError, Controller, Op, clock, eta, events, members, publishing};
-use crate::state::{IDEMPOTENCY_TTL_MS, State};
+use crate::raft::RaftError;
+use crate::state::{COMMAND_VERSION, Command, IDEMPOTENCY_TTL_MS, State};
 
 /// How often the leader checks for expired plans, tokens and idempotency records.
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,7 +110,7 @@ impl Controller {
 
     /// Returns whether the group has a token or has ever had a cluster.
     pub(crate) fn is_bootstrapped(&self) -> bool {
-        self.has_had_cluster() || self.read(|state| !state.tokens.is_empty())
+        self.read(State::is_bootstrapped)
     }
 
     fn has_had_cluster(&self) -> bool {
@@ -133,6 +134,8 @@ fn prepare_first_token(controller: &Controller, config: &BootstrapConfig, announ
 }
 
 /// Creates `token` and the cluster of `config`, provided that this member is still the leader in `term`.
+///
+/// The commands have this build's version, so the group starts at its feature level and never assumes a lower one.
 async fn initialize(
     controller: &Controller,
     term: u64,
@@ -147,9 +150,15 @@ async fn initialize(
         policy,
     });
     for op in token.into_iter().chain(cluster) {
-        match controller.submit_in(term, &caller, op).await {
-            Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => {}
-            Err(error) => return Err(error),
+        controller.inner.clock.wait_until_confirmed().await?;
+        let command = Command { version: COMMAND_VERSION, ..controller.stamp(&caller, op) };
+        let committed = controller.inner.group.submit_in(term, command).await.map_err(|error| match error {
+            RaftError::UnsupportedLevel { .. } => ControlError::Unavailable(error.to_string()),
+            error => error.into(),
+        })?;
+        match committed.applied.outcome {
+            Ok(_) | Err(Rejection::Exists { .. }) => {}
+            Err(rejection) => return Err(rejection.into()),
         }
     }
     Ok(())

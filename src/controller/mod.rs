@@ -453,20 +453,8 @@ impl Controller {
     /// Fails if the operation is rejected, the group is unavailable, or the commit times out.
     pub async fn submit(&self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
         self.inner.clock.wait_until_confirmed().await?;
-        // Only the leader knows the feature level, so its refusal selects the older form.
-        let older = op.to_version_1();
-        let is_independent = op.proposed_plan().is_some_and(|plan| plan.intent.independent);
-        let submit = |op| self.inner.group.submit(self.stamp(caller, op));
-        let committed = match (submit(op).await, older) {
-            (Err(RaftError::UnsupportedLevel { .. }), Some(older)) => {
-                if is_independent && let Some((name, plan)) = older.cluster().zip(older.proposed_plan()) {
-                    planning::independent::check_mixed_group(&*self.cluster(name)?, plan)?;
-                }
-                submit(older).await
-            }
-            (result, _) => result,
-        };
-        Ok(committed?.applied.outcome?)
+        let committed = self.inner.group.submit(self.stamp(caller, op)).await?;
+        Ok(committed.applied.outcome?)
     }
 
     /// Commits an operation only if this member is still the leader in `term`.
@@ -475,13 +463,8 @@ impl Controller {
     /// Fails like [`Self::submit`], and if the term has ended.
     pub async fn submit_in(&self, term: u64, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
         self.inner.clock.wait_until_confirmed().await?;
-        let older = op.to_version_1();
-        let submit = |op| self.inner.group.submit_in(term, self.stamp(caller, op));
-        let committed = match (submit(op).await, older) {
-            (Err(RaftError::UnsupportedLevel { .. }), Some(older)) => submit(older).await,
-            (result, _) => result,
-        };
-        Ok(committed?.applied.outcome?)
+        let committed = self.inner.group.submit_in(term, self.stamp(caller, op)).await?;
+        Ok(committed.applied.outcome?)
     }
 
     /// Applies an operation to a copy of the local state and returns the outcome.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use futures::future::BoxFuture;
-use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId, Rejection};
+use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId};
 use slotkeeper_driver::{ClaimLog, Reason};
 
-use crate::controller::{Caller, ControlError, Controller, Op};
+use crate::controller::{Caller, Controller, Op};
 
 /// The claims of one rollout in one leader term.
 pub(super) struct ReplicatedClaims {
@@ -29,11 +29,8 @@ impl ClaimLog for ReplicatedClaims {
         let what = Box::new(Op::SetClaim { cluster: self.cluster.clone(), plan: self.plan.clone(), action, claim });
         Box::pin(async move {
             let op = Op::InTerm { term: self.term, what };
-            match self.controller.submit_in(self.term, &Caller::system("executor"), op).await {
-                // While a member may run release 0.1.0, only this leader knows the claim.
-                Ok(_) | Err(ControlError::Rejected(Rejection::Conflict { .. })) => Ok(()),
-                Err(error) => Err(format!("cannot commit the claim: {error}").into()),
-            }
+            let committed = self.controller.submit_in(self.term, &Caller::system("executor"), op).await;
+            committed.map(drop).map_err(|error| format!("cannot commit the claim: {error}").into())
         })
     }
 }

@@ -33,6 +33,17 @@ pub enum OpenError {
         /// The newest supported version.
         known: usize,
     },
+    /// The store or backup is in a format that this build cannot read. Nothing was written to it.
+    #[error(
+        "{} was written by an incompatible version of slotkeeper and is unchanged; run that version, or start a new \
+         group in an empty data directory and move each cluster to it: a Redis cluster with `cluster adopt`, and any \
+         other with `cluster import` of that version's `topology show -o json` (see docs/how-to/upgrade.md)",
+        path.display()
+    )]
+    OtherFormat {
+        /// The data directory or the backup.
+        path: PathBuf,
+    },
     /// The store belongs to another member or group.
     #[error("the store in {} belongs to {stored}, not to {configured}", path.display())]
     OtherIdentity {
@@ -74,7 +85,11 @@ impl OpenError {
         match self {
             Self::Directory { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => 10,
             Self::Config(_) | Self::Directory { .. } | Self::Locked { .. } => 2,
-            Self::NewerSchema { .. } | Self::OtherIdentity { .. } | Self::Corrupt { .. } | Self::Start(_) => 10,
+            Self::NewerSchema { .. }
+            | Self::OtherFormat { .. }
+            | Self::OtherIdentity { .. }
+            | Self::Corrupt { .. }
+            | Self::Start(_) => 10,
             Self::Refused { .. } => 11,
         }
     }

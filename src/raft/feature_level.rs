@@ -16,8 +16,9 @@ use slotkeeper_core::domain::MemberId;
 use super::protocol::AppendRequest;
 use super::request::parse_message;
 use super::state_machine::{AppliedState, Core};
-use super::store::codec::{BASE_LEVEL, required_level};
+use super::store::codec::required_level;
 use super::types::Types;
+use crate::state::BASE_VERSION;
 
 /// The header that carries the sender's feature level: the highest command version that it supports.
 pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";
@@ -41,7 +42,7 @@ impl FeatureLevels {
     /// Records the highest command version that `member` supports, from the headers of its response.
     pub(crate) fn record(&self, member: MemberId, headers: &HeaderMap) {
         let level = headers.get(LEVEL_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(member, level.unwrap_or(BASE_LEVEL));
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(member, level.unwrap_or(BASE_VERSION));
     }
 
     /// Returns the feature level of `member` and the version that the state uses, if the level is known to be lower.
@@ -51,17 +52,31 @@ impl FeatureLevels {
         (level < in_use).then_some((level, in_use))
     }
 
-    /// Returns the highest command version that all voters and learners support. A member that has not responded yet is
-    /// assumed to support only the versions that the state already uses, without which it cannot catch up.
+    /// Returns whether this leader knows that its group has not been bootstrapped.
+    fn is_new_group(&self, core: &Core) -> bool {
+        // The state of an existing group can also be empty, until its leader has applied the log of earlier terms.
+        let has_caught_up = {
+            let metrics = core.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.last_applied.is_some_and(|id| **id.committed_leader_id() == metrics.current_term)
+        };
+        has_caught_up && !self.state.read(|state, _| state.is_bootstrapped())
+    }
+
+    /// Returns the highest command version that all voters and learners support, but at least the one that the
+    /// state already uses. A member cannot catch up without that version, so the group gains nothing by avoiding it.
+    ///
+    /// A member that has not responded yet counts as that version, or in a new group as this member's level.
     pub(crate) fn group_level(&self, core: &Core) -> u16 {
         let in_use = self.state.read(|state, _| state.version.0);
+        let assumed = if self.is_new_group(core) { self.own } else { in_use };
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let own_id = metrics.id;
         let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
-        let levels = members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(in_use) });
-        levels.min().unwrap_or(self.own)
+        let levels = members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(assumed) });
+        levels.min().unwrap_or(self.own).max(in_use)
     }
 }
 

@@ -45,7 +45,7 @@ use slotkeeper_core::domain::MemberId;
 pub use status::MemberStatus;
 #[cfg(feature = "test-util")]
 pub use store::Disk;
-pub use store::{BOUNDS_US, CommitLatency, has_member, make_directory};
+pub use store::{BOUNDS_US, CommitLatency, check_format, has_member, make_directory};
 pub use types::Freshness;
 
 use crate::state::Applied;

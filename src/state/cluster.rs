@@ -40,7 +40,6 @@ pub const IDEMPOTENCY_TTL_MS: u64 = 24 * 3600 * 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The format of the state, which rises with the first command of a newer version.
-    #[serde(default, skip_serializing_if = "StateVersion::is_first")]
     pub version: StateVersion,
     /// The state machine's clock: the highest timestamp of any command since the last `Op::SetTimeBack`.
     pub now: Instant,

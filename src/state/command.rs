@@ -5,16 +5,20 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Ack, ActionId, Address, Arrival, Cause, CheckName, Checkpoint, ClusterId, ClusterName, ClusterScope,
-    DataLossReport, Digest, DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId,
-    Permission, Plan, PlanId, Policy, Principal, PrincipalName, Risk, Role, Shard, ShardId, SlotRange, SlotTable,
-    TokenId, Version, Weight, Zone, double_option,
+    Ack, ActionId, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest,
+    DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission, Plan,
+    PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight,
+    Zone, double_option,
 };
 
 use super::{Credential, Precondition, Source};
 
+/// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
+/// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
+pub const BASE_VERSION: u16 = 3;
+
 /// The highest command version that this build supports. The behavior of a released version must never change.
-pub const COMMAND_VERSION: u16 = 2;
+pub const COMMAND_VERSION: u16 = BASE_VERSION;
 
 /// The highest command version that a state has applied. A build can read the state only if it supports that version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,14 +26,7 @@ pub struct StateVersion(pub u16);
 
 impl Default for StateVersion {
     fn default() -> Self {
-        Self(1)
-    }
-}
-
-impl StateVersion {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-    pub(super) fn is_first(&self) -> bool {
-        *self == Self::default()
+        Self(BASE_VERSION)
     }
 }
 
@@ -128,6 +125,19 @@ pub enum Op {
         /// The cluster's topology version when the planner decided that no rollout is needed, before applying
         /// `changes`.
         base: Version,
+    },
+    /// Make an empty cluster the successor of one in another group, whose clients then accept its topology.
+    ImportTopology {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The cluster whose topology was exported.
+        predecessor: Predecessor,
+        /// Every node.
+        nodes: Vec<Node>,
+        /// Every shard.
+        shards: Vec<Shard>,
+        /// The slot owners.
+        table: SlotTable,
     },
     /// Audit that the controller is about to send its Redis credentials to a server that is not a node of the cluster.
     Authenticate {
@@ -576,6 +586,19 @@ pub enum AuditOnlyOp {
     Backup,
 }
 
+/// What the clients of an exported topology rely on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// The cluster id.
+    pub id: ClusterId,
+    /// The highest of the generation and the ownership numbers.
+    pub highest_number: u64,
+    /// Whether clients hash only the hash tag of a key.
+    pub hash_tags: bool,
+    /// Whether clients store keys without ownership numbers.
+    pub plain_keys: bool,
+}
+
 /// An operator command that controls a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -696,19 +719,6 @@ pub enum Place {
     },
 }
 
-pub(super) fn list_removals(nodes: &[NodeId]) -> Vec<Change> {
-    nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect()
-}
-
-fn needs_version_2(plan: &Plan) -> bool {
-    plan.intent.scope.is_some()
-        || !plan.intent.remove.is_empty()
-        || plan.intent.independent
-        || plan.intent.roll.is_some()
-        || plan.body.has_repairs() && !plan.body.is_repair()
-        || plan.checks.iter().any(|check| !check.risks.is_empty())
-}
-
 impl Op {
     /// Returns the first command version that has this operation and every field that it sets.
     ///
@@ -718,83 +728,8 @@ impl Op {
     pub fn version(&self) -> u16 {
         match self {
             Self::InTerm { what, .. } => what.version(),
-            Self::SetClaim { .. }
-            | Self::ScheduleStart { .. }
-            | Self::RemoveDrained { .. }
-            | Self::SignIn { .. }
-            | Self::SignOut { .. }
-            | Self::CreateToken { role: Role::Engineer, .. } => 2,
-            Self::Steer { acks, .. } if acks.iter().any(|ack| matches!(ack, Ack::DiscardValues(_))) => 2,
-            Self::Fail { error: cause, .. }
-            | Self::SetCause { cause: Some(cause), .. }
-            | Self::Warn { warning: cause, .. }
-            | Self::Block { cause, .. }
-            | Self::ReportDataLoss { report: DataLossReport { evidence: cause, .. }, .. }
-                if cause.advice.is_some() =>
-            {
-                2
-            }
-            _ if self.proposed_plan().is_some_and(needs_version_2) => 2,
-            _ => 1,
+            _ => BASE_VERSION,
         }
-    }
-
-    /// Returns the plan that the operation proposes.
-    #[must_use]
-    pub fn proposed_plan(&self) -> Option<&Plan> {
-        let (Self::Change { plan: Some(plan), .. }
-        | Self::Eject { plan: Some(plan), .. }
-        | Self::Readmit { plan, .. }
-        | Self::Maintain {
-            step: MaintenanceStep::Begin { plan: Some(plan), .. } | MaintenanceStep::End { plan: Some(plan), .. },
-            ..
-        }) = self
-        else {
-            return None;
-        };
-        Some(plan)
-    }
-
-    /// Returns the operation as command version 1 states it, or `None` if it needs no later version.
-    /// The digest is equal, except in a roll, where each switchover then needs its own approval.
-    #[must_use]
-    pub fn to_version_1(&self) -> Option<Self> {
-        if let Self::InTerm { term, what } = self {
-            return Some(Self::InTerm { term: *term, what: Box::new(what.to_version_1()?) });
-        }
-        if let Self::RemoveDrained { cluster, nodes } = self {
-            return Some(Self::Change { cluster: cluster.clone(), changes: list_removals(nodes), plan: None });
-        }
-        let mut op = (self.version() > 1).then(|| self.clone())?;
-        if let Self::Fail { error: cause, .. }
-        | Self::SetCause { cause: Some(cause), .. }
-        | Self::Warn { warning: cause, .. }
-        | Self::Block { cause, .. }
-        | Self::ReportDataLoss { report: DataLossReport { evidence: cause, .. }, .. } = &mut op
-        {
-            cause.advice = None;
-            return Some(op);
-        }
-        let (Self::Change { plan: Some(plan), .. }
-        | Self::Eject { plan: Some(plan), .. }
-        | Self::Readmit { plan, .. }
-        | Self::Maintain {
-            step: MaintenanceStep::Begin { plan: Some(plan), .. } | MaintenanceStep::End { plan: Some(plan), .. },
-            ..
-        }) = &mut op
-        else {
-            return None;
-        };
-        let plan = Arc::make_mut(plan);
-        plan.intent.remove.clear();
-        plan.intent.scope = None;
-        plan.intent.independent = false;
-        plan.intent.roll = None;
-        plan.checks.retain(|check| check.name != CheckName::Roll);
-        for check in &mut plan.checks {
-            check.risks.retain(Risk::selects_steps);
-        }
-        Some(op)
     }
 
     /// Returns the name used in audit records and rejections, such as `plan.approve`.
@@ -804,6 +739,7 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
+            Self::ImportTopology { .. } => "cluster.import",
             Self::Authenticate { .. } => "server.authenticate",
             Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
             Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
@@ -873,6 +809,7 @@ impl Op {
             | Self::DeleteCluster { name, .. } => Some(name),
             Self::Change { cluster, .. }
             | Self::Settle { cluster, .. }
+            | Self::ImportTopology { cluster, .. }
             | Self::Authenticate { cluster, .. }
             | Self::ReportHealth { cluster, .. }
             | Self::Eject { cluster, .. }
@@ -922,6 +859,7 @@ impl Op {
             Self::CreateCluster { .. }
             | Self::ConfigureCluster { .. }
             | Self::DeleteCluster { .. }
+            | Self::ImportTopology { .. }
             | Self::Member { .. }
             | Self::Note { .. }
             | Self::CreateToken { .. }

@@ -79,6 +79,12 @@ impl Cluster {
 }
 
 impl State {
+    /// Returns whether the group has a token or has ever had a cluster.
+    #[must_use]
+    pub fn is_bootstrapped(&self) -> bool {
+        self.generation_high.0 > 0 || !self.tokens.is_empty()
+    }
+
     /// Returns the hex SHA-256 of the serialized state. Members that applied the same commands have the same hash.
     #[must_use]
     pub fn hash(&self) -> String {

@@ -4,7 +4,6 @@ mod architecture;
 mod cli;
 mod client;
 mod cluster_nodes;
-mod compatibility;
 mod doc_references;
 mod e2e;
 mod openapi;

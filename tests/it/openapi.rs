@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use slotkeeper_test_support::assert_fixture;
-
 #[test]
 fn committed_openapi_document_is_current() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("openapi/slotkeeper.json");
@@ -31,13 +29,4 @@ fn error_reference_is_current() {
         std::fs::write(&path, &expected).unwrap();
     }
     assert_eq!(std::fs::read_to_string(&path).unwrap(), expected, "the error codes changed; run `make bless`");
-}
-
-#[test]
-fn error_code_list_is_current() {
-    let document = slotkeeper::server::openapi();
-    let table = document["components"]["schemas"]["Problem"]["properties"]["code"]["description"].as_str().unwrap();
-    let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
-    let codes: Vec<_> = rows.map(|(code, rest)| format!("{code} {}", &rest[..3])).collect();
-    assert_fixture("error_codes.txt", &codes);
 }

@@ -66,12 +66,7 @@ def start_group(processes, binary, *options):
     members = [Member(processes.processes[name], address, processes.token_file) for name, address in addresses.items()]
     for member in members:
         member.wait_until_ready()
-    try:
-        members[0].call("/v1/clusters", {"name": "default", "driver": "redis"})
-    except ApiError as error:
-        # Version 0.1.0 creates this cluster itself.
-        if error.status != 409:
-            raise
+    members[0].call("/v1/clusters", {"name": "default", "driver": "redis"})
     return members
 
 

@@ -221,6 +221,12 @@ fn describe_open_error(error: OpenError, cluster: &str) -> LocalError {
             "another slotkeeper is working on {cluster}: it holds the state in {}",
             path.display()
         )),
+        OpenError::OtherFormat { path } => LocalError::Conflict(format!(
+            "the state of `apply` in {} was written by an incompatible version of slotkeeper and is unchanged\n  \
+             with that version, finish any rollout or maintenance, and save the weights and zones with `cluster \
+             export`\n  then delete that directory, and pass the file to `apply -f` or `cluster adopt -f`",
+            path.parent().unwrap_or(&path).display()
+        )),
         error => LocalError::Failed(error.to_string()),
     }
 }

@@ -230,7 +230,7 @@ async fn adopt(
 }
 
 /// Sets the weights of the shards whose nodes `weights` names. Returns a note if it also names other servers.
-fn assign_weights(
+pub(super) fn assign_weights(
     weights: &BTreeMap<String, Weight>,
     nodes: &[Node],
     shards: &mut [Shard],

@@ -11,5 +11,6 @@ pub(super) mod monitor;
 mod returning;
 pub(super) mod slot_stats;
 pub(super) mod status;
+mod succession;
 pub(super) mod survey;
 pub(super) mod takeover;

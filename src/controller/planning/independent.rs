@@ -40,18 +40,6 @@ pub fn find_superseded(
     Ok(Some(open.id.clone()))
 }
 
-/// Checks that no open plan is in the way of `plan` in a group that does not support independent plans yet.
-pub fn check_mixed_group(cluster: &Cluster, plan: &Plan) -> Result<(), ControlError> {
-    let Some(open) = cluster.open_plan().map(|open| &open.plan) else { return Ok(()) };
-    // A repeated request for a maintenance withdraws its earlier plan.
-    let may_withdraw =
-        plan.intent.switchover && open.author.name == plan.author.name && is_for_maintenance(cluster, open);
-    if may_withdraw || plan.supersedes.as_ref() == Some(&open.id) {
-        return Ok(());
-    }
-    Err(refuse(open, "the group allows one open plan until all members are upgraded"))
-}
-
 fn is_for_maintenance(cluster: &Cluster, plan: &Plan) -> bool {
     cluster.maintenance.iter().any(|maintenance| maintenance.plan.as_ref() == Some(&plan.id))
 }

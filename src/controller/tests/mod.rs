@@ -9,6 +9,7 @@ mod review;
 mod preflight;
 mod scope;
 mod sessions;
+mod succession;
 mod tokens;
 mod revert;
 mod rollback;

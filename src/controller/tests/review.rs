@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{
-    Ack, Check, CheckLevel, CheckName, Digest, Drift, DriftKind, PlanState, Risk, Slot, Zone,
-};
+use slotkeeper_core::domain::{Ack, Check, CheckLevel, Drift, DriftKind, PlanState, Slot, Zone};
 use slotkeeper_planner::Facts;
 
 use super::*;
@@ -35,32 +33,6 @@ async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
         if needs_ack {
             fixture.submit(approve([check.name.into()].into())).await.unwrap();
         }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn plan_omits_its_risks_below_feature_level_2() {
-    use crate::raft::{Config, Raft};
-    use crate::state::fixture::{create, import};
-    for (level, risks) in [(1, 0), (2, 1)] {
-        let dir = tempfile::tempdir().unwrap();
-        let config = Config { level, ..Config::new(&dir.path().join("data"), "127.0.0.1:0") };
-        let controller = Controller::new(Raft::open(config).await.unwrap().0);
-        for op in [create("main", DriverKind::Manual), import("main", &[("a", "0-99"), ("b", "200-16383")])] {
-            controller.submit(&admin(), op).await.unwrap();
-        }
-        let cluster = controller.cluster(&main()).unwrap();
-        let drafted = draft(&cluster, &[], &balance(), &admin(), controller.now(), &|| [0; 32], None);
-        let mut plan = drafted.unwrap().plan.unwrap();
-        plan.checks = vec![Check::ack(CheckName::LessDurable, "").with_risks([Risk::NoReplica(id("a"))])];
-        let digest = Digest::of_plan(&plan);
-        let op = Op::Change { cluster: main(), changes: Vec::new(), plan: Some(Arc::new(plan)) };
-        controller.submit(&admin(), op).await.unwrap();
-        let cluster = controller.cluster(&main()).unwrap();
-        let record = cluster.open_plan().unwrap();
-        assert_eq!((record.digest, record.plan.checks[0].risks.len()), (digest, risks));
-        assert_eq!(record.plan.intent.scope.is_some(), level == 2);
-        controller.shutdown().await;
     }
 }
 

@@ -33,10 +33,5 @@ async fn replacing_the_only_node_of_a_shard_moves_no_slot() {
     let changes = vec![join, Change::DrainNode { node: old, lost: false }];
     let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
     assert_eq!(record.plan.body.summary.slots, 0);
-
-    // A partly upgraded group can commit such a plan too, also from the leader's own tasks.
-    let change = Op::Change { cluster: main(), changes: Vec::new(), plan: Some(Arc::clone(&record.plan)) };
-    assert_eq!(change.to_version_1().unwrap().proposed_plan().unwrap().requested_goal(), None);
-    let op = Op::InTerm { term: 1, what: Box::new(change) };
-    assert_eq!((op.version(), op.to_version_1().unwrap().version()), (2, 1));
+    assert_eq!(record.plan.requested_goal(), None);
 }

@@ -15,7 +15,7 @@ use slotkeeper_core::domain::{
     ActionId, ActionState, Cause, CauseCode, Limits, NextStep, Plan, PlanId, PlanState, Principal, Role, RolloutState,
     Serving, ShardId, Slot,
 };
-use slotkeeper_driver::{Cache, Direction, DriverError, Job, Manual, Scripted};
+use slotkeeper_driver::{Cache, ClaimLog as _, Direction, DriverError, Job, Manual, Scripted};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -511,4 +511,18 @@ async fn commands_from_a_deposed_leader_are_rejected() {
         .into_iter()
         .filter_map(|c| if let Op::InTerm { term, .. } = c.op { Some(term) } else { None });
     assert!(terms.clone().any(|term| term == 1) && terms.clone().any(|term| term == 7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_claim_does_not_count_as_committed() {
+    let (driver, _gate) = gated();
+    let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
+    fixture.until("something is in flight", |_| fixture.rollout().in_flight().next().is_some()).await;
+    let in_flight = fixture.rollout().in_flight().next().unwrap();
+    let controller = fixture.controller.clone();
+    let log = claims::ReplicatedClaims { controller, cluster: main_cluster(), plan: id("p-1"), term: 1 };
+    assert!(log.commit(in_flight, None).await.is_ok());
+    assert!(log.commit(ActionId(10), None).await.is_err(), "the action has not begun");
+    fixture.controller.submit(&Caller::system("executor"), Op::Lead { term: 7 }).await.unwrap();
+    assert!(log.commit(in_flight, None).await.is_err(), "the term is fenced");
 }

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use crate::raft::peer::client::{PeerClient, PeerError};
+use crate::raft::peer::client::PeerClient;
 use crate::raft::state_machine::Core;
-use crate::raft::status::{MemberStatus, list};
+use crate::raft::status::MemberStatus;
 
 /// How long a learner may take to apply what the leader had applied when the check began.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,8 +24,8 @@ pub(super) async fn check_learner(core: &Core, peers: &PeerClient, learner: &Mem
     let target = core.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
-        let applied = read_applied(core, peers, learner).await;
-        let applied = applied.map_err(|error| format!("cannot read its progress: {error}"))?;
+        let applied = peers.forward((learner.id, &learner.address), "applied", &(), CATCH_UP_TIMEOUT).await;
+        let applied: u64 = applied.map_err(|error| format!("cannot read its progress: {error}"))?;
         if applied >= target {
             return Ok(());
         }
@@ -34,16 +33,5 @@ pub(super) async fn check_learner(core: &Core, peers: &PeerClient, learner: &Mem
             return Err(format!("it has not caught up: it has applied {applied} of {target} log entries"));
         }
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn read_applied(core: &Core, peers: &PeerClient, learner: &MemberStatus) -> Result<u64, PeerError> {
-    match peers.forward((learner.id, &learner.address), "applied", &(), CATCH_UP_TIMEOUT).await {
-        // Version 0.1.0 lacks the route. It does not store an entry that it cannot read.
-        Err(PeerError::Refused { status, .. }) if status == StatusCode::NOT_FOUND => {
-            let members = list(&core.metrics().borrow_watched());
-            Ok(members.iter().find(|member| member.id == learner.id).and_then(|member| member.matched).unwrap_or(0))
-        }
-        result => result,
     }
 }

@@ -15,25 +15,22 @@ use slotkeeper_core::domain::MemberId;
 
 pub(crate) use self::convert::snapshot_meta;
 use super::request::Request;
-
-/// The protocol version, which is part of every request path. Change it if a member of the previous version would
-/// misread a message. A new command needs only a new feature level.
-const VERSION: &str = "v1";
+use crate::state::BASE_VERSION;
 
 /// HTTP status for a request of another protocol version.
 pub(crate) const OTHER_VERSION: u16 = 406;
 
-/// Returns the path of `route` on member `target`.
+/// Returns the path of `route` on member `target`. It contains the protocol version.
 pub(crate) fn path(target: impl Display, route: &str) -> String {
-    format!("/raft/{VERSION}/{target}/{route}")
+    format!("/raft/v{BASE_VERSION}/{target}/{route}")
 }
 
 /// Returns the reason to reject a request for `path`, if the path names another protocol version.
 pub(crate) fn version_mismatch(path: &str) -> Option<String> {
     let (found, _) = path.strip_prefix("/raft/")?.split_once('/')?;
-    (found != VERSION).then(|| {
+    (found != format!("v{BASE_VERSION}")).then(|| {
         format!(
-            "the request uses peer protocol {found}, but the recipient supports only {VERSION}; run the same \
+            "the request uses peer protocol {found}, but the recipient supports only v{BASE_VERSION}; run the same \
              slotkeeper release on both members"
         )
     })

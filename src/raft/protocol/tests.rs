@@ -179,8 +179,8 @@ fn voter_without_an_address_is_rejected() {
 
 #[test]
 fn path_carries_the_version() {
-    assert_eq!(path(2, "vote"), "/raft/v1/2/vote");
-    assert_eq!(version_mismatch("/raft/v1/2/unknown"), None);
+    assert_eq!(path(2, "vote"), format!("/raft/v{BASE_VERSION}/2/vote"));
+    assert_eq!(version_mismatch(&path(2, "unknown")), None);
     assert_eq!(version_mismatch("/livez"), None);
-    assert!(version_mismatch("/raft/v10/2/vote").unwrap().contains("peer protocol v10"));
+    assert!(version_mismatch("/raft/v300/2/vote").unwrap().contains("peer protocol v300"));
 }

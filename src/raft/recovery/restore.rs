@@ -86,7 +86,10 @@ fn open_snapshot(path: &Path) -> Result<(SnapshotFile, State), OpenError> {
     if file.metadata().is_ok_and(|found| found.is_dir()) {
         return Err(unusable(&"is a directory, not a snapshot"));
     }
-    let corrupt = |error: SnapshotError| OpenError::corrupt(path, "the snapshot", &error);
+    let corrupt = |error| match error {
+        SnapshotError::OtherFormat { .. } => OpenError::OtherFormat { path: path.to_owned() },
+        error => OpenError::corrupt(path, "the snapshot", &error),
+    };
     let snapshot_file = SnapshotFile::open(file).map_err(corrupt)?;
     let state = snapshot_file.state().map_err(corrupt)?;
     if snapshot_file.header.records > 0 {
@@ -98,7 +101,7 @@ fn open_snapshot(path: &Path) -> Result<(SnapshotFile, State), OpenError> {
 /// Reads and checks a snapshot file.
 ///
 /// # Errors
-/// Returns [`OpenError`] if the file is corrupt or has a newer format.
+/// Returns [`OpenError`] if the file is corrupt or has another format.
 pub fn inspect(path: &Path) -> Result<SnapshotSummary, OpenError> {
     let (snapshot_file, state) = open_snapshot(path)?;
     let Header { written_by, group_id, meta, audit, records, .. } = snapshot_file.header;

@@ -1,4 +1,4 @@
-//! Encodes log entries and state as JSON in a versioned envelope, `{"v":1,"body":…}`. Newer versions are rejected.
+//! Encodes log entries and state as JSON in a versioned envelope, `{"v":N,"body":…}`. Newer versions are rejected.
 //!
 //! `v` is the command version that the content needs, so the previous release can read everything until the group
 //! commits a newer command.
@@ -8,10 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::types::Entry;
-use crate::state::COMMAND_VERSION;
-
-/// The command version that every slotkeeper release supports.
-pub(crate) const BASE_LEVEL: u16 = 1;
+use crate::state::{BASE_VERSION, COMMAND_VERSION};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodecError {
@@ -58,8 +55,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
 /// Returns the feature level, that is, the command version, that a member must support to apply `entry`.
 pub(crate) fn required_level(entry: &Entry) -> u16 {
     match &entry.payload {
-        EntryPayload::Normal(request) => request.command().version.max(BASE_LEVEL),
-        EntryPayload::Blank | EntryPayload::Membership(_) => BASE_LEVEL,
+        EntryPayload::Normal(request) => request.command().version.max(BASE_VERSION),
+        EntryPayload::Blank | EntryPayload::Membership(_) => BASE_VERSION,
     }
 }
 
@@ -82,9 +79,9 @@ mod tests {
 
     #[test]
     fn newer_version_is_rejected_regardless_of_body() {
-        for text in [r#"{"v":3,"body":[1]}"#, r#"{"v":3,"body":{"new":"shape"}}"#] {
+        for text in [r#"{"v":999,"body":[1]}"#, r#"{"v":999,"body":{"new":"shape"}}"#] {
             let error = decode::<Vec<u8>>(text.as_bytes()).unwrap_err();
-            assert_eq!(error.to_string(), "unsupported format version 3; this member supports up to 2");
+            assert!(matches!(error, CodecError::Newer { found: 999 }), "{error}");
         }
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod codec;
 mod files;
+mod format;
 mod load;
 pub(crate) mod marker;
 mod metrics;
@@ -28,6 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use files::make_directory;
 pub(crate) use files::{DATABASE, create};
+pub use format::check_format;
 pub(crate) use load::StoredData;
 use metrics::LatencyRecorder;
 pub use metrics::{BOUNDS_US, CommitLatency};
@@ -138,6 +140,7 @@ impl Store {
 
     /// Locks the directory, then opens and verifies the database.
     fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, StoredData), OpenError> {
+        check_format(dir)?;
         let lock = schema::lock_directory(dir)?;
         let log = schema::wal_path(dir);
         schema::check_no_partial_restore(dir)?;

@@ -7,6 +7,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
 use super::files::{self, DATABASE, LOCK, STAGING_DIR};
+use super::format::record_format;
 use super::marker;
 use crate::raft::OpenError;
 
@@ -59,7 +60,6 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
         // Stop SQLite from deleting the WAL on close while the marker file says that the WAL must exist; see `close`.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed)?;
     }
-    connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
     // In WAL mode, SQLite syncs each commit to disk only with `synchronous = FULL`.
     let synchronous = match sync {
         Sync::Full => "FULL",
@@ -67,6 +67,8 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
         Sync::Off => "OFF",
     };
     connection.pragma_update(None, "synchronous", synchronous).map_err(failed)?;
+    record_format(&connection).map_err(failed)?;
+    connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(failed)?;
     // Disable automatic checkpoints, which ignore sync failures. The writer calls `checkpoint_if_large` instead.
     connection.pragma_update(None, "wal_autocheckpoint", 0).map_err(failed)?;

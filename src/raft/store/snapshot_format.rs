@@ -16,10 +16,8 @@ use slotkeeper_core::domain::hex;
 use super::codec::{self, CodecError};
 use crate::raft::protocol::snapshot_meta;
 use crate::raft::types::SnapshotMeta;
-use crate::state::{AuditRecord, State};
+use crate::state::{AuditRecord, BASE_VERSION, COMMAND_VERSION, State};
 
-/// The snapshot format version that this build writes. Files with a higher version are rejected.
-const FORMAT: u16 = 1;
 /// Prefix of every snapshot, in all format versions.
 const MAGIC: &[u8] = b"{\"slotkeeper_snapshot\":";
 /// Length of the last line: `{"sha256":"`, 64 hex digits, `"}` and a newline.
@@ -68,8 +66,10 @@ pub(crate) struct AuditSpan {
 /// Why a snapshot file could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    #[error("snapshot format {found} was written by a newer version; this version supports up to {FORMAT}")]
+    #[error("snapshot format {found} was written by a newer version; this version supports up to {COMMAND_VERSION}")]
     Newer { found: u16 },
+    #[error("snapshot format {found} is not supported; this version reads format {BASE_VERSION}")]
+    OtherFormat { found: u16 },
     #[error("not a slotkeeper snapshot")]
     NotASnapshot,
     #[error("{location}: {reason}")]
@@ -97,7 +97,7 @@ impl Header {
         let written_by = env!("CARGO_PKG_VERSION").to_owned();
         let group_id = group_id.to_owned();
         let meta = meta.clone();
-        Self { slotkeeper_snapshot: FORMAT, written_by, group_id, meta, audit, records }
+        Self { slotkeeper_snapshot: BASE_VERSION, written_by, group_id, meta, audit, records }
     }
 }
 
@@ -297,7 +297,9 @@ fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
         slotkeeper_snapshot: u16,
     }
     match serde_json::from_slice::<VersionOnly>(header) {
-        Ok(VersionOnly { slotkeeper_snapshot: found }) if found > FORMAT => Err(SnapshotError::Newer { found }),
+        Ok(VersionOnly { slotkeeper_snapshot: found }) if found != BASE_VERSION => {
+            Err(SnapshotError::OtherFormat { found })
+        }
         _ => Ok(()),
     }
 }
@@ -326,7 +328,7 @@ mod tests {
     use slotkeeper_core::domain::{ClusterId, ClusterName, DriverKind, Instant, Policy, Principal};
 
     use super::*;
-    use crate::state::{COMMAND_VERSION, Command, Op};
+    use crate::state::{Command, Op};
 
     /// A state with three clusters, and its audit records.
     fn sample() -> (State, Vec<AuditRecord>) {
@@ -392,16 +394,13 @@ mod tests {
     }
 
     #[test]
-    fn newer_format_is_reported_before_checksum_errors() {
+    fn other_format_is_reported_before_checksum_errors() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let text = format!("{{\"slotkeeper_snapshot\":2,\"other\":[]}}\nwhat{}", "ever".repeat(50));
         fs::write(&path, text).unwrap();
         let error = SnapshotFile::open(File::open(&path).unwrap()).unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "snapshot format 2 was written by a newer version; this version supports up to 1"
-        );
+        assert!(matches!(error, SnapshotError::OtherFormat { found: 2 }), "{error}");
     }
 
     #[test]

@@ -212,7 +212,10 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
                 }
             }
             // Do not fall back to an older snapshot: that would discard state written by a newer slotkeeper version.
-            Err(error @ snapshot_format::SnapshotError::Newer { .. }) => {
+            Err(
+                error @ (snapshot_format::SnapshotError::Newer { .. }
+                | snapshot_format::SnapshotError::OtherFormat { .. }),
+            ) => {
                 return Err(OpenError::corrupt(&path, "the snapshot", &error));
             }
             Err(error) => {

@@ -33,7 +33,7 @@ pub async fn show_drift(
     let current = app.controller.cluster(&cluster)?;
     let rollout = current.active_plan().and_then(|record| record.rollout.as_ref());
     let drift = report.drift.into_iter().map(|drift| DriftItem {
-        kind: DriftItem::encode_kind(drift.kind),
+        kind: drift.kind,
         condition: match drift.kind {
             DriftKind::Unreachable | DriftKind::OtherNode | DriftKind::UnhealthyNode => {
                 let condition = drift.node.as_ref().and_then(|node| report.conditions.get(node).copied());
@@ -46,7 +46,7 @@ pub async fn show_drift(
         ranges: drift.slots.ranges(),
         message: drift.message,
         hint: drift.remedy.advice(rollout.map(|rollout| rollout.state)).to_string(),
-        remedy: Some(RemedyView::new(&drift.remedy, &cluster, rollout.map(|rollout| (&rollout.plan, rollout.state)))),
+        remedy: RemedyView::new(&drift.remedy, &cluster, rollout.map(|rollout| (&rollout.plan, rollout.state))),
     });
     Ok(Json(DriftView {
         generation: report.version.generation.0,

@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
-use slotkeeper_core::domain::{Address, Host, Zones};
-use slotkeeper_core::wire::{ImportRequest, ImportResponse, Text, schema};
+use slotkeeper_core::domain::{Address, Host, Rejection, Topology, Zones};
+use slotkeeper_core::wire::{ImportRequest, ImportResponse, Text, TopologyBody, schema};
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders};
-use crate::controller::{ImportOptions, ImportResult, Resource};
+use crate::controller::{ControlError, ImportOptions, ImportResult, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, Payload, unsupported};
@@ -42,14 +42,25 @@ pub struct ImportPayload {
 #[derive(Debug)]
 enum Source {
     Text(Vec<u8>, Option<Host>),
+    Topology(Box<Topology>),
     Seed(Address),
+}
+
+impl Source {
+    fn from_text(text: Vec<u8>, default_host: Option<Host>) -> Result<Self, ControlError> {
+        let Some(json) = ImportRequest::find_topology(&text) else { return Ok(Self::Text(text, default_host)) };
+        let body: TopologyBody =
+            serde_json::from_slice(json).map_err(|error| Rejection::invalid("topology", &error))?;
+        let topology = Topology::try_from(body).map_err(|error| Rejection::invalid("topology", &error))?;
+        Ok(Self::Topology(Box::new(topology)))
+    }
 }
 
 impl Payload for ImportPayload {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         match media {
             Some("text/plain") => {
-                let source = Source::Text(bytes.to_vec(), None);
+                let source = Source::from_text(bytes.to_vec(), None)?;
                 Ok(Self { source, options: ImportOptions::default(), reason: None })
             }
             Some("application/json") => {
@@ -71,7 +82,7 @@ impl Payload for ImportPayload {
                 } = request;
                 let source = match seed {
                     Some(seed) => Source::Seed(seed),
-                    None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), default_host),
+                    None => Source::from_text(nodes_text.unwrap_or_default().into_bytes(), default_host)?,
                 };
                 let zones = Zones { named: zones, pattern: zone_pattern };
                 Ok(Self {
@@ -99,6 +110,9 @@ impl Payload for ImportPayload {
 /// Reads nodes, shards and slots from `CLUSTER NODES` output, or from the nodes known to a seed node. The cluster
 /// must have no shards unless `replace` is set. An import from a seed accepts a degraded cluster; the drift endpoint
 /// then lists its problems.
+///
+/// The text can also be the topology of a `cache` or `manual` cluster in another group. The cluster must then be empty.
+/// It gets the cluster ID of that topology, a higher generation and new ownership numbers.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/import", tag = "clusters",
     params(ClusterPath, ImportQuery, ConditionalHeaders),
     request_body(content((ImportRequest = "application/json"), (String = "text/plain"))),
@@ -118,6 +132,7 @@ pub async fn import_cluster(
     };
     let imported = match &body.source {
         Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &options).await,
+        Source::Topology(topology) => app.controller.import_topology(&caller, &name, topology, &options).await,
         Source::Text(text, default_host) => {
             let default_host = default_host.as_ref().or(query.default_host.as_ref());
             app.controller.import_nodes_text(&caller, &name, text, default_host, &options).await

@@ -203,7 +203,7 @@ pub async fn remove_node(
     let before = app.controller.cluster(&cluster)?;
     let caller = input.caller(reason);
     let changed = if before.list_departed().any(|(_, departed)| departed.id == node) {
-        // A script for release 0.1.0 removes a node after its drain.
+        // A repeated request succeeds, also if a plan has removed the node since.
         let version = before.version();
         ChangeResult { receipt: None, cluster: before, version, plan: None, no_plan_reason: None }
     } else if before.needs_plan_to_remove(&node) {

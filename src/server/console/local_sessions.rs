@@ -1,7 +1,7 @@
 //! Sessions that only this member knows.
 //!
-//! A group cannot commit a session while it has no leader, or a member that predates sessions. Operators need the
-//! console most at those times, so a token then signs in to one member.
+//! A group cannot commit a session while it has no leader. Operators need the console most at that time, so a token
+//! then signs in to one member.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -124,7 +124,7 @@ async fn create_session(console: &Console, parts: &Parts, token: &str) -> Result
     rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await?;
     match rest.post_empty::<TokenCreated>("/v1/sessions").await {
         Ok(session) => Ok(session.secret),
-        Err(problem) if problem.status == 503 || problem.code == "conflict" => {
+        Err(problem) if problem.status == 503 => {
             let secret = console.local_sessions.create(token, console.app.config.session_lifetime);
             let user: WhoAmI = rest.get("/v1/whoami").await?;
             let source = RequestSource::read(&parts.extensions, &parts.headers);

@@ -6,7 +6,6 @@ use slotkeeper_core::domain::{NodeId, NodeState, Permission, Plan, Rejection, SL
 
 use super::{ChangeLog, Context, Outcome, import, nodes, propose, review, rollout};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
-use crate::state::command::list_removals;
 use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
 impl Cluster {
@@ -88,7 +87,8 @@ pub(super) fn remove_drained(
 ) -> Result<Outcome, Rejection> {
     const DEPARTED_MAX: usize = 256;
     let before = cluster.plan_nodes();
-    let outcome = change(cluster, context, &list_removals(nodes), None)?;
+    let removals: Vec<_> = nodes.iter().map(|node| Change::RemoveNode { node: node.clone(), if_match: None }).collect();
+    let outcome = change(cluster, context, &removals, None)?;
     for (shard, members) in before {
         let removed = members.into_iter().filter(|node| nodes.contains(&node.id));
         cluster.departed.splice(0..0, removed.map(|node| (shard.clone(), node)));

@@ -27,6 +27,7 @@ mod rollout;
 mod scope;
 mod sessions;
 mod staleness;
+mod succession;
 mod tokens;
 
 #[cfg(test)]
@@ -38,8 +39,8 @@ use slotkeeper_core::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, P
 
 use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
-    Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, IdempotencyRecord, Op, PlanRecord,
-    Receipt, State, StateVersion, invariants,
+    Applied, AuditEvent, AuditRecord, BASE_VERSION, COMMAND_VERSION, Change, Cluster, Command, Event,
+    IdempotencyRecord, Op, PlanRecord, Receipt, State, StateVersion, invariants,
 };
 
 /// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
@@ -101,7 +102,7 @@ impl State {
     }
 
     fn try_apply(&mut self, command: &Command) -> Result<Applied, Rejection> {
-        if command.version == 0 || command.version > COMMAND_VERSION {
+        if !(BASE_VERSION..=COMMAND_VERSION).contains(&command.version) {
             return Err(Rejection::UnknownVersion { version: command.version });
         }
         self.authorize(&command.by, &command.op)?;
@@ -121,9 +122,8 @@ impl State {
         self.version = self.version.max(StateVersion(command.version));
         self.cache_receipt(command, &outcome.receipt);
         invariants::assert_bounds_after(self, outcome.cluster.as_ref());
-        // Progress would push decisions out of the bounded audit log. Members of version 1 record it, and all members
-        // must write the same records.
-        let is_recorded = outcome.audit.iter().any(|event| !event.is_progress() || self.version.is_first());
+        // Progress would push decisions out of the bounded audit log.
+        let is_recorded = outcome.audit.iter().any(|event| !event.is_progress());
         let audit = is_recorded.then(|| {
             self.audit_head.append(AuditRecord {
                 seq: 0,
@@ -160,6 +160,15 @@ impl State {
             }
             Op::Settle { cluster, changes, base } => {
                 self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
+            }
+            Op::ImportTopology { cluster, predecessor, nodes, shards, table } => {
+                let import = Change::Import {
+                    nodes: nodes.clone(),
+                    shards: shards.clone(),
+                    table: table.clone(),
+                    replaces: None,
+                };
+                self.import_topology(context, cluster, predecessor, import)
             }
             Op::Authenticate { cluster, address } => self.update_cluster(context, cluster, |_| {
                 let audit = vec![AuditEvent::AuthenticationAllowed { address: address.clone() }];

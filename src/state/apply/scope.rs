@@ -61,6 +61,7 @@ impl State {
         }
         let cluster = cluster.filter(|cluster| cluster.driver.capabilities().observes_nodes);
         match (op, cluster) {
+            (Op::ImportTopology { .. }, _) => Some("import the topology of another group"),
             // Drivers other than `redis` accept nodes without verifying them. After a switch to `redis`, the controller
             // would connect to those unverified servers.
             (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{
-    ActionId, Cause, CauseCode, DriverKind, Epoch, Host, NextStep, Node, NodeState, PlanState, Principal, Rejection,
-    Rollout, RolloutState, Slot, Weight,
+    ActionId, Cause, CauseCode, DriverKind, Epoch, Host, Node, NodeState, PlanState, Principal, Rejection, Rollout,
+    RolloutState, Slot, Weight,
 };
 
 use crate::state::fixture::{command, create, id, import, plan};
@@ -309,15 +309,4 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
 /// Changes the driver. Nodes that were added under the `manual` driver then count as joined.
 fn use_redis() -> Op {
     Op::ConfigureCluster { name: id("main"), if_match: None, driver: Some(DriverKind::Redis), policy: None }
-}
-
-#[test]
-fn partly_upgraded_group_stores_only_the_text_of_advice() {
-    let cause = Cause::new(CauseCode::ActionFailed, "down");
-    let block = |cause| Op::Block { cluster: id("main"), plan: id("p-1"), cause };
-    let typed = block(cause.clone().with_hint(NextStep::Abort));
-    let older = block(cause.with_hint("run `rollout abort`"));
-    assert_eq!((typed.version(), older.version()), (2, 1));
-    assert!(!serde_json::to_string(&older).unwrap().contains("advice"));
-    assert_eq!(typed.to_version_1(), Some(older));
 }

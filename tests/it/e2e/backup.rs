@@ -107,12 +107,9 @@ async fn backup_is_verified_restored_and_accepted_by_clients() {
         run_failing(&["snapshot", "restore", path_str(&path), "--data-dir", path_str(&other), "--reason", "x"], 10);
         assert!(!other.exists());
     }
-    let newer = String::from_utf8(bytes).unwrap().replace("{\"slotkeeper_snapshot\":1,", "{\"slotkeeper_snapshot\":7,");
+    let newer = String::from_utf8(bytes).unwrap().replace("{\"slotkeeper_snapshot\":", "{\"slotkeeper_snapshot\":7");
     std::fs::write(&file, newer).unwrap();
-    assert!(
-        run_failing(&["snapshot", "verify", path_str(&file)], 10)
-            .contains("snapshot format 7 was written by a newer version")
-    );
+    assert!(run_failing(&["snapshot", "verify", path_str(&file)], 10).contains("incompatible version"));
     assert!(run_failing(&["snapshot", "verify", "."], 2).contains("is a directory"));
     let stderr = run_failing(&["snapshot", "verify", path_str(&temp_dir.path().join("nowhere"))], 2);
     assert!(!stderr.contains("data directory"), "the error must refer to a file: {stderr}");

@@ -12,6 +12,7 @@ mod disk;
 mod events;
 mod explain;
 mod faults;
+pub mod formats;
 mod group;
 mod http_conventions;
 mod idle_connections;

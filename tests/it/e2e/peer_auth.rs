@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use slotkeeper::state::BASE_VERSION;
 use slotkeeper_test_support::http_client;
 
 use crate::support::harness::{BINARY, Group, Member, free_port};
@@ -96,7 +97,7 @@ async fn single_member_has_no_peer_routes_and_explains_member_add() {
     let member = Member::serve(&dir.path().join("data"), &[], Vec::new());
     member.ready().await;
     for route in PEER_ROUTES {
-        member.post(&format!("/raft/v1/1/{route}"), json!({})).await.expect(404);
+        member.post(&format!("/raft/v{BASE_VERSION}/1/{route}"), json!({})).await.expect(404);
     }
     let problem = member.post("/v1/members", json!({"peer_address": "127.0.0.1:9"})).await.expect(409).to_string();
     assert!(problem.contains("--peer-listen") && problem.contains("--peer-secret-file"), "{problem}");
@@ -114,7 +115,7 @@ async fn peer_routes_reject_a_wrong_secret_and_leak_no_identity() {
         for route in PEER_ROUTES.iter().chain(&["no-such-route"]) {
             for signature in [None, Some(String::new()), Some("0".repeat(64))] {
                 let mut request = client
-                    .post(format!("http://{}/raft/v1/{id}/{route}", member.argument("--peer-listen")))
+                    .post(format!("http://{}/raft/v{BASE_VERSION}/{id}/{route}", member.argument("--peer-listen")))
                     .header("x-slotkeeper-group", status["group_id"].as_str().unwrap())
                     .header("x-slotkeeper-member", id % 3 + 1)
                     .header("x-slotkeeper-incarnation", "forged");

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
+use slotkeeper::state::BASE_VERSION;
 use slotkeeper_test_support::http_client;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -54,7 +55,9 @@ fn client(authorities: &str, identity: Option<[String; 2]>) -> reqwest::Client {
 
 /// Returns whether a request reaches the peer API, which responds to it with 403 because it has no group ID.
 async fn reaches_peer_api(client: &reqwest::Client, address: &str) -> bool {
-    let Ok(response) = client.post(format!("https://{address}/raft/v1/1/identity")).send().await else { return false };
+    let Ok(response) = client.post(format!("https://{address}/raft/v{BASE_VERSION}/1/identity")).send().await else {
+        return false;
+    };
     assert_eq!(response.text().await.unwrap(), "missing group ID");
     true
 }
@@ -116,7 +119,7 @@ async fn certificates_rotate_during_a_rollout_and_only_peers_connect() {
         let api_identity = [read(&tls, "server.pem"), read(&tls, "server.key")];
         assert!(!reaches_peer_api(&client(&both, Some(api_identity)), peer).await, "the API's certificate");
         assert!(!reaches_peer_api(&client(&both, Some(issue(&tls, "127.0.0.1", PEER, 2001))), peer).await, "expired");
-        let plaintext = old_peer.post(format!("http://{peer}/raft/v1/1/identity")).send().await.unwrap();
+        let plaintext = old_peer.post(format!("http://{peer}/raft/v{BASE_VERSION}/1/identity")).send().await.unwrap();
         assert_eq!(plaintext.status(), 400);
         assert!(plaintext.text().await.unwrap().contains("this port requires TLS"));
     }

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use slotkeeper::raft::{Committed, Config, FatalHook, OpenError, Raft, RaftError, Tuning};
-use slotkeeper::state::{COMMAND_VERSION, Command, Op};
+use slotkeeper::state::{BASE_VERSION, COMMAND_VERSION, Command, Op};
 use slotkeeper_core::domain::{ClusterId, ClusterName, DriverKind, Instant, MemberId, Policy, Principal};
 use slotkeeper_test_support::{PollResult, eventually_every};
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 
 pub fn create(name: &str) -> Command {
     Command {
-        version: 1,
+        version: BASE_VERSION,
         at: Instant(1_000),
         by: Principal::system("test"),
         reason: None,

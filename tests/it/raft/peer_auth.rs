@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use slotkeeper::raft::{Config, GroupChange, RaftError};
-use slotkeeper::state::Command;
+use slotkeeper::state::{BASE_VERSION, Command};
 use slotkeeper_test_support::http_client;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -29,35 +29,35 @@ async fn peer_listener_rejects_non_members_and_invalid_requests() {
     let client = http_client().build().unwrap();
     let post = async |path: &str, group: &str, incarnation: &str, body: Vec<u8>| {
         let request = client
-            .post(format!("http://{address}{path}"))
+            .post(format!("http://{address}/raft/v{BASE_VERSION}/{path}"))
             .header("x-slotkeeper-group", group)
             .header("x-slotkeeper-member", "2")
             .header("x-slotkeeper-incarnation", incarnation);
         let response = request.body(body).send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     };
-    let (status, text) = post("/raft/v1/1/read-index", &group, "first", b"null".to_vec()).await;
+    let (status, text) = post("1/read-index", &group, "first", b"null".to_vec()).await;
     assert!(status == 403 && text.contains("member 2 does not belong"), "{status} {text}");
     member.raft.change_group(GroupChange::AddLearner { id: 2, address: "127.0.0.1:9".into() }).await.unwrap();
-    let (status, text) = post("/raft/v1/1/read-index", &group, "first", b"null".to_vec()).await;
+    let (status, text) = post("1/read-index", &group, "first", b"null".to_vec()).await;
     assert!(status == 200 && text.contains("from"), "{status} {text}");
     for (path, group, incarnation, body, status, expected) in [
-        ("/raft/v1/3/read-index", &*group, "first", "null", 421, "this is member 1, not 3"),
-        ("/raft/v1/1/read-index", "another", "first", "null", 403, "wrong group ID \"another\""),
-        ("/raft/v1/1/read-index", &group, "second", "null", 409, "is using a different data directory"),
-        ("/raft/v1/1/vote", &group, "first", "{", 400, "EOF"),
-        ("/raft/v1/1/append", &group, "first", "[]", 400, "invalid length"),
-        ("/raft/v1/1/snapshot", &group, "first", "", 400, "head"),
-        ("/raft/v1/x/vote", &group, "first", "{}", 400, ""),
-        ("/raft/v2/1/vote", &group, "first", "{}", 406, "peer protocol v2, but the recipient supports only v1"),
-        ("/raft/v1/1/other", &group, "first", "{}", 404, "unknown peer route"),
+        ("3/read-index", &*group, "first", "null", 421, "this is member 1, not 3"),
+        ("1/read-index", "another", "first", "null", 403, "wrong group ID \"another\""),
+        ("1/read-index", &group, "second", "null", 409, "is using a different data directory"),
+        ("1/vote", &group, "first", "{", 400, "EOF"),
+        ("1/append", &group, "first", "[]", 400, "invalid length"),
+        ("1/snapshot", &group, "first", "", 400, "head"),
+        ("x/vote", &group, "first", "{}", 400, ""),
+        ("../v1/1/vote", &group, "first", "{}", 406, "peer protocol v1, but the recipient supports only"),
+        ("1/other", &group, "first", "{}", 404, "unknown peer route"),
     ] {
         let (found, text) = post(path, group, incarnation, body.as_bytes().to_vec()).await;
         assert!(found == status && text.contains(expected), "{path} {body}: {found} {text}");
         assert!(!text.contains(&member.raft.status().group_id), "the response leaks the group ID: {text}");
     }
-    assert_eq!(post("/raft/v1/1/vote", &group, "first", vec![b' '; 65 << 10]).await.0, 413);
-    assert_eq!(post("/raft/v1/1/append", &group, "first", vec![b' '; (64 << 20) + 1]).await.0, 413);
+    assert_eq!(post("1/vote", &group, "first", vec![b' '; 65 << 10]).await.0, 413);
+    assert_eq!(post("1/append", &group, "first", vec![b' '; (64 << 20) + 1]).await.0, 413);
 
     let large = Command { reason: Some("x".repeat(16 << 20)), ..create("b") };
     assert!(matches!(member.raft.submit(large).await, Err(RaftError::TooLarge { .. })));
@@ -75,7 +75,9 @@ async fn peers_without_the_secret_are_rejected() {
     let address = &group.configs[0].peer_address;
     // Authentication runs before the body is parsed.
     for (signature, verb) in [(None, "identity"), (Some("00"), "identity"), (None, "append")] {
-        let request = client.post(format!("http://{address}/raft/v1/1/{verb}")).header("x-slotkeeper-group", &group_id);
+        let request = client
+            .post(format!("http://{address}/raft/v{BASE_VERSION}/1/{verb}"))
+            .header("x-slotkeeper-group", &group_id);
         let request = signature
             .into_iter()
             .fold(request, |request, signature| request.header("x-slotkeeper-signature", signature));
@@ -129,7 +131,7 @@ async fn start_impostor(group: &GroupConfig, status: StatusCode) -> (UnboundedRe
     let router = Router::new().fallback(move |uri: Uri, mut headers: HeaderMap| {
         headers.remove("host");
         headers.remove("content-length");
-        if uri.path() == "/raft/v1/3/hello" {
+        if uri.path() == format!("/raft/v{BASE_VERSION}/3/hello") {
             drop(sender.send(headers.clone()));
         }
         headers.insert("x-slotkeeper-member", HeaderValue::from_static("3"));
@@ -162,7 +164,7 @@ async fn captured_signature_is_invalid_for_any_other_request() {
         // The unchanged request shows that the captured headers are complete.
         (3, "hello", "null", 200),
     ] {
-        let url = format!("http://{}/raft/v1/{id}/{route}", group.configs[id - 1].peer_address);
+        let url = format!("http://{}/raft/v{BASE_VERSION}/{id}/{route}", group.configs[id - 1].peer_address);
         let response = client.post(&url).headers(headers.clone()).body(body.to_owned()).send().await.unwrap();
         assert_eq!(response.status().as_u16(), status, "{url} {body}");
     }

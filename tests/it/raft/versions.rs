@@ -59,13 +59,23 @@ async fn new_command_version_requires_all_members_to_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dead_member_does_not_lower_a_level_that_is_in_use() {
-    let mut members = GroupConfig::new(fast_tuning()).await.start_all().await;
-    let current = |name| Command { version: COMMAND_VERSION, ..create(name) };
-    eventually("all members have replied", || async { members[0].raft.submit(current("a")).await.is_ok() }).await;
-    wait_for_same_state(&members).await;
-    members.remove(leader_of(&members).await).stop().await;
-    must_submit(&members[0].raft, &current("b")).await;
+async fn absent_member_limits_the_level_except_in_a_new_group() {
+    let mut group = GroupConfig::new(fast_tuning()).await;
+    for config in &mut group.configs {
+        config.level = NEXT;
+    }
+    let members = [group.start(0).await, group.start(1).await];
+    let raft = &members[0].raft;
+    eventually("the new group is at the next level", || async { raft.submit(newer("a")).await.is_ok() }).await;
+
+    // This state machine has rejected that command. The next one makes it a group that the previous release created.
+    must_submit(raft, &create("b")).await;
+    eventually("the next level is refused", || async {
+        let result = raft.submit(newer("c")).await;
+        assert!(result.is_err(), "{result:?}");
+        matches!(result, Err(RaftError::UnsupportedLevel { needs: NEXT, group: BASE_VERSION }))
+    })
+    .await;
     for member in members {
         member.stop().await;
     }
@@ -87,7 +97,7 @@ async fn forwarded_command_that_the_leader_cannot_parse_asks_for_an_upgrade() {
     }
     // An upgrade does not help with a malformed command of a known version.
     let follower = &members[(leader_of(&members).await + 1) % members.len()];
-    let rejected = follower.raft.submit(Command { version: 1, ..command }).await;
+    let rejected = follower.raft.submit(Command { version: BASE_VERSION, ..command }).await;
     assert!(rejected.as_ref().is_err_and(|error| !matches!(error, RaftError::UnsupportedLevel { .. })), "{rejected:?}");
     wait_for_same_state(&members).await;
     assert_eq!(names(&follower.raft), ["a"]);
@@ -113,7 +123,7 @@ impl FakePeer {
         must_submit(&member.raft, &create("a")).await;
         let group = member.raft.status().group_id;
         let client = http_client().build().unwrap();
-        Self { member, url: format!("http://{address}/raft/v1/1"), group, client, _dir: dir }
+        Self { member, url: format!("http://{address}/raft/v{BASE_VERSION}/1"), group, client, _dir: dir }
     }
 
     async fn post(&self, verb: &str, body: Vec<u8>) -> (u16, String) {
@@ -123,7 +133,7 @@ impl FakePeer {
             .header("x-slotkeeper-group", &self.group)
             .header("x-slotkeeper-member", "2")
             .header("x-slotkeeper-incarnation", "first")
-            .header("x-slotkeeper-level", "2");
+            .header("x-slotkeeper-level", COMMAND_VERSION);
         let response = request.body(body).send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     }
@@ -150,8 +160,10 @@ async fn newer_entries_are_rejected_without_stopping_the_member() {
             "leader_commit": null,
         });
         let (status, text) = peer.post("append", body.to_string().into_bytes()).await;
-        let expected = "the leader sent an entry of version 3, but this member supports up to 2; upgrade it";
-        assert_eq!((status, text.as_str()), (400, expected));
+        let expected = format!(
+            "the leader sent an entry of version {NEXT}, but this member supports up to {COMMAND_VERSION}; upgrade it"
+        );
+        assert_eq!((status, text), (400, expected));
     }
     must_submit(&peer.member.raft, &create("b")).await;
     peer.member.stop().await;

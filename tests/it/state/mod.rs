@@ -1,7 +1,6 @@
 //! Tests of the replicated state machine.
 
 mod limits;
-mod log_fixtures;
 mod ownership;
 mod properties;
 pub mod script_parser;

@@ -182,7 +182,7 @@ impl Run {
                 assert_eq!(unshared_json(&before, &self.state), unshared_json(&self.state, &before), "{command:?}");
             }
             Ok(receipt) => {
-                if !receipt.repeated && applied.audit.is_some() {
+                if !receipt.repeated && (applied.audit.is_some() || !applied.events.is_empty()) {
                     self.accepted.insert(command.op.name());
                 }
                 check_preview(&before, &self.state, &command.op);

@@ -180,7 +180,7 @@ class _BaseCache:
         Raises `TimeoutError` if the member hangs. If the stream ends in any other way, the next poll finds the reason.
         """
         query = {"after": str(self.topology.version), "max_stale": "10s", "heartbeat": f"{round(self._wait * 1000)}ms"}
-        # A member of 0.1.0 refuses the stream, and a proxy may buffer it. Polls then continue until the next shuffle.
+        # A proxy may refuse or buffer the stream. Polls then continue until the next shuffle.
         self._may_stream = is_open = False
         try:
             with closing(

@@ -347,7 +347,7 @@ mod tests {
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
             message: format!("{node} is down"),
             hint: "run `plan create --repair`".to_owned(),
-            remedy: Some(RemedyView::new(&Remedy::Repair, &"prod-07".parse().unwrap(), None)),
+            remedy: RemedyView::new(&Remedy::Repair, &"prod-07".parse().unwrap(), None),
         }
     }
 

@@ -177,12 +177,10 @@ mod tests {
     }
 
     #[test]
-    fn other_releases_are_shown_by_their_hint() {
-        let older = json!({"kind": "unreachable", "ranges": [], "message": "down", "hint": "start it"});
-        let mut newer = older.clone();
-        newer["remedy"] = json!({"kind": "new", "choices": [], "advice": [{"step": {"kind": "new"}}]});
-        for item in [older, newer] {
-            assert_eq!(from_value::<DriftItem>(item).unwrap().advice(), Some("start it".into()));
-        }
+    fn advice_of_a_newer_release_is_shown_by_its_hint() {
+        let remedy = json!({"kind": "new", "choices": [], "advice": [{"step": {"kind": "new"}}]});
+        let item =
+            json!({"kind": "unreachable", "ranges": [], "message": "down", "hint": "start it", "remedy": remedy});
+        assert_eq!(from_value::<DriftItem>(item).unwrap().advice(), Some("start it".into()));
     }
 }

@@ -102,8 +102,7 @@ struct EndpointRotation {
     spread: bool,
     consecutive_failures: usize,
     backoff: Backoff,
-    /// False from a stream that was refused or stayed silent until the next shuffle. A member of 0.1.0 refuses the stream, and a
-    /// proxy may buffer it.
+    /// False from a stream that was refused or stayed silent until the next shuffle. A proxy may refuse or buffer it.
     may_stream: bool,
     polls_until_reshuffle: u32,
 }

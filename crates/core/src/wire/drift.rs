@@ -6,7 +6,7 @@ use super::RemedyView;
 use super::plan::CheckView;
 #[cfg(feature = "openapi")]
 use super::schema;
-use crate::domain::{Advice, Condition, DriftKind, NodeId, Remedy, ShardId, SlotRange};
+use crate::domain::{Advice, Condition, DriftKind, NodeId, ShardId, SlotRange};
 
 /// The result of comparing the data nodes with the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct DriftView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DriftItem {
-    /// Kind of difference. Stray keys are an `unhealthy-node` with the remedy `collect-keys`.
+    /// Kind of difference.
     #[cfg_attr(feature = "openapi", schema(schema_with = schema::drift_kind))]
     pub kind: DriftKind,
     /// The node's condition, for the kinds `unreachable`, `other-node` and `unhealthy-node`.
@@ -50,34 +50,21 @@ pub struct DriftItem {
     pub message: String,
     /// Suggested next step for the operator. Empty if the cause is unknown.
     pub hint: String,
-    /// What resolves the difference. Servers of release 0.1.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub remedy: Option<RemedyView>,
+    /// What resolves the difference.
+    pub remedy: RemedyView,
 }
 
 impl DriftItem {
-    /// Returns the value of the field `kind` for `kind`. Clients of release 0.1.0 reject later kinds.
-    #[must_use]
-    pub const fn encode_kind(kind: DriftKind) -> DriftKind {
-        match kind {
-            DriftKind::StrayKeys => DriftKind::UnhealthyNode,
-            kind => kind,
-        }
-    }
-
     /// Returns what the operator can do: the advice of the remedy, or else the text of the hint.
     #[must_use]
     pub fn advice(&self) -> Option<Advice> {
-        let typed = self.remedy.as_ref().and_then(|remedy| remedy.advice.clone());
+        let typed = self.remedy.advice.clone();
         (!self.hint.is_empty()).then(|| typed.unwrap_or_else(|| self.hint.as_str().into()))
     }
 
     /// Returns the most specific name of the problem: the node's condition if there is one, or else the kind.
     #[must_use]
     pub fn label(&self) -> &'static str {
-        if self.remedy.as_ref().is_some_and(|remedy| remedy.kind == Remedy::CollectKeys.name()) {
-            return DriftKind::StrayKeys.as_str();
-        }
         self.condition.map_or(self.kind.as_str(), Condition::as_str)
     }
 }

@@ -9,12 +9,12 @@ use super::schema;
 use super::{ClusterView, FieldError, Text};
 use crate::domain::{Address, Host, NodeId, Weight, Zone, ZonePattern};
 
-/// Imports a running cluster from `CLUSTER NODES` output or from a seed node.
+/// Imports a running cluster from `CLUSTER NODES` output, an exported topology or a seed node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ImportRequest {
-    /// Output of `CLUSTER NODES`. Exactly one of `nodes_text` and `seed` is required.
+    /// Output of `CLUSTER NODES`, or the JSON of a full topology. Exactly one of `nodes_text` and `seed` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes_text: Option<String>,
     /// Host to use for nodes that have an empty host in the `CLUSTER NODES` output.
@@ -75,6 +75,13 @@ pub struct ImportRequest {
 }
 
 impl ImportRequest {
+    /// Returns the JSON in `text` if that is an exported topology. `CLUSTER NODES` output never starts with a brace.
+    #[must_use]
+    pub fn find_topology(text: &[u8]) -> Option<&[u8]> {
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+        text.trim_ascii_start().starts_with(b"{").then_some(text)
+    }
+
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors

@@ -31,18 +31,17 @@ pub fn plan_state() -> Object {
     )
 }
 
-/// The schema that lists the values of [`NodeRepair`] that the field `repair` can have.
+/// The schema that lists the serialized values of [`NodeRepair`].
 #[must_use]
 pub fn node_repair() -> Object {
-    one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
+    use NodeRepair as R;
+    one_of([R::Meet, R::CollectKeys, R::DiscardKeys, R::Reattach, R::Forget].map(NodeRepair::as_str))
 }
 
 /// The schema that lists the serialized values of [`DriftKind`].
 #[must_use]
 pub fn drift_kind() -> Object {
-    one_of(
-        DriftKind::ALL.into_iter().filter(|kind| super::DriftItem::encode_kind(*kind) == *kind).map(DriftKind::as_str),
-    )
+    one_of(DriftKind::ALL.map(DriftKind::as_str))
 }
 
 /// The schema that lists the serialized values of [`Condition`].

@@ -245,7 +245,7 @@ impl<'a> ClusterPage<'a> {
     }
 
     fn remedy_steps(&self) -> impl Iterator<Item = &NextStep> {
-        let remedies = self.summary.health.drift().iter().filter_map(|item| item.remedy.as_ref()?.advice.as_ref());
+        let remedies = self.summary.health.drift().iter().filter_map(|item| item.remedy.advice.as_ref());
         remedies.flat_map(Advice::steps)
     }
 

@@ -173,8 +173,8 @@ impl<'a> Shards<'a> {
             ActionKindView::SetReplicaOf { node: id, shard } => {
                 format!("Make {} a replica of {}", node(id), self.name(shard))
             }
-            ActionKindView::RepairNode { node: id, repair, key_repair } => {
-                format!("{} node {}", key_repair.unwrap_or(*repair).describe(), node(id)).sentence()
+            ActionKindView::RepairNode { node: id, repair } => {
+                format!("{} node {}", repair.describe(), node(id)).sentence()
             }
             ActionKindView::RepairSlot { slot, owner } => format!("Repair slot {slot} at {}", self.name(owner)),
         }

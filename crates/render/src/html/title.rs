@@ -42,7 +42,7 @@ pub fn plan_title(
             ActionKindView::Promote { .. } => ("promote", "replica"),
             ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
             ActionKindView::RepairSlot { .. } => ("repair", "slot"),
-            ActionKindView::RepairNode { repair, key_repair, .. } => (key_repair.unwrap_or(repair).describe(), "node"),
+            ActionKindView::RepairNode { repair, .. } => (repair.describe(), "node"),
             _ => continue,
         };
         *others.entry(words).or_default() += 1;

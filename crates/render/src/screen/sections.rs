@@ -316,8 +316,8 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
         ActionKindView::Promote { from, to, .. } => {
             format!("promote {} in place of {}", labels.node(to, max_width), labels.node(from, max_width))
         }
-        ActionKindView::RepairNode { node, repair, key_repair } => {
-            format!("{} node {}", key_repair.unwrap_or(*repair).describe(), labels.node(node, max_width))
+        ActionKindView::RepairNode { node, repair } => {
+            format!("{} node {}", repair.describe(), labels.node(node, max_width))
         }
         ActionKindView::SetReplicaOf { node, shard } => {
             format!("make {} a replica of {}", labels.node(node, max_width), labels.shard(shard, max_width))

@@ -164,10 +164,7 @@ impl Scenario {
     async fn repair(&self) {
         eventually("no drift remains", || async {
             let drift = self.fixture.drift().await;
-            if drift
-                .iter()
-                .any(|entry| entry["kind"] == "replica-elsewhere" || entry["remedy"]["kind"] == "collect-keys")
-            {
+            if drift.iter().any(|entry| entry["kind"] == "replica-elsewhere" || entry["kind"] == "stray-keys") {
                 let request = json!({"repair": true, "discard_stray_keys": true});
                 let response = self.fixture.member.post(&format!("{CLUSTER}/plans"), request).await;
                 self.log(&format!("repairing {drift:?}"));

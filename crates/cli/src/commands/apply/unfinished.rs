@@ -86,9 +86,7 @@ impl Apply<'_> {
         let unwanted = if self.args.discard_stray_keys { NodeRepair::CollectKeys } else { NodeRepair::DiscardKeys };
         let mut kinds = self.api.call(handle.show())?.actions.into_iter().map(|action| action.kind);
         Ok(state == RolloutState::Blocked
-            || kinds.any(
-                |kind| matches!(kind, ActionKindView::RepairNode { key_repair, .. } if key_repair == Some(unwanted)),
-            ))
+            || kinds.any(|kind| matches!(kind, ActionKindView::RepairNode { repair, .. } if repair == unwanted)))
     }
 
     /// Refuses to continue a rollout that adds or drains a server, if the request asks for another change.

@@ -8,7 +8,7 @@ use clap::Args;
 use slotkeeper_core::domain::{Address, ClusterName, DriverKind, NodeId, Weight, Zone};
 use slotkeeper_core::wire::{ClusterCreate, DesiredState, ImportRequest, ImportResponse, NodeRole, NodeView};
 
-use super::import::{IMPORTING, report};
+use super::import::{IMPORTING, Source, report};
 use crate::api::Api;
 use crate::error::CliError;
 use crate::local::{LocalRecord, ReadLocal};
@@ -71,7 +71,7 @@ pub fn adopt(args: &AdoptArgs, api: &Api, settings: &Settings, read_local: ReadL
     }
     let imported = import(args, &file, request, api, read_local);
     let response = imported.map_err(|error| if is_empty { error } else { undo(error, api, settings) })?;
-    report(&response, true, api, settings)
+    report(&response, Source::Seed, api, settings)
 }
 
 /// Imports the cluster. Only its node IDs lead to the state of `apply`, so what that knows takes a second import.

@@ -21,7 +21,7 @@ pub const IMPORTING: &str = "importing the cluster";
 
 #[derive(Args, Clone, Debug)]
 pub struct ImportArgs {
-    /// File with CLUSTER NODES output (- for stdin)
+    /// Output of CLUSTER NODES or of topology show -o json (- for stdin)
     #[arg(value_name = "FILE", required_unless_present = "seed", conflicts_with = "seed")]
     pub file: Option<String>,
     /// Any node, as HOST[:PORT] or a Redis URL; its cluster may be degraded or empty
@@ -59,11 +59,24 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     let response = api.call_while(IMPORTING, api.cluster.import(&body));
     let response =
         response.map_err(|error| if args.replace { add_withdrawal_hint(error, api, settings) } else { error })?;
-    report(&response, args.seed.is_some(), api, settings)
+    let source = match &body.nodes_text {
+        None => Source::Seed,
+        Some(text) if ImportRequest::find_topology(text.as_bytes()).is_some() => Source::Topology,
+        Some(_) => Source::ClusterNodes,
+    };
+    report(&response, source, api, settings)
+}
+
+/// What an import has read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Seed,
+    ClusterNodes,
+    Topology,
 }
 
 /// Prints the result of an import, and after one from a seed also the problems of the cluster.
-pub fn report(response: &ImportResponse, has_seed: bool, api: &Api, settings: &Settings) -> Result<(), CliError> {
+pub fn report(response: &ImportResponse, source: Source, api: &Api, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -77,7 +90,7 @@ pub fn report(response: &ImportResponse, has_seed: bool, api: &Api, settings: &S
         plural(cluster.unassigned, "slot"),
         response.epoch
     );
-    if !cluster.driver.capabilities().moves_data && !has_seed {
+    if !cluster.driver.capabilities().moves_data && source == Source::ClusterNodes {
         let _ = writeln!(
             text,
             "The cache driver only updates the slot table and sends nothing to the servers. To migrate their \
@@ -88,7 +101,7 @@ pub fn report(response: &ImportResponse, has_seed: bool, api: &Api, settings: &S
     }
     text += &table::notes(&response.notes);
     settings.prose(&text)?;
-    if !has_seed {
+    if source != Source::Seed {
         return Ok(());
     }
     show_problems(api, settings).map_err(|error| error.context("the cluster was imported, but it could not be checked"))

@@ -38,7 +38,7 @@ pub enum ClusterCommand {
     Show(NameArgs),
     /// Change a cluster's driver, review policy, rollout limits or health checks
     Set(SetArgs),
-    /// Import a running cluster from a seed node or from CLUSTER NODES output
+    /// Import a running cluster from a seed node, CLUSTER NODES output or a topology
     Import(ImportArgs),
     /// Print per-slot statistics as CSV for plan create --stats
     Stats(StatsArgs),

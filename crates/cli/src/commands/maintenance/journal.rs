@@ -17,10 +17,8 @@ use crate::error::CliError;
 pub struct Progress {
     pub started_at: Timestamp,
     /// The name under which a group approves the roll.
-    #[serde(default)]
     pub id: String,
-    /// The SHA-256 of the command, which may contain a password. Release 0.1.0 did not record it.
-    #[serde(default)]
+    /// The SHA-256 of the command, which may contain a password.
     pub command_sha256: String,
     /// The nodes that have restarted and are back in service.
     pub done: BTreeSet<NodeId>,
@@ -35,7 +33,6 @@ pub struct CurrentStep {
     /// The run IDs from before the command, if it has started and is not known to have failed.
     pub run_ids: Option<Vec<String>>,
     /// Whether `run_ids` are from an abandoned roll, whose restart does not count for this one.
-    #[serde(default)]
     pub is_abandoned: bool,
 }
 

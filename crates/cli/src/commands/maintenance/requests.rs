@@ -65,12 +65,7 @@ impl<'a> Requests<'a> {
         timeout: Duration,
     ) -> Result<MaintenanceGrant, CliError> {
         let Session { api, settings, .. } = self.session;
-        let send = async || match api.cluster.begin_maintenance(request).await {
-            Err(error) if request.roll.is_some() && may_be_unknown_field(&error) => {
-                api.cluster.begin_maintenance(&MaintenanceBegin { roll: None, ..request.clone() }).await
-            }
-            result => result,
-        };
+        let send = async || api.cluster.begin_maintenance(request).await;
         let grant = self.repeat(policy, timeout, send)?;
         // Old plans are pruned, and the grant holds without its plan.
         let plan = grant.maintenance.plan.as_ref().and_then(|id| api.wait(api.cluster.plan(id).show()).ok());
@@ -83,12 +78,7 @@ impl<'a> Requests<'a> {
 
     pub fn end(&self, request: &MaintenanceEnd, timeout: Duration) -> Result<MaintenanceEnded, CliError> {
         let cluster = &self.session.api.cluster;
-        let send = async || match cluster.end_maintenance(request).await {
-            Err(error) if request.roll.is_some() && may_be_unknown_field(&error) => {
-                cluster.end_maintenance(&MaintenanceEnd { roll: None, ..request.clone() }).await
-            }
-            result => result,
-        };
+        let send = async || cluster.end_maintenance(request).await;
         self.repeat(WaitPolicy::AnyObstacle, timeout, send)
     }
 
@@ -182,11 +172,6 @@ impl<'a> Requests<'a> {
         let CliError::Exit(exit, message) = error else { return error };
         CliError::Exit(exit, self.session.api.addresses(&self.session.api.cluster).replace_ids(&message))
     }
-}
-
-/// Returns whether the request body was rejected, as a member of release 0.1.0 does if it has the field `roll`.
-fn may_be_unknown_field(error: &ClientError) -> bool {
-    matches!(error, ClientError::Problem(problem) if matches!(problem.status, 400 | 422))
 }
 
 /// Limits how often the reason for a wait is printed.

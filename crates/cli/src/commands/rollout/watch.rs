@@ -248,8 +248,8 @@ pub(super) fn action_line(action: &RolloutAction, addresses: &Addresses) -> Stri
             format!("promote {} in place of {}", name_node(to), name_node(from))
         }
         ActionKindView::SetReplicaOf { node, shard } => format!("{} replica of {}", name_node(node), name_shard(shard)),
-        ActionKindView::RepairNode { node, repair, key_repair } => {
-            format!("{} node {}", key_repair.unwrap_or(*repair).describe(), name_node(node))
+        ActionKindView::RepairNode { node, repair } => {
+            format!("{} node {}", repair.describe(), name_node(node))
         }
         ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {}", name_shard(owner)),
     };

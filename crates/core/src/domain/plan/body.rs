@@ -105,7 +105,7 @@ pub enum NodeRepair {
     /// Send `CLUSTER MEET` so that the other nodes know this node at its address in the topology. All other repairs
     /// wait for this one.
     Meet,
-    /// Move the node's keys in slots that it does not own to the owners. Needs command version 2.
+    /// Move the node's keys in slots that it does not own to the owners.
     CollectKeys,
     /// Like `CollectKeys`, but delete the keys in the slots that the reviewers have acknowledged.
     DiscardKeys,
@@ -459,10 +459,7 @@ impl Plan {
     /// Returns the goal that was requested, or `None` if the plan moves only what its changes need.
     #[must_use]
     pub fn requested_goal(&self) -> Option<super::Goal> {
-        let goal = self.intent.goal;
-        // Command version 1 drops the scope, but a rebalance would leave no imbalance.
-        let had_scope = goal == super::Goal::EXACT_BALANCE && self.body.summary.worst_after != 0;
-        (self.intent.scope.is_none() && !had_scope).then_some(goal)
+        self.intent.scope.is_none().then_some(self.intent.goal)
     }
 
     /// Returns the nodes that are no longer in the topology once the plan has succeeded.

@@ -168,7 +168,7 @@ pub struct Check {
     pub text: String,
     /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
     pub needs_ack: bool,
-    /// What the acknowledgement covers. Empty if the result follows from the plan alone, and in command version 1.
+    /// What the acknowledgement covers. Empty if the result follows from the plan alone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub risks: BTreeSet<Risk>,
 }
@@ -218,7 +218,7 @@ pub enum Ack {
     /// those slots. In a request, the id may be an unambiguous prefix.
     LostNode(NodeId),
     /// `discard-values:ID` lets a rollout delete that node's value of each key that has another value on a second node.
-    /// In a request, the id may be an unambiguous prefix. Needs command version 2.
+    /// In a request, the id may be an unambiguous prefix.
     DiscardValues(NodeId),
 }
 

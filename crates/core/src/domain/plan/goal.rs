@@ -104,7 +104,7 @@ pub struct Intent {
     pub goal: Goal,
     /// The changed shards, sorted by id, if no goal was requested. The plan then approaches `goal` only with moves to
     /// or from these shards and those that are empty, draining or outside their bounds. The digest omits this field,
-    /// because command version 1 cannot store it.
+    /// because it covers the resulting actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<Vec<ShardId>>,
     /// Empty shards that will receive slots, with their weights, sorted by id.

@@ -49,21 +49,11 @@ impl Risk {
     pub fn is_accepted(&self, reviewed: &[Check], acks: &BTreeSet<Ack>) -> bool {
         let name = self.check_name();
         let covers = |check: &Check| {
-            // A plan of command version 1 lists no risks. A sample can miss big keys, so a reviewer may accept them
-            // although the check has passed.
-            let covers_all = check.risks.is_empty() && (check.needs_ack || name == CheckName::BigKey);
-            covers_all && !self.selects_steps() || check.risks.iter().any(|risk| risk.includes(self))
+            // A sample can miss big keys, so a reviewer may accept them although the check has passed.
+            let covers_all = check.risks.is_empty() && name == CheckName::BigKey;
+            covers_all || check.risks.iter().any(|risk| risk.includes(self))
         };
         acks.contains(&name.into()) && reviewed.iter().filter(|check| check.name == name).any(covers)
-    }
-
-    /// Returns whether the risk tells the driver what to do, so that a plan cannot run without it.
-    #[must_use]
-    pub const fn selects_steps(&self) -> bool {
-        matches!(
-            self,
-            Self::DetachedReplica(_) | Self::NewIdentity(_) | Self::CollectedKeys(_) | Self::DiscardedKeys(..)
-        )
     }
 
     fn includes(&self, other: &Self) -> bool {

@@ -63,7 +63,7 @@ pub struct Cause {
     /// What the operator can do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The typed form of `hint`, unless that is only prose. Needs command version 2.
+    /// The typed form of `hint`, unless that is only prose.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<Advice>,
 }

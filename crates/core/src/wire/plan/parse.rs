@@ -286,9 +286,7 @@ fn parse_action(number: u32, view: &ActionView, listed: &mut SlotSet) -> Result<
         ActionKindView::AssignSlots { from, to, ranges } => ActionKind::AssignSlots { from, to, ranges },
         ActionKindView::Promote { shard, from, to } => ActionKind::Promote { shard, from, to },
         ActionKindView::SetReplicaOf { node, shard } => ActionKind::SetReplicaOf { node, shard },
-        ActionKindView::RepairNode { node, repair, key_repair } => {
-            ActionKind::RepairNode { node, repair: key_repair.unwrap_or(repair) }
-        }
+        ActionKindView::RepairNode { node, repair } => ActionKind::RepairNode { node, repair },
         ActionKindView::RepairSlot { slot, owner } => ActionKind::RepairSlot { slot, owner },
     };
     if let (Some(from), Some(to)) = (kind.source(), kind.target())

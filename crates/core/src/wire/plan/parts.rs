@@ -373,14 +373,10 @@ pub enum ActionKindView {
         #[cfg_attr(feature = "openapi", schema(value_type = String))]
         node: NodeId,
         /// `meet` introduces the node to its peers, `reattach` makes it a replica of its shard again, and `forget`
-        /// makes the other servers forget a dead node.
+        /// makes the other servers forget a dead node. `collect_keys` moves the node's stray keys to their owners, and
+        /// `discard_keys` deletes them.
         #[cfg_attr(feature = "openapi", schema(schema_with = schema::node_repair))]
         repair: NodeRepair,
-        /// `collect_keys` or `discard_keys`: the action moves the node's stray keys to their owners, or deletes them,
-        /// instead of `repair`. That field is then `reattach`, because clients of release 0.1.0 reject new values.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-        key_repair: Option<NodeRepair>,
     },
 }
 

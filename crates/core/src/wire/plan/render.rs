@@ -5,8 +5,7 @@ use super::parts::{
     LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight, SummaryView,
 };
 use crate::domain::{
-    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, NodeRepair, PairMove, PlanBody, ShardChange,
-    ShardMemory,
+    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, PlanBody, ShardChange, ShardMemory,
 };
 
 impl From<Goal> for GoalView {
@@ -114,10 +113,7 @@ impl From<&Action> for ActionView {
             ActionKind::AssignSlots { from, to, ranges } => ActionKindView::AssignSlots { from, to, ranges },
             ActionKind::Promote { shard, from, to } => ActionKindView::Promote { shard, from, to },
             ActionKind::SetReplicaOf { node, shard } => ActionKindView::SetReplicaOf { node, shard },
-            ActionKind::RepairNode { node, repair } if repair.clears_keys() => {
-                ActionKindView::RepairNode { node, repair: NodeRepair::Reattach, key_repair: Some(repair) }
-            }
-            ActionKind::RepairNode { node, repair } => ActionKindView::RepairNode { node, repair, key_repair: None },
+            ActionKind::RepairNode { node, repair } => ActionKindView::RepairNode { node, repair },
             ActionKind::RepairSlot { slot, owner } => ActionKindView::RepairSlot { slot, owner },
         };
         Self { id: ActionName(action.id), kind }

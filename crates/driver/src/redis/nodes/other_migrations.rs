@@ -17,7 +17,7 @@ use crate::redis::wait::{Interval, PollTimer};
 
 /// The commands that only a migration sends, as `CLIENT LIST` names them.
 const MIGRATION_COMMANDS: [&str; 2] = ["migrate", "cluster|setslot"];
-/// A client that has been idle for longer has stopped. A controller queries the shards of a paused rollout every 2 s.
+/// A client that has been idle for longer has stopped.
 const IDLE_MAX_S: u64 = 3;
 /// `CLIENT LIST` counts whole seconds, so only after this time does `idle=0` prove a command since the first query.
 const IDLE_RESOLUTION: Duration = Duration::from_millis(1_200);
@@ -63,7 +63,6 @@ async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Addre
     holder.map(|holder| holder.to_string()).or(migration)
 }
 
-/// Release 0.1.0 takes no hold, so its connections count as evidence too.
 async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<String> {
     let server = servers.client(address).with_timeout(QUERY_TIMEOUT);
     if let Some(task) = list_running_tasks(&*server.link().await.ok()?, QUERY_TIMEOUT).await.first() {
@@ -86,12 +85,12 @@ async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address:
 /// Parses a line of `CLIENT LIST`.
 fn parse_migrator(line: &str, cluster: Option<&ClusterId>) -> Option<Migrator> {
     let idle_s = client_field(line, "idle")?.parse().ok().filter(|idle_s| *idle_s <= IDLE_MAX_S)?;
-    let kind = match client_field(line, "name").and_then(parse_cluster_id) {
-        Some(owner) if Some(owner) == cluster.map(ClusterId::as_str) => return None,
-        Some(_) => "another slotkeeper",
-        None if MIGRATION_COMMANDS.contains(&client_field(line, "cmd")?) => "a client",
-        None => return None,
-    };
+    let owner = client_field(line, "name").and_then(parse_cluster_id);
+    let is_own = cluster.is_some_and(|cluster| owner == Some(cluster.as_str()));
+    if is_own || !MIGRATION_COMMANDS.contains(&client_field(line, "cmd")?) {
+        return None;
+    }
+    let kind = if owner.is_some() { "another slotkeeper" } else { "a client" };
     Some(Migrator { description: format!("{kind} at {}", client_field(line, "addr")?), idle_s })
 }
 
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_recent_migration_commands_and_other_controllers_count() {
+    fn only_recent_migration_commands_of_others_count() {
         let cluster = ClusterId::new("c-own").unwrap();
         let parse = |name: &str, idle_s: u64, command: &str| {
             let line = format!("id=7 addr=10.0.0.9:50412 laddr=10.0.0.1:6379 name={name} idle={idle_s} cmd={command}");
@@ -108,7 +107,8 @@ mod tests {
         };
         assert_eq!(parse("", 0, "migrate").unwrap(), "a client at 10.0.0.9:50412");
         assert_eq!(parse("app", 3, "cluster|setslot").unwrap(), "a client at 10.0.0.9:50412");
-        assert_eq!(parse("slotkeeper:c-other:2", 1, "info").unwrap(), "another slotkeeper at 10.0.0.9:50412");
+        assert_eq!(parse("slotkeeper:c-other:2", 1, "migrate").unwrap(), "another slotkeeper at 10.0.0.9:50412");
+        assert_eq!(parse("slotkeeper:c-other:2", 1, "info"), None);
         assert_eq!(parse("slotkeeper:c-own:2", 0, "migrate"), None);
         assert_eq!(parse("", 4, "migrate"), None);
         assert_eq!(parse("", 0, "get"), None);

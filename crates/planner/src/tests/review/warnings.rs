@@ -57,7 +57,7 @@ fn acknowledgement_covers_only_the_reviewed_risks() {
         for check in &mut reviewed {
             check.risks.clear();
         }
-        assert_eq!(count(&facts, &reviewed), 0, "{name} in a plan of command version 1");
+        assert_eq!(count(&facts, &reviewed), usize::from(name != "big-key"), "{name} without reviewed risks");
     };
     assert_scope("less-durable", &|facts| node(facts, 3).durability = Durability::None, &|facts| {
         let replica = facts.nodes.get_mut(&NodeId::new("r-3").unwrap()).unwrap();

@@ -8,6 +8,7 @@ use slotkeeper_test_support::{eventually, free_port};
 
 use super::*;
 use crate::e2e::cli_json;
+use crate::e2e::formats::{erase_format, read_files};
 use crate::redis::lifecycle::controller;
 use crate::support::harness::Member;
 
@@ -124,4 +125,24 @@ async fn import_refuses_two_weights_for_one_shard() {
     let imported = import(json!({"10.0.0.2:6379": 3, "10.0.0.9:6379": 1})).await.expect(200);
     assert_contains(&imported["notes"].to_string(), "weights specified for unknown nodes: 10.0.0.9:6379");
     assert_eq!(member.get(&format!("/v1/clusters/default/shards/{primary}")).await.expect(200)["weight"], 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_another_format_is_refused_untouched() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    let flags = format!("--seed {} --state-dir states", user.address(0));
+    let apply = format!("apply {flags} --drain {} --yes", user.address(2));
+    user.run_until_killed(&apply, "before-import:1");
+    let state = std::fs::read_dir(user.home.path().join("states")).unwrap().next().unwrap().unwrap().path();
+    let store = state.join("store");
+    erase_format(&store);
+    let before = read_files(&store);
+    let member = controller(user.home.path(), "").await;
+    let adopt = format!("cluster adopt prod {flags} --endpoint {}", member.url);
+    for command in [&apply, &adopt] {
+        assert_contains(&user.run(command, 3), "`cluster export`");
+        assert!(read_files(&store) == before, "{command} changed the state");
+    }
+    std::fs::remove_dir_all(state).unwrap();
+    user.run(&adopt, 0);
 }

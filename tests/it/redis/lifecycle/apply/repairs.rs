@@ -415,6 +415,8 @@ async fn discard_does_not_start_with_more_keys_than_were_approved() {
     user.strand_keys(1, &[0, 1]);
     let drift = member.get(&format!("{CLUSTER}/drift")).await.expect(200);
     let plan = member.propose(CLUSTER, drift["drift"][0]["remedy"]["choices"][1]["requests"][0]["body"].clone()).await;
+    assert_eq!(drift["drift"][0]["kind"], "stray-keys");
+    assert_eq!(plan["actions"][0]["repair"], "discard_keys");
     user.strand_keys(1, &[0, 1]);
     let fixture = Fixture { member, cluster: user.cluster };
     fixture.approve(&plan).await;

@@ -102,7 +102,7 @@ async fn one_plan_gives_the_slots_of_a_dead_shard_to_a_new_server() {
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);
     assert_eq!(user.cluster.primaries().swap_remove(2).1.slots, slots);
     assert!(!member.cli_ok(&["node", "list"]).contains(&dead));
-    // A script for release 0.1.0 goes on to remove the node.
+    // The removal of a node that has left succeeds, so that a request can be repeated.
     let path = format!("/v1/clusters/default/nodes/{dead}");
     member.request(reqwest::Method::DELETE, &path, None).await.unwrap().expect(200);
 }

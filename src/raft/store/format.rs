@@ -1,0 +1,48 @@
+//! Recognizes a store of another format without changing it.
+//!
+//! SQLite writes to the directory even to read a database in WAL mode. The format is therefore the application ID
+//! in the header of the database file. See <https://www.sqlite.org/fileformat2.html#the_database_header>.
+
+use std::fs::File;
+use std::io::{ErrorKind, Read as _};
+use std::path::Path;
+
+use rusqlite::Connection;
+
+use super::files::DATABASE;
+use crate::raft::OpenError;
+use crate::state::BASE_VERSION;
+
+const SQLITE_MAGIC: &[u8] = b"SQLite format 3\0";
+/// The length of the header up to the end of the application ID.
+const PREFIX_BYTES: usize = 72;
+
+/// Checks that `dir` has no store of another format. A missing or damaged database is left to the later checks.
+///
+/// Do not call this while the process has the store open: closing a file releases SQLite's locks on it.
+///
+/// # Errors
+/// Returns [`OpenError::OtherFormat`], or [`OpenError::Directory`] if the database cannot be read.
+pub fn check_format(dir: &Path) -> Result<(), OpenError> {
+    let path = dir.join(DATABASE);
+    let mut header = [0; PREFIX_BYTES];
+    if let Err(cause) = File::open(&path).and_then(|mut file| file.read_exact(&mut header)) {
+        return match cause.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::UnexpectedEof => Ok(()),
+            _ => Err(OpenError::Directory { path, cause }),
+        };
+    }
+    if header.starts_with(SQLITE_MAGIC) && !header.ends_with(&u32::from(BASE_VERSION).to_be_bytes()) {
+        return Err(OpenError::OtherFormat { path: dir.to_owned() });
+    }
+    Ok(())
+}
+
+/// Records the format in an empty database. Call this before enabling the WAL, so that it reaches the file at once.
+pub(super) fn record_format(connection: &Connection) -> rusqlite::Result<()> {
+    let pages: i64 = connection.query_row("PRAGMA page_count", [], |row| row.get(0))?;
+    if pages > 0 {
+        return Ok(());
+    }
+    connection.pragma_update(None, "application_id", BASE_VERSION)
+}

@@ -1,0 +1,71 @@
+//! Continuing a cluster of another group from its exported topology. See `docs/decisions/0068-format-changes.md`.
+
+use slotkeeper_core::domain::{ClusterName, Generation, Rejection};
+
+use super::{Context, Outcome, change};
+use crate::state::{AuditEvent, Change, Cluster, Predecessor, State};
+
+/// The predecessor may have used more ownership numbers after the export. They start at a Unix time in seconds and soon
+/// fall behind the clock. This margin covers a cluster that is too young for that, and a small difference of clocks.
+const SKIPPED_NUMBERS: u64 = 100;
+/// How far an exported number may be ahead of the group time. All later clusters of the group start above it.
+const LEAD_MAX_SECONDS: u64 = 24 * 3600;
+
+impl State {
+    /// Applies `import` to an empty cluster, and gives that the id of `predecessor` and a higher generation. Ownership
+    /// numbers start at the generation, so clients find no value that they stored earlier.
+    pub(super) fn import_topology(
+        &mut self,
+        context: &Context<'_>,
+        name: &ClusterName,
+        predecessor: &Predecessor,
+        import: Change,
+    ) -> Result<Outcome, Rejection> {
+        if let Some(other) = self.clusters.values().find(|other| other.id == predecessor.id && other.name != *name) {
+            return Err(Rejection::conflict(format!("the topology belongs to cluster {} of this group", other.name)));
+        }
+        let now = context.now.unix_seconds();
+        let highest = predecessor.highest_number;
+        if highest > now + LEAD_MAX_SECONDS {
+            let reason =
+                format!("its generation or ownership number {highest} is over a day after the Unix time {now}");
+            return Err(Rejection::invalid("topology", &reason));
+        }
+        let generation = Generation((highest.max(now) + SKIPPED_NUMBERS).max(self.generation_high.0 + 1));
+        let outcome = self.update_cluster(context, name, |cluster| {
+            check_successor(cluster, predecessor)?;
+            let mut outcome = change::change(cluster, context, &[import], None)?;
+            outcome.audit.push(AuditEvent::GenerationRaised {
+                cluster: name.clone(),
+                from: cluster.generation,
+                to: generation,
+            });
+            cluster.id = predecessor.id.clone();
+            cluster.generation = generation;
+            Ok(outcome)
+        })?;
+        self.generation_high = generation;
+        Ok(outcome)
+    }
+}
+
+/// Checks that `cluster` can take its slot table from a file, and that clients keep their way to hash and store keys.
+fn check_successor(cluster: &Cluster, predecessor: &Predecessor) -> Result<(), Rejection> {
+    let name = &cluster.name;
+    if cluster.driver.capabilities().observes_nodes {
+        let reason = format!("cluster {name} reads its slot table from the servers: run `cluster adopt` instead");
+        return Err(Rejection::conflict(reason));
+    }
+    let layout = cluster.key_layout();
+    let settings = [
+        ("hash_tags", predecessor.hash_tags, layout.hash_tags),
+        ("plain_keys", predecessor.plain_keys, layout.is_plain()),
+    ];
+    let Some((setting, exported, own)) = settings.into_iter().find(|(_, exported, own)| exported != own) else {
+        return Ok(());
+    };
+    Err(Rejection::conflict(format!(
+        "{setting} is {exported} in the topology, but {own} in cluster {name}: use the driver and the settings of the \
+         exported cluster"
+    )))
+}
