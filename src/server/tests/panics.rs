@@ -16,7 +16,7 @@ async fn handler_panic_returns_500_and_is_counted() {
     let controller = Controller::new(InMemoryGroup::new());
     let config = ServerConfig { insecure_dev: true, ..ServerConfig::default() };
     let app = Arc::new(App::new(controller, config));
-    let routes = axum::Router::new().route("/livez", get(|| async { panic!("injected panic") as &'static str }));
+    let routes = axum::Router::new().route("/livez", get(async || -> &'static str { panic!("injected panic") }));
     let service = with_middleware(routes, Arc::clone(&app));
     let request = Request::get("/livez").header("host", "localhost").body(Body::empty()).unwrap();
     let response = service.oneshot(request).await.unwrap();

@@ -154,7 +154,7 @@ impl ClientBuilder {
         let timeout = self.timeout.unwrap_or(TIMEOUT);
         let uses_https = endpoints.iter().any(|endpoint| !endpoint.starts_with("http:"));
         let tls = tls::build_config(&self.authorities, self.identity.as_deref(), uses_https)?;
-        let mut http = reqwest::Client::builder()
+        let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
@@ -166,9 +166,7 @@ impl ClientBuilder {
         // On Linux, `TCP_USER_TIMEOUT` overrides the keepalive retry count, so set it to the same total time as the
         // keepalive settings above.
         #[cfg(any(target_os = "android", target_os = "linux"))]
-        {
-            http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
-        }
+        let http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
         let authorization = self.token.as_deref().map(authorization).transpose()?;
         let inner = Inner {
             http: http.build().map_err(|error| config_error("TLS", root_cause(&error)))?,

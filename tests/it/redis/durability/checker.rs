@@ -146,7 +146,7 @@ fn all_keys(cluster: &Cluster, index: usize) -> BTreeSet<Vec<u8>> {
     let mut connection = cluster.servers[index].connect().unwrap();
     let (mut cursor, mut names) = (b"0".to_vec(), BTreeSet::new());
     loop {
-        let reply = connection.call(&[b"SCAN", &cursor[..], b"COUNT", b"5000"]).unwrap().array();
+        let reply = connection.call(&[b"SCAN".as_slice(), &cursor[..], b"COUNT", b"5000"]).unwrap().array();
         let [next, page] = <[Reply; 2]>::try_from(reply).expect("a cursor and a page");
         names.extend(page.array().into_iter().map(Reply::bytes));
         cursor = next.bytes();
