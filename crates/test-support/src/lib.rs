@@ -2,7 +2,6 @@
 
 #[cfg(feature = "poll")]
 mod clock;
-mod fixtures;
 #[cfg(feature = "http")]
 mod http;
 #[cfg(feature = "poll")]
@@ -16,7 +15,6 @@ use std::path::PathBuf;
 
 #[cfg(feature = "poll")]
 pub use self::clock::use_idle_clock;
-pub use self::fixtures::assert_fixture;
 #[cfg(feature = "http")]
 pub use self::http::http_client;
 #[cfg(feature = "poll")]

@@ -59,6 +59,21 @@ async fn replica_that_was_out_of_service_stays_unused() {
 }
 
 #[tokio::test]
+async fn replicas_are_left_out_only_of_a_cache_with_plain_keys() {
+    let mut exported = Fixture::of(DriverKind::Manual, &THIRDS).await.cluster().topology();
+    exported.shards[0].replicas = vec![node("outdated", 7100)];
+    let manual = start_group(DriverKind::Manual).await;
+    assert_eq!(import(&manual, &admin(), "main", &exported).await.unwrap().shards, exported.shards);
+
+    let cache = start_group(DriverKind::Cache).await;
+    let policy = Some(Policy { plain_keys: true, ..cache.cluster().policy.clone() });
+    cache.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
+    let imported = import(&cache, &admin(), "main", &exported).await.unwrap();
+    assert_eq!(imported.table, exported.table);
+    assert_eq!(imported.shards[0].replicas, []);
+}
+
+#[tokio::test]
 async fn unsuitable_topology_is_refused_and_changes_nothing() {
     let cache = Fixture::of(DriverKind::Cache, &THIRDS).await.cluster().topology();
     let manual = Fixture::of(DriverKind::Manual, &THIRDS).await.cluster().topology();

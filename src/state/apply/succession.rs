@@ -53,7 +53,10 @@ impl State {
 fn check_successor(cluster: &Cluster, predecessor: &Predecessor) -> Result<(), Rejection> {
     let name = &cluster.name;
     if cluster.driver.capabilities().observes_nodes {
-        let reason = format!("cluster {name} reads its slot table from the servers: run `cluster adopt` instead");
+        let reason = format!(
+            "cluster {name} reads its slot table from Redis: run `cluster adopt` for a Redis cluster, or else select the \
+             exported cluster's driver with `cluster set {name} --driver`"
+        );
         return Err(Rejection::conflict(reason));
     }
     let layout = cluster.key_layout();

@@ -372,8 +372,8 @@ fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
     let empty = names(&|node| !node.owns_slots());
     if !empty.is_empty() && statuses.iter().any(NodeStatus::owns_slots) {
         notes.push(format!(
-            "the next plan gives slots to these empty primaries: {empty}; to use one as a replica instead, remove it \
-             and add it as a replica"
+            "these empty primaries are imported as shards: {empty}; to use one as a replica instead, remove it and add \
+             it as a replica"
         ));
     }
     let lossy = names(&|node| node.facts.durability != Durability::Always);
