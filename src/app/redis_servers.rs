@@ -124,8 +124,7 @@ impl Drop for RedisServers {
 impl Server {
     fn launch(dir: &Path, port: u16, process_group: i32) -> anyhow::Result<Self> {
         for port in [port, port + BUS_PORT_OFFSET] {
-            let address = (Ipv4Addr::LOCALHOST, port);
-            TcpListener::bind(address).with_context(|| {
+            wait_for_free_port(port).with_context(|| {
                 format!(
                     "--with-redis needs port {port} from its previous run: free the port, or use another \
                      --data-dir and --redis-port"
@@ -187,6 +186,18 @@ fn start_watchdog() -> anyhow::Result<Child> {
         .stderr(Stdio::null())
         .spawn()
         .context("failed to start /bin/sh, which stops the servers with the controller")
+}
+
+/// Waits for a server of a killed controller to stop listening.
+fn wait_for_free_port(port: u16) -> std::io::Result<()> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+        if Instant::now() >= deadline {
+            return Err(error);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
 }
 
 fn require_program() -> anyhow::Result<()> {
