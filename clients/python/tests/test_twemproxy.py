@@ -54,7 +54,9 @@ def test_keys_reach_their_owners_before_and_after_a_scale_out(fleet, kind, hash_
         topology = fleet.catch_up(cache)
         configuration = fleet.directory / f"{topology.version}.yml"
         eventually(configuration.exists)
-        process = fleet.spawn("twemproxy", NUTCRACKER, "-c", configuration, "-a", proxy.host, "-s", free_port())
+        # Debian's build would log to /var/log.
+        options = "-c", configuration, "-a", proxy.host, "-s", free_port(), "-o", "twemproxy.log"
+        process = fleet.spawn("twemproxy", NUTCRACKER, *options)
         eventually(lambda: socket.create_connection(proxy)).close()
         with connect(proxy, kind) as client:
             assert all(client.set(key, value) for key in KEYS)

@@ -40,9 +40,9 @@ impl Controller {
             notes.extend(remove_replicas(&mut topology));
         }
         let keys = &topology.keys;
-        let mut nodes: Vec<Node> = topology.nodes().cloned().collect();
+        let mut servers: Vec<Node> = topology.nodes().cloned().collect();
         // A write fails if one copy does, so clients must not start to use a replica that may be down.
-        for node in nodes.iter_mut().filter(|node| !keys.is_plain() && !keys.nodes.contains_key(&node.id)) {
+        for node in servers.iter_mut().filter(|node| !keys.is_plain() && !keys.nodes.contains_key(&node.id)) {
             node.state = NodeState::Lost;
             notes.push(format!("{node} was out of service and is marked as lost; undrain it when it is back"));
         }
@@ -53,11 +53,11 @@ impl Controller {
             notes.push(format!("{primary} was draining or lost, and gets no slots until you {flush}undrain it"));
         }
         let mut shards: Vec<Shard> = topology.shards.iter().map(convert_shard).collect();
-        notes.extend(options.zones.assign(&mut nodes, &BTreeMap::new()));
-        notes.extend(assign_weights(&options.weights, &nodes, &mut shards)?);
+        notes.extend(options.zones.assign(&mut servers, &BTreeMap::new()));
+        notes.extend(assign_weights(&options.weights, &servers, &mut shards)?);
         let predecessor = describe_predecessor(&topology);
         let table = topology.table.clone();
-        let op = Op::ImportTopology { cluster: cluster.clone(), predecessor, nodes, shards, table };
+        let op = Op::ImportTopology { cluster: cluster.clone(), predecessor, nodes: servers, shards, table };
         let receipt = self.submit(caller, op).await?;
         let cluster = self.cluster(cluster)?;
         if can_revive_values {
