@@ -38,7 +38,8 @@ pub struct Client {
     owners: Vec<Option<SocketAddr>>,
     /// The server that executed the last command.
     last: Option<SocketAddr>,
-    connections: HashMap<SocketAddr, Connection>,
+    /// Each connection, with the time of its last command.
+    connections: HashMap<SocketAddr, (Connection, Instant)>,
     seed_index: usize,
     timeout: Duration,
     /// The longest call so far, including retries.
@@ -83,6 +84,11 @@ impl Client {
     pub fn is_replicated(&mut self) -> bool {
         // `WAIT` covers only writes made on the same connection.
         self.last.is_some_and(|server| matches!(self.send(server, &["WAIT", "1", "30"], false), Ok(Reply::Number(1..))))
+    }
+
+    /// Closes the connections that have had no command for `timeout`, as a connection pool does.
+    pub fn close_idle_connections(&mut self, timeout: Duration) {
+        self.connections.retain(|_, (_, used_at)| used_at.elapsed() < timeout);
     }
 
     fn send_with_retries<A: AsRef<[u8]>>(&mut self, slot: u16, command: &[A], deadline: Instant) -> Outcome {
@@ -134,9 +140,10 @@ impl Client {
     fn send<A: AsRef<[u8]>>(&mut self, address: SocketAddr, command: &[A], asking: bool) -> Result<Reply, SendError> {
         if !self.connections.contains_key(&address) {
             let opened = Connection::open(address, &self.access, self.timeout).map_err(SendError::NotSent)?;
-            self.connections.insert(address, opened);
+            self.connections.insert(address, (opened, Instant::now()));
         }
-        let connection = self.connections.get_mut(&address).expect("just opened");
+        let (connection, used_at) = self.connections.get_mut(&address).expect("just opened");
+        *used_at = Instant::now();
         let result = (|| {
             if asking {
                 // `ASKING` applies only to the next command.

@@ -12,6 +12,9 @@ use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::{Access, Reply};
 
+/// The removal of a node waits for its clients, so the workers close a connection that they no longer use.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The write history of one key.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
@@ -297,6 +300,7 @@ impl Worker {
                 Outcome::Done(_) | Outcome::Unknown => drop(self.counts.unknown.fetch_add(1, Ordering::Relaxed)),
             }
             self.record_latency();
+            self.client.close_idle_connections(IDLE_TIMEOUT);
         }
     }
 
@@ -334,6 +338,7 @@ impl Worker {
             );
             self.counts.reads.fetch_add(1, Ordering::Relaxed);
             self.record_latency();
+            self.client.close_idle_connections(IDLE_TIMEOUT);
         }
     }
 
