@@ -26,10 +26,9 @@ struct Run {
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_slotkeeper"));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SLOTKEEPER_")) {
-        command.env_remove(name);
-    }
-    command.env("SLOTKEEPER_ENDPOINT", CLOSED_ENDPOINT).env("HOME", "/nonexistent").env_remove("XDG_CONFIG_HOME");
+    // The help shows the values of variables such as USER.
+    command.env_clear();
+    command.env("SLOTKEEPER_ENDPOINT", CLOSED_ENDPOINT).env("HOME", "/nonexistent");
     command.env("COLUMNS", "100").args(args).stdin(Stdio::null());
     command
 }
