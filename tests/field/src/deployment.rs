@@ -179,6 +179,8 @@ impl Deployment {
                 self.call(host, &format!("CLUSTER MEET {ip} {port}"))?;
             }
         }
+        // A replica that first hears of a primary through gossip can take it for orphaned and migrate to it.
+        self.wait_for_handshakes(&hosts)?;
         let mut shards: Vec<_> = primaries.iter().map(|&primary| Shard::new(vec![primary])).collect();
         for (index, &replica) in replicas.iter().enumerate() {
             let shard = &mut shards[(index + count - 1) % count];
@@ -187,6 +189,18 @@ impl Deployment {
             shard.hosts.push(replica);
         }
         Ok(shards)
+    }
+
+    fn wait_for_handshakes(&self, hosts: &[Host]) -> Result<()> {
+        for &host in hosts {
+            retry(TIMEOUT, || {
+                let nodes = self.call(host, "CLUSTER NODES")?.text();
+                let known = nodes.lines().filter(|line| !line.contains("handshake")).count();
+                ensure!(known == hosts.len(), "{host} knows {known} of {} servers", hosts.len());
+                Ok(())
+            })?;
+        }
+        Ok(())
     }
 
     fn assign_slots(&self, primaries: &[Host]) -> Result<()> {
