@@ -93,7 +93,7 @@ impl Position {
             let expected = Migrated { keys: summary.keys_est.unwrap_or(0), bytes: summary.bytes_est.unwrap_or(0) };
             let is_counted = plan.driver.capabilities().counts_bytes;
             let expected = if is_counted { expected } else { Migrated::default() };
-            (total - done, rollout.migrated, expected)
+            (total - done, rollout.total_migrated(), expected)
         };
         let slots_left = slots_left - in_overlap;
         let is_moving = match &rollout.cause {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use futures::future::BoxFuture;
-use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, PlanId};
+use slotkeeper_core::domain::{ActionId, Arrival, ClusterName, DataLossReport, PlanId};
 use slotkeeper_driver::{ClaimLog, Reason};
 
 use crate::controller::{Caller, Controller, Op};
@@ -26,12 +26,21 @@ impl ClaimLog for ReplicatedClaims {
     }
 
     fn commit(&self, action: ActionId, claim: Option<Arrival>) -> BoxFuture<'_, Result<(), Reason>> {
-        let what = Box::new(Op::SetClaim { cluster: self.cluster.clone(), plan: self.plan.clone(), action, claim });
-        Box::pin(async move {
-            let op = Op::InTerm { term: self.term, what };
-            let committed = self.controller.submit_in(self.term, &Caller::system("executor"), op).await;
-            committed.map(drop).map_err(|error| format!("cannot commit the claim: {error}").into())
-        })
+        let op = Op::SetClaim { cluster: self.cluster.clone(), plan: self.plan.clone(), action, claim };
+        Box::pin(self.submit(op, "the claim"))
+    }
+
+    fn commit_loss(&self, report: DataLossReport) -> BoxFuture<'_, Result<(), Reason>> {
+        let op = Op::ReportDataLoss { cluster: self.cluster.clone(), plan: self.plan.clone(), report };
+        Box::pin(self.submit(op, "the data loss report"))
+    }
+}
+
+impl ReplicatedClaims {
+    async fn submit(&self, op: Op, subject: &'static str) -> Result<(), Reason> {
+        let op = Op::InTerm { term: self.term, what: Box::new(op) };
+        let committed = self.controller.submit_in(self.term, &Caller::system("executor"), op).await;
+        committed.map(drop).map_err(|error| format!("cannot commit {subject}: {error}").into())
     }
 }
 

@@ -232,7 +232,9 @@ impl RolloutRunner {
     }
 
     fn create_reporter(&self, record: &PlanRecord) -> ProgressReporter {
-        let migrated = record.rollout.as_ref().map(|rollout| rollout.migrated).unwrap_or_default();
+        let migrated = record.rollout.as_ref().map(Rollout::total_migrated).unwrap_or_default();
+        // Keys of unknown size would distort the mean from which the total is completed.
+        let migrated = Some(migrated).filter(|migrated| migrated.bytes > 0).unwrap_or_default();
         let claims = ReplicatedClaims {
             controller: self.controller.clone(),
             cluster: self.cluster.clone(),
@@ -601,7 +603,8 @@ impl RolloutRunner {
         if matches!(step, Step::Block(_) | Step::Fail(..)) && !is_ending(record) {
             step = self.attribute_to_outage(step, cluster, record, driver).await;
         }
-        if !self.is_leader() {
+        local.has_new_stall &= !matches!(step, Step::Block(_));
+        if !self.is_leader() || repeats_block(&step, record) {
             return WaitFor::Nothing;
         }
         let result = self.submit(record, step.clone(), &local.arrivals).await;
@@ -899,6 +902,16 @@ fn list_interference_steps(record: &PlanRecord, cause: Cause) -> Vec<Step> {
         }
         _ => Vec::from_iter(report_step(rollout, cause)),
     }
+}
+
+/// Returns whether `step` would tell the operator of a blocked rollout nothing new. Messages vary between attempts.
+fn repeats_block(step: &Step, record: &PlanRecord) -> bool {
+    let (Step::Block(cause), Some(rollout)) = (step, &record.rollout) else { return false };
+    let is_same = |stored: &Cause| {
+        let [new_hint, stored_hint] = [cause, stored].map(|cause| cause.hint.as_deref().unwrap_or_default());
+        stored.code == cause.code && new_hint.starts_with(stored_hint)
+    };
+    rollout.state == RolloutState::Blocked && rollout.cause.as_ref().is_some_and(is_same)
 }
 
 fn list_followed_primaries(cluster: &Cluster, record: &PlanRecord) -> BTreeSet<NodeId> {

@@ -25,11 +25,12 @@ impl RolloutShards<'_> {
         let reverting = self.rollout.state == RolloutState::RollingBack;
         let routes = actions.iter().filter_map(|id| route_of(self.record.plan.body.action(*id)?, reverting));
         let (sources, targets): (BTreeSet<ShardId>, BTreeSet<ShardId>) = routes.unzip();
+        let reports = self.rollout.data_loss.reports.iter().filter(|report| !report.is_chosen);
         let query = ShardQuery {
             topology: &self.topology,
             evidence: &self.rollout.evidence,
             finished: self.finished_slots(),
-            reported: self.rollout.data_loss.reports.iter().flat_map(|report| report.slots.iter()).collect(),
+            reported: reports.flat_map(|report| report.slots.iter()).collect(),
             sources,
             targets,
             progress: self.progress,

@@ -67,6 +67,12 @@ pub trait LocalController {
     /// Describes an atomic migration that the servers are running, whoever has started it.
     fn find_atomic_migration(&self) -> Option<String>;
 
+    /// Describes the temporary changes of a rollout that are in place on the servers, such as open slots.
+    fn list_temporary_changes(&self) -> Vec<String>;
+
+    /// Restores the server settings that this or an earlier run has changed.
+    fn restore_settings(&self);
+
     /// Serves the web console on a loopback port; 0 selects a free one. Returns its address and the token to sign in.
     ///
     /// # Errors

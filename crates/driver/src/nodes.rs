@@ -61,9 +61,14 @@ pub trait NodeAdmin: Send + Sync {
         marks: &'a BTreeMap<ShardId, Option<Resize>>,
     ) -> BoxFuture<'a, Result<(), NodesError>>;
 
-    /// Looks for a migration by another tool or controller on the primaries, and returns one message per server that
-    /// shows one. Takes a few seconds if a migration has just ended. Changes nothing.
-    fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Vec<String>>;
+    /// Describes each setting that a rollout has changed and not restored, on the nodes that `survey` has reached.
+    fn list_changed_settings<'a>(&'a self, _topology: &'a Topology, _survey: &'a Survey) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    /// Looks for a migration by another tool or controller on the primaries. Takes a few seconds if a migration has
+    /// just ended. Changes nothing.
+    fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, OtherMigrations>;
 
     /// Returns another slotkeeper that holds the cluster, according to the server at `address`. `own` is the cluster's
     /// ID in this controller, if it has one. Takes over a second if there is such a holder.
@@ -133,6 +138,28 @@ pub trait NodeAdmin: Send + Sync {
         node: &'a NodeId,
         peers: &'a [&'a NodeId],
     ) -> BoxFuture<'a, Result<(), NodesError>>;
+}
+
+/// The result of [`NodeAdmin::find_other_migrations`].
+#[derive(Debug, Default)]
+pub struct OtherMigrations {
+    /// One message per server that shows a migration.
+    pub running: Vec<String>,
+    /// One message per server that did not tell.
+    pub unknown: BTreeMap<Address, String>,
+}
+
+impl OtherMigrations {
+    /// Returns the reasons not to change the cluster. Leaves out the servers that `survey` already shows to be
+    /// unreachable or to deny commands, because other checks judge those.
+    #[must_use]
+    pub fn into_obstacles(mut self, survey: &Survey) -> Vec<String> {
+        let is_usable = |report: &NodeReport| report.facts.outage().is_none() && report.facts.denied.is_empty();
+        let usable = survey.nodes.values().filter(|node| node.report.as_ref().is_ok_and(is_usable));
+        let unknown = usable.filter_map(|node| self.unknown.remove(&node.address));
+        let running = self.running.iter().map(|found| format!("{found}; wait until that migration ends, or stop it"));
+        running.chain(unknown).collect()
+    }
 }
 
 /// The direction in which an unfinished rollout changes a shard's slot count.

@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::hold::Holder;
-use super::nodes::{Candidate, Depth, Discovery, NodesError, Resize, Survey};
+use super::nodes::{Candidate, Depth, Discovery, NodesError, OtherMigrations, Resize, Survey};
 use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
 
 /// Supplies the survey and sample results of a test driver. Discovery, inspection and execution panic.
@@ -89,8 +89,8 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         Box::pin(std::future::ready(None))
     }
 
-    fn find_other_migrations<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Vec<String>> {
-        Box::pin(std::future::ready(Vec::new()))
+    fn find_other_migrations<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, OtherMigrations> {
+        Box::pin(std::future::ready(OtherMigrations::default()))
     }
 
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {

@@ -42,6 +42,9 @@ pub trait ClaimLog: Send + Sync + std::fmt::Debug {
 
     /// Replaces or removes the claim of `action`.
     fn commit(&self, action: ActionId, claim: Option<Arrival>) -> BoxFuture<'_, Result<(), Reason>>;
+
+    /// Records a loss that the driver is about to cause.
+    fn commit_loss(&self, report: DataLossReport) -> BoxFuture<'_, Result<(), Reason>>;
 }
 
 /// The data moved between the nodes of one cluster, including rollbacks.
@@ -68,10 +71,17 @@ pub struct Transfer {
 /// How certain a data loss report is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Keys are missing.
+    /// There is proof of a loss. Missing keys are no proof if clients may have deleted them.
     Shown,
     /// A loss can be neither shown nor excluded.
     Possible,
+}
+
+impl Loss {
+    pub(crate) fn to_report(self, action: ActionId, slots: &SlotSet, message: &str) -> DataLossReport {
+        let code = if self == Self::Shown { CauseCode::DataLoss } else { CauseCode::PossibleDataLoss };
+        DataLossReport::new(slots.clone(), Cause::new(code, message).for_action(action))
+    }
 }
 
 /// The warnings and data loss reports of a rollout, and how many of each the executor has committed to the Raft log.
@@ -183,18 +193,31 @@ impl ProgressReporter {
 
     /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
     pub fn report_data_loss(&self, action: ActionId, direction: Direction, loss: Loss, slots: &SlotSet, message: &str) {
-        let code = if loss == Loss::Shown { CauseCode::DataLoss } else { CauseCode::PossibleDataLoss };
-        let evidence = Cause::new(code, message).for_action(action);
-        let report = (direction, DataLossReport { slots: slots.clone(), evidence });
+        self.queue_loss(direction, loss.to_report(action, slots, message));
+    }
+
+    pub(crate) fn queue_loss(&self, direction: Direction, report: DataLossReport) {
         for claim in self.claims().values_mut() {
-            claim.keys.retain(|(slot, _)| !slots.contains(*slot));
+            claim.keys.retain(|(slot, _)| !report.slots.contains(*slot));
         }
+        let entry = (direction, report);
         let mut state = self.reports();
-        if !state.data_loss.contains(&report) {
-            error!(%action, %slots, ?loss, evidence = message, "data loss detected");
-            state.data_loss.push(report);
+        if !state.data_loss.contains(&entry) {
+            let DataLossReport { slots, evidence, .. } = &entry.1;
+            error!(%slots, code = ?evidence.code, %evidence, "keys may have been lost");
+            state.data_loss.push(entry);
             self.0.changed.notify_one();
         }
+    }
+
+    /// Commits a loss that an operator has chosen. The driver deletes only afterwards, so that no crash hides the loss.
+    pub(crate) async fn commit_loss(&self, direction: Direction, report: DataLossReport) -> Result<(), Reason> {
+        let report = DataLossReport { is_chosen: true, ..report };
+        let Some(log) = &self.0.claim_log else {
+            self.queue_loss(direction, report);
+            return Ok(());
+        };
+        log.commit_loss(report).await
     }
 
     /// Returns the oldest uncommitted data loss report.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use slotkeeper_core::domain::{Advice, Cause, CauseCode};
+use slotkeeper_core::domain::{Advice, Cause, CauseCode, NextStep};
 
 /// Why an operation failed or is waiting. The executor adds a code to make it a [`Cause`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,8 @@ impl Reason {
     /// Converts the reason to a cause with the given code.
     #[must_use]
     pub fn to_cause(&self, code: CauseCode) -> Cause {
-        let cause = Cause::new(code, &self.message);
+        let needs_decision = self.hint.fix.is_none() && self.hint.alternative.is_some();
+        let cause = Cause { needs_decision, ..Cause::new(code, &self.message) };
         if self.hint.is_empty() { cause } else { cause.with_hint(self.hint.to_advice()) }
     }
 
@@ -103,6 +104,11 @@ impl Hint {
             fix: join_distinct(hints.iter().filter_map(|hint| hint.fix.clone())),
             alternative: join_distinct(hints.iter().filter_map(|hint| hint.alternative.clone())),
         }
+    }
+
+    /// Returns whether the operator can let the action continue with an acknowledgement.
+    pub(super) fn offers_ack(&self) -> bool {
+        self.alternative.iter().flat_map(Advice::steps).any(|step| matches!(step, NextStep::Resume { ack: Some(_) }))
     }
 
     fn to_advice(&self) -> Advice {

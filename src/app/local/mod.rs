@@ -55,6 +55,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 struct Local {
     controller: Controller,
     drivers: Drivers,
+    redis: Arc<Redis>,
     servers: Servers,
     router: Router,
     client: Client,
@@ -86,7 +87,8 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
 
     let (stop, stopping) = watch::channel(false);
     let servers = Servers::new(Arc::clone(&pool));
-    let drivers = executor::drivers([Arc::new(Redis::new(pool)) as Arc<dyn Driver>]);
+    let redis = Arc::new(Redis::new(pool));
+    let drivers = executor::drivers([Arc::clone(&redis) as Arc<dyn Driver>]);
     let (controller, token) = runtimes.serving.block_on(async {
         let controller = Controller::new(raft);
         controller.set_drivers(drivers.clone());
@@ -108,6 +110,7 @@ fn start(options: &LocalOptions) -> Result<Box<dyn LocalController>, LocalError>
     Ok(Box::new(Local {
         controller,
         drivers,
+        redis,
         servers,
         router,
         client,
@@ -141,7 +144,7 @@ impl LocalController for Local {
     }
 
     fn require_no_holder(&self) -> Result<(), LocalError> {
-        let servers = self.drivers[&DriverKind::Redis].nodes().expect("the Redis driver queries nodes");
+        let servers = self.redis.nodes().expect("the Redis driver queries nodes");
         let holder = self.runtimes.serving.block_on(async {
             let witnesses = list_witnesses(&self.servers, &self.seed.address).await;
             let holders = join_all(witnesses.iter().map(|address| servers.find_holder(None, address))).await;
@@ -175,6 +178,19 @@ impl LocalController for Local {
 
     fn find_atomic_migration(&self) -> Option<String> {
         self.runtimes.serving.block_on(self.servers.find_atomic_migration(&self.seed.address))
+    }
+
+    fn list_temporary_changes(&self) -> Vec<String> {
+        let topologies = self.controller.clusters().into_iter().map(|cluster| cluster.topology());
+        topologies
+            .flat_map(|topology| self.runtimes.serving.block_on(self.servers.list_temporary_changes(&topology)))
+            .collect()
+    }
+
+    fn restore_settings(&self) {
+        for cluster in self.controller.clusters() {
+            self.runtimes.serving.block_on(self.redis.restore_settings(&cluster.topology()));
+        }
     }
 
     fn open_console(&self, port: u16) -> Result<(SocketAddr, SecretString), LocalError> {

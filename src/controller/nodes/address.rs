@@ -67,7 +67,7 @@ pub(super) async fn reconnect_during_rollout(
     }
     let topology = cluster.topology();
     if let Some(replica) = drift::find_last_copy(&topology, survey) {
-        let reason = format!("the primary of {replica} is empty, so that replica would delete its keys");
+        let reason = format!("the primary of {replica} is empty, so that replica would delete any keys that it has");
         return Err(Rejection::conflict(reason).into());
     }
     let guard = LeaseGuard { cluster: cluster.name.clone(), lease: controller.lease(term) };

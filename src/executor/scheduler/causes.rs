@@ -11,6 +11,11 @@ impl Scheduler<'_> {
     /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
     pub(super) fn report_obstacle(&self, local: &LocalProgress) -> Option<Step> {
         let incomplete = local.incomplete.values().next();
+        if self.rollout.state == RolloutState::Blocked && local.has_new_stall && incomplete.is_some() {
+            // What can end by itself comes first, because `apply` exits as soon as it sees a decision.
+            let stall = local.incomplete.values().chain(&local.waiting).min_by_key(|cause| cause.needs_decision)?;
+            return Some(Step::Block(Cause { code: CauseCode::ActionIncomplete, ..stall.clone() }));
+        }
         let obstacle = match self.rollout.state {
             RolloutState::Running => local.block.as_ref().or(incomplete),
             RolloutState::Aborting => incomplete,

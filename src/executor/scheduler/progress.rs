@@ -45,6 +45,8 @@ pub struct LocalProgress {
     pub deferred: BTreeMap<ActionId, (Backoff, Cause)>,
     /// Actions that the driver left partly applied.
     pub incomplete: BTreeMap<ActionId, Cause>,
+    /// Whether an attempt has stalled since the cause of a blocked rollout was last chosen.
+    pub has_new_stall: bool,
     /// The driver's request to block the rollout.
     pub block: Option<Cause>,
     /// The driver's request to abort the rollout.
@@ -107,6 +109,7 @@ impl LocalProgress {
             deferred: BTreeMap::new(),
             undispatched: BTreeSet::new(),
             data_loss: None,
+            has_new_stall: false,
             block: None,
             incomplete: BTreeMap::new(),
             reported: None,
@@ -210,6 +213,7 @@ impl LocalProgress {
     /// Schedules a retry of a partly applied action. Only an abort limits these retries.
     pub fn mark_incomplete(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
         self.incomplete.insert(id, cause);
+        self.has_new_stall = true;
         let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;
         let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(5)).min(INCOMPLETE_MS_MAX);
         self.retries.insert(id, Backoff { attempts, not_before_ms });

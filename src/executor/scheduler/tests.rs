@@ -486,7 +486,7 @@ fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
     set_actions(&mut record, ActionState::Begun, [1, 2]);
     let slots = [slotkeeper_core::domain::Slot::at(0)].into_iter().collect();
-    let report = DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, "a key is missing") };
+    let report = DataLossReport::new(slots, Cause::new(CauseCode::DataLoss, "a key is missing"));
     let mut local = LocalProgress::new(0);
     local.executed.insert(ActionId(1), 0);
     local.undispatched.insert(ActionId(2));

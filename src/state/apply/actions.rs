@@ -244,11 +244,16 @@ pub(super) fn finish(
     for (action, direction) in &steps {
         keep_overlap(cluster, context, id, action)?;
         complete(cluster, context, id, action, *direction)?;
-        let evidence = &mut active_rollout_mut(cluster, id)?.evidence;
-        evidence.claims.remove(&action.id);
-        let recorded = &mut evidence.arrivals;
-        match arrivals.iter().find(|(id, _)| *id == action.id) {
-            Some((_, arrival)) => recorded.insert(action.id, Arc::new(arrival.clone())),
+        let rollout = active_rollout_mut(cluster, id)?;
+        let arrival = arrivals.iter().find(|(id, _)| *id == action.id).map(|(_, arrival)| arrival);
+        if let (Some(arrival), ActionKind::MoveSlots { .. }) = (arrival, &action.kind) {
+            let counts = arrival.keys.iter().map(|(_, keys)| *keys);
+            rollout.arrived_keys = counts.fold(rollout.arrived_keys, u64::saturating_add);
+        }
+        rollout.evidence.claims.remove(&action.id);
+        let recorded = &mut rollout.evidence.arrivals;
+        match arrival {
+            Some(arrival) => recorded.insert(action.id, Arc::new(arrival.clone())),
             None => recorded.remove(&action.id),
         };
     }

@@ -58,10 +58,11 @@ pub(super) fn approve(
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 
-/// Checks the approvers' acknowledgements. Every entry of `acks` must be the name of one of the plan's checks,
+/// Checks the approvers' acknowledgements. Every entry of `acks` must be `hidden-keys` or one of the plan's checks,
 /// and every check that requires acknowledgement must be listed.
 pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {
-    if let Some(ack) = acks.iter().find(|ack| !matches!(ack, Ack::Check(name) if plan.has_check(*name))) {
+    let applies = |ack: &Ack| *ack == Ack::HiddenKeys || matches!(ack, Ack::Check(name) if plan.has_check(*name));
+    if let Some(ack) = acks.iter().find(|ack| !applies(ack)) {
         return Err(Rejection::invalid("acks", &format!("plan {} has no check \"{ack}\"", plan.id)));
     }
     let missing: Vec<Ack> = plan.required_acks().filter(|ack| !acks.contains(ack)).collect();

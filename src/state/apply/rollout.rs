@@ -84,9 +84,9 @@ pub(super) fn steer(
         SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
     let rollout = active_rollout(cluster, id, name)?;
-    let node_acks = resolve_node_acks(cluster, acks)?;
-    // Accept a resume that acknowledges lost nodes even if the rollout is not blocked, because an abort or a rollback
-    // can also be waiting for such a node.
+    let node_acks = resolve_action_acks(cluster, acks)?;
+    // Accept a resume that answers an action even if the rollout is not blocked, because an abort or a rollback can
+    // also be waiting for that answer.
     let unchanged = (verb == RolloutVerb::Resume && !node_acks.is_empty()).then_some(rollout.state);
     let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
     let body = &cluster.plans[id].plan.body;
@@ -199,8 +199,8 @@ pub(super) fn set_migrated(cluster: &mut Cluster, id: &PlanId, total: Migrated) 
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::KeysMigrated { keys: total.keys, bytes: total.bytes }]))
 }
 
-/// Returns the acknowledgements that name a node, each with its audit event. An unambiguous prefix stands for an id.
-fn resolve_node_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(Ack, AuditEvent)>, Rejection> {
+/// Returns the acknowledgements that answer an action, with their audit events. A node id may be an unambiguous prefix.
+fn resolve_action_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(Ack, AuditEvent)>, Rejection> {
     let resolve = |prefix: &NodeId| {
         let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix.as_str()));
         match (matches.next(), matches.next()) {
@@ -209,6 +209,9 @@ fn resolve_node_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(Ack
         }
     };
     let mut resolved = Vec::new();
+    if acks.contains(&Ack::HiddenKeys) {
+        resolved.push((Ack::HiddenKeys, AuditEvent::HiddenKeysAcknowledged));
+    }
     for ack in acks {
         let Some(node) = ack.node().map(resolve).transpose()? else { continue };
         resolved.push(match ack {
@@ -258,7 +261,9 @@ pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result
     let rollout = active_rollout(cluster, id, "block")?;
     // A rollout that is aborting or rolling back does not become `Blocked`. Only its `cause` is updated.
     let ends = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
-    let state = if ends { Some(rollout.state) } else { rollout.state.after(RolloutVerb::Block) };
+    // The actions in flight continue while a rollout is blocked, and can meet another obstacle.
+    let is_update = rollout.state == RolloutState::Blocked && cause.code == CauseCode::ActionIncomplete;
+    let state = if ends || is_update { Some(rollout.state) } else { rollout.state.after(RolloutVerb::Block) };
     let state = state.ok_or_else(|| invalid_rollout_state(rollout, "block"))?;
     let rollout = active_rollout_mut(cluster, id)?;
     rollout.state = state;
@@ -283,7 +288,7 @@ pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause
 }
 
 /// Records evidence of lost keys and blocks the rollout. A rollout that is aborting is not blocked, because it starts
-/// no new actions anyway.
+/// no new actions anyway. A loss that an operator has chosen blocks nothing.
 ///
 /// A duplicate of a report that no operator has acknowledged yet is ignored. A duplicate of an acknowledged report is
 /// recorded as a new loss.
@@ -292,12 +297,16 @@ pub(super) fn report_data_loss(
     id: &PlanId,
     report: &DataLossReport,
 ) -> Result<Outcome, Rejection> {
-    let report = DataLossReport { slots: report.slots.clone(), evidence: report.evidence.truncated(TEXT_MAX_BYTES) };
+    let report = DataLossReport { evidence: report.evidence.truncated(TEXT_MAX_BYTES), ..report.clone() };
     if active_rollout(cluster, id, "report data loss")?.data_loss.unacknowledged().contains(&report) {
         return Ok(Outcome::default());
     }
     let event = AuditEvent::DataLossReported { report: report.clone() };
     let rollout = active_rollout_mut(cluster, id)?;
+    if report.is_chosen {
+        rollout.data_loss.add_chosen(report);
+        return Ok(rollout_outcome(cluster, id, vec![event]));
+    }
     rollout.evidence.forget_keys(&report.slots);
     rollout.data_loss.reports.push(report);
     rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;

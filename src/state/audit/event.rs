@@ -72,6 +72,7 @@ pub enum AuditEvent {
     CheckpointAdded { shard: ShardId, node: NodeId },
     SlotsClaimed { action: ActionId, slots: SlotSet },
     KeysMigrated { keys: u64, bytes: u64 },
+    HiddenKeysAcknowledged,
     DataLossReported { report: DataLossReport },
     RolloutCompleted { actions: usize, data_loss: bool },
     RolloutAborted,

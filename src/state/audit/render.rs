@@ -112,7 +112,8 @@ impl Display for AuditEvent {
             Self::SlotsClaimed { action, slots } if slots.is_empty() => write!(f, "action {action} withdrew its claim"),
             Self::SlotsClaimed { action, slots } => write!(f, "action {action} hands over slots {slots}"),
             Self::KeysMigrated { keys, bytes } => write!(f, "moved {} ({bytes} bytes) so far", plural(*keys, "key")),
-            Self::DataLossReported { report } => write!(f, "data loss in slots {}: {}", report.slots, report.evidence),
+            Self::DataLossReported { report } => report.fmt(f),
+            Self::HiddenKeysAcknowledged => f.write_str("hiding the keys of half-moved slots acknowledged"),
             Self::RolloutCompleted { actions, data_loss } => {
                 let loss = if *data_loss { " with data loss" } else { "" };
                 write!(f, "rollout complete{loss}: {}", plural(*actions, "action"))

@@ -29,6 +29,9 @@ pub struct CauseView {
     #[serde(default, deserialize_with = "super::remedy::deserialize_advice", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Value>>))]
     pub advice: Option<Advice>,
+    /// `true` if the actions in flight cannot continue until an operator takes one of the steps in the `hint`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_decision: bool,
 }
 
 /// Evidence that an action lost keys.
@@ -40,6 +43,13 @@ pub struct DataLossView {
     pub slots: Vec<SlotRange>,
     /// Identifies the action that lost keys and describes how the loss was detected.
     pub evidence: CauseView,
+    /// The affected keys, as far as they are known: at most 1,000, each quoted, escaped and cut after 128 bytes. The
+    /// audit log has all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+    /// The number of known keys that `keys` leaves out.
+    #[serde(default)]
+    pub keys_omitted: u64,
     /// Whether an operator has acknowledged this report.
     pub acknowledged: bool,
 }
@@ -74,8 +84,8 @@ impl CauseView {
 
 impl From<&Cause> for CauseView {
     fn from(cause: &Cause) -> Self {
-        let Cause { code, action, message, hint, advice } = cause.clone();
-        Self { code, action: action.map(|id| id.to_string()), message, hint, advice }
+        let Cause { code, action, message, hint, advice, needs_decision } = cause.clone();
+        Self { code, action: action.map(|id| id.to_string()), message, hint, advice, needs_decision }
     }
 }
 
@@ -90,6 +100,19 @@ impl fmt::Display for CauseView {
 }
 
 impl DataLossView {
+    /// Returns whether the loss is proven.
+    #[must_use]
+    pub fn is_shown(&self) -> bool {
+        self.evidence.code == CauseCode::DataLoss
+    }
+
+    /// Lists the known keys, separated by spaces.
+    #[must_use]
+    pub fn format_keys(&self) -> String {
+        let names = self.keys.join(" ");
+        if self.keys_omitted == 0 { names } else { format!("{names} and {} more", self.keys_omitted) }
+    }
+
     /// Lists a rollout's data loss reports, oldest first.
     #[must_use]
     pub fn list(loss: &DataLoss) -> Vec<Self> {
@@ -98,6 +121,8 @@ impl DataLossView {
             .map(|(index, report)| Self {
                 slots: report.slots.ranges(),
                 evidence: (&report.evidence).into(),
+                keys: report.keys.clone(),
+                keys_omitted: report.keys_omitted,
                 acknowledged: index < loss.acknowledged,
             })
             .collect()

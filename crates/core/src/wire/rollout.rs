@@ -7,7 +7,7 @@ use super::plan::ActionView;
 use super::schema;
 use super::{CauseView, DataLossView, NodeStatusView, PrincipalBody, Text, Timestamp};
 use crate::domain::{
-    Ack, Action, ActionState, Address, Advice, PlanBody, PlanId, PrincipalName, Rollout, RolloutState,
+    Ack, Action, ActionState, Address, Advice, Migrated, PlanBody, PlanId, PrincipalName, Rollout, RolloutState,
 };
 
 /// The execution state of an action.
@@ -291,8 +291,7 @@ impl ProgressBody {
     /// Counts actions and slots by state.
     #[must_use]
     pub fn new(body: &PlanBody, rollout: &Rollout) -> Self {
-        let keys_moved = rollout.migrated.keys;
-        let bytes_moved = rollout.migrated.bytes;
+        let Migrated { keys: keys_moved, bytes: bytes_moved } = rollout.total_migrated();
         let mut progress = Self { keys_moved, bytes_moved, keys_est: body.summary.keys_est, ..Self::default() };
         for action in &body.actions {
             let slots = u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384");

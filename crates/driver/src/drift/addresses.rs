@@ -139,14 +139,16 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
     found
 }
 
-/// Returns a disconnected replica that has keys although its primary is empty and owns slots.
+/// Returns a disconnected replica that has keys, or cannot be asked, although its primary is empty and owns slots.
 #[must_use]
 pub fn find_last_copy<'a>(topology: &'a Topology, survey: &Survey) -> Option<&'a Node> {
     let read_facts = |node: &Node| survey.report(&node.id).map(|report| &report.facts);
     let mut owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
     owners.find_map(|shard| {
         let primary = read_facts(&shard.primary).filter(|facts| facts.is_empty())?;
-        shard.replicas.iter().find(|node| read_facts(node).is_some_and(|replica| replica.is_ahead_of(primary)))
+        shard.replicas.iter().filter(|node| node.state != NodeState::Lost).find(|node| {
+            read_facts(node).is_none_or(|replica| replica.outage().is_some() || replica.is_ahead_of(primary))
+        })
     })
 }
 

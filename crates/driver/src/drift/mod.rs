@@ -339,15 +339,20 @@ pub fn unhealthy_nodes(
     unhealthy
 }
 
-/// Finds replicas that flag a running slot owner as failed. They serve no reads, but keep no plan from running.
+/// Finds replicas that flag a running slot owner as failed, or lack one. They serve no reads, but keep no plan from
+/// running.
 fn misinformed_replicas(topology: &Topology, survey: &Survey) -> Vec<Drift> {
     let replicas = topology.shards.iter().flat_map(|shard| shard.replicas.iter().map(move |node| (shard, node)));
     let found = replicas.filter_map(|(shard, node)| {
         let report = survey.report(&node.id).filter(|report| report.facts.serves == Some(false))?;
-        let owner =
-            report.view.nodes.iter().find(|entry| entry.health == Health::Failed && !entry.ranges.is_empty())?;
-        let owner = &survey.nodes.get(&owner.id)?.address;
-        let message = format!("{node} still flags {owner} as failed: its clients receive CLUSTERDOWN");
+        let unknown: SlotSet = Slot::all().filter(|slot| report.view.owner(*slot).is_none()).collect();
+        let mut owners = report.view.nodes.iter().filter(|entry| !entry.ranges.is_empty());
+        let error = match owners.find(|entry| entry.health == Health::Failed) {
+            Some(owner) => format!("still flags {} as failed", survey.nodes.get(&owner.id)?.address),
+            None if unknown.is_empty() => return None,
+            None => format!("knows no owner of {}", format_slots(&unknown)),
+        };
+        let message = format!("{node} {error}: its clients receive CLUSTERDOWN");
         let drift = new_drift(DriftKind::UnhealthyNode, message);
         Some(Drift {
             node: Some(node.id.clone()),

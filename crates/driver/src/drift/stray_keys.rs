@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_cluster_nodes::{Flag, Role, View};
+use slotkeeper_cluster_nodes::{Flag, Role};
 use slotkeeper_core::domain::{Drift, DriftKind, Node, NodeId, Remedy, Slot, SlotSet, Topology, plural};
 
 use super::index::SurveyIndex;
@@ -34,20 +34,17 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
         if claimants.is_empty() {
             return !leads || recorded.map_or(assigns_ranges, |shard| lost.contains(&shard));
         }
-        // An owner that is down has not deleted any key since it last redirected clients.
-        let redirects = |owner: &&NodeId| {
-            index.view(owner).is_none_or(|view| matches!(view.flag(slot), Some(Flag::Migrating(to)) if to == node))
-        };
-        !(leads && claimants.iter().all(redirects) && index.view(node).is_some_and(|view| view.flag(slot).is_some()))
+        !(leads && claimants.iter().all(|owner| is_receiver(&index, owner, node, slot)))
     };
+    let flags = index.primaries().filter_map(|(_, view)| view.myself()).flat_map(|me| &me.open);
+    let open: SlotSet = flags.map(|open| open.slot).collect();
     let primaries = index.primaries().map(|(node, _)| node).chain(index.list_isolated());
     let select = |node: &NodeId| {
         let leads = topology.shards.iter().any(|shard| shard.primary.id == *node);
         let mut foreign = SlotSet::new();
-        let has_open_slots = index.view(node).and_then(View::myself).is_some_and(|me| !me.open.is_empty());
         // Only an open slot differs from the others that have the same claimants and the same recorded owner.
         for (_, range) in index.claims.runs().flat_map(|(run, _)| topology.table.runs_in(run)) {
-            if has_open_slots {
+            if !open.is_empty() && range.slots().any(|slot| open.contains(slot)) {
                 range.slots().filter(|slot| is_foreign(node, leads, *slot)).for_each(|slot| _ = foreign.insert(slot));
             } else if is_foreign(node, leads, range.first()) {
                 foreign.insert_range(range);
@@ -75,6 +72,19 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
     slots
 }
 
+/// Returns whether the keys that `node` has in `slot` are the moved part of it. An owner that is down or redirects
+/// clients, even to the wrong node, has deleted and replaced none of them.
+fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slot) -> bool {
+    let imports = |id: &NodeId| index.view(id).is_some_and(|view| matches!(view.flag(slot), Some(Flag::Importing(_))));
+    let Some(view) = index.view(owner) else { return imports(node) };
+    match view.flag(slot) {
+        Some(Flag::Migrating(named)) if imports(named) => named == node,
+        // After an interrupted `MIGRATE`, the owner names a third node. After a failover, the receiver has no flag.
+        Some(Flag::Migrating(_)) => imports(node) || !index.primaries().any(|(other, _)| imports(other)),
+        _ => false,
+    }
+}
+
 pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
     let holders = index.survey.reports().filter(|(_, report)| report.facts.stray_keys > 0);
     let found = holders.map(|(node, report)| {
@@ -86,6 +96,9 @@ pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
         // A repair would return such slots to the shard, and their keys would stay on the replica alone.
         let remedy = if report.facts.is_replica_with_stray_keys() && report.facts.foreign_slots.iter().any(is_taken) {
             remedies::import(index)
+        } else if report.view.myself().is_some_and(|me| !me.open.is_empty()) {
+            // A move has brought the keys here, so their owner has no copies.
+            Remedy::Repair
         } else {
             Remedy::CollectKeys
         };

@@ -46,7 +46,12 @@ const SCRIPT: &str = concat!(deadline_check!("1"), "return redis.pcall(unpack(AR
 /// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. Servers before Redis 6.0 do
 /// not report their clock and get no deadline.
 pub(crate) fn deadline_ms(server: &NodeProbe) -> u64 {
-    let offset_ms = u64::try_from((server.probed_at.elapsed() + MAX_START_DELAY).as_millis()).unwrap_or(u64::MAX);
+    deadline_after_ms(server, MAX_START_DELAY)
+}
+
+/// Like [`deadline_ms`], for a command that may start `delay` late.
+pub(crate) fn deadline_after_ms(server: &NodeProbe, delay: Duration) -> u64 {
+    let offset_ms = u64::try_from((server.probed_at.elapsed() + delay).as_millis()).unwrap_or(u64::MAX);
     server.clock_ms.map_or(u64::MAX, |probed_ms| probed_ms.saturating_add(offset_ms))
 }
 

@@ -112,11 +112,24 @@ fn for_other_tool() -> Hint {
 pub(crate) fn for_conflict(owner: &Node, other: &Node) -> Hint {
     let discard = |node: &Node| NextStep::Resume { ack: Some(Ack::DiscardValues(node.id.clone())) };
     Hint::alternative(
-        Advice::from(format!("clients read the value on {owner}; to keep that one for each such key, "))
+        Advice::from("either choice loses data, because clients may have missed a key and started it anew; ")
+            .and(format!("to keep the values that they now read on {owner}, "))
             .and(discard(other))
-            .and(format!("; or, to keep those on {other}, "))
+            .and(format!("; or, to keep those that had moved to {other}, "))
             .and(discard(owner)),
     )
+}
+
+/// Adds the way back to the reason why a half-moved slot cannot move forward.
+pub(crate) fn offer_return(reason: &Reason) -> Reason {
+    let advice = Advice::from("to return the moved keys instead, which clients then miss until they are back, ")
+        .and(NextStep::Resume { ack: Some(Ack::HiddenKeys) });
+    let hint = if reason.hint.offers_ack() {
+        Hint::merge(&[reason.hint.clone(), Hint::alternative(advice)])
+    } else {
+        reason.hint.clone().or(advice)
+    };
+    Reason::new(&reason.message, hint)
 }
 
 /// Returns the hint for a `MIGRATING` or `IMPORTING` slot that blocks `job`. The hint is empty if the slot

@@ -54,10 +54,10 @@ impl<'a> Info<'a> {
 }
 
 /// Returns when a replica lost the link to its primary, in Unix milliseconds on its own clock, or 0 if the link was
-/// never up. Returns `None` if `INFO` reports no such outage or no server time.
+/// never up or the server does not report its time. Returns `None` if `INFO` reports no such outage.
 pub(super) fn link_lost_ms(info: &str) -> Option<u64> {
     let since: i64 = field(info, "master_link_down_since_seconds")?.parse().ok()?;
-    let now_us: u64 = field(info, "server_time_usec")?.parse().ok()?;
+    let now_us: u64 = field(info, "server_time_usec").and_then(|time| time.parse().ok()).unwrap_or(0);
     Some(u64::try_from(since).map_or(0, |seconds| (now_us / 1000).saturating_sub(seconds * 1000)))
 }
 

@@ -30,7 +30,7 @@ mod wait;
 mod window;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ use slotkeeper_core::domain::{
     ActionId, ActionKind, Advice, ClusterName, DriverKind, NextStep, Node, NodeId, NodeRepair, PlanId, Risk, ShardId,
     Slot, SlotRange, SlotSet, Topology, TopologyShard,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use self::actions::assign::{AssignmentKind, SlotAssignment};
@@ -75,6 +75,8 @@ use crate::{
 
 /// The delay before slots are handed over again after a failover, in which the former primary can learn of it.
 const HAND_OVER_DELAY: Interval = Interval::Fixed(Duration::from_millis(20));
+/// The executor repeats an incomplete action within this time.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// Moves slots with their data between Redis or Valkey servers.
 #[derive(Debug)]
@@ -119,6 +121,34 @@ impl Redis {
         }
     }
 
+    /// Restores the settings that this or an earlier process has changed on the nodes that reply.
+    pub async fn restore_settings(&self, topology: &Topology) {
+        self.suspensions.restore(&self.pool, &topology.cluster_id, topology.nodes().collect()).await;
+    }
+
+    /// A reset keeps the settings, and no later rollout knows the server.
+    async fn restore_before_reset(&self, job: &Job, node: &NodeId) {
+        let candidates = Vec::from_iter(ownership::find_node(job, node));
+        self.suspensions.restore(&self.pool, &job.topology.cluster_id, candidates).await;
+    }
+
+    /// Executes the action, and watches the sources of its half-moved slots until its next attempt begins.
+    async fn execute_watched(&self, job: &Job) -> Result<(), DriverError> {
+        let loss_check = self.loss_check(job);
+        let result = tokio::select! {
+            result = Box::pin(self.execute_action(job)) => result,
+            never = Box::pin(loss_check.redirects.watch(&self.pool, job)) => match never {},
+        };
+        if matches!(result, Err(DriverError::Incomplete(_))) {
+            let pool = Arc::clone(&self.pool);
+            let job = job.clone();
+            tokio::spawn(async move { timeout(RETRY_DELAY_MAX, loss_check.redirects.watch(&pool, &job)).await });
+        } else {
+            loss_check.redirects.clear();
+        }
+        result
+    }
+
     async fn execute_action(&self, job: &Job) -> Result<(), DriverError> {
         let find_shard = |id: &ShardId| probe::shard(&job.topology, id);
         let is_rollback = job.direction == Direction::Back;
@@ -133,13 +163,15 @@ impl Redis {
             {
                 Ok(())
             }
-            ActionKind::Join { node, .. } if is_rollback => membership::undo_join(&self.servers, job, node).await,
+            ActionKind::Join { node, .. } if is_rollback => {
+                self.restore_before_reset(job, node).await;
+                membership::undo_join(&self.servers, job, node).await
+            }
             ActionKind::Join { node, replica_of } => {
                 membership::join(&self.pool, &self.servers, job, node, replica_of.as_ref()).await
             }
             ActionKind::Remove { node } => {
-                // All slots have moved, and the wait for clients is a likely time for an interruption.
-                self.suspensions.restore(&self.pool, &job.topology.cluster_id).await;
+                self.restore_before_reset(job, node).await;
                 let since = self.with_plan(job, |state| *state.removing_since.get_or_insert_with(Instant::now));
                 membership::remove(&self.pool, &self.servers, job, node, since).await
             }
@@ -268,12 +300,14 @@ impl Redis {
         if result.is_err() && Box::pin(self.recover(job, from, to, slots)).await? {
             result = Box::pin(self.migrate(job, (from, to), slots, loss_check)).await;
         }
-        // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
+        // The slots are back on the source. Check for lost keys but do not fail, because an abort must be able to
         // finish even if the source is unreachable.
         if matches!(result, Err(DriverError::Failed(_)))
             && let Ok(source) = probe_primary(&self.pool, job.into(), from, &from.primary.id, slots).await
         {
-            drop(loss_check.compare(&self.pool, job, &source).await);
+            if let Err(error) = loss_check.compare(&self.pool, job, &source).await {
+                job.warn(&format!("{}: cannot check the keys: {}", hints::format_slots(slots), error.reason().message));
+            }
             if !from.replicas.is_empty() {
                 veto::lift_all(&self.pool, job, &source, to, slots).await;
             }
@@ -401,6 +435,8 @@ impl Redis {
             propagation_started: OnceLock::new(),
             sent: AtomicU64::new(0),
             loss_check: self.loss_check(job),
+            suspensions: &self.suspensions,
+            returns_directly: AtomicBool::new(false),
         }
     }
 
@@ -481,7 +517,7 @@ impl Driver for Redis {
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move {
-            let result = self.execute_action(job).await;
+            let result = self.execute_watched(job).await;
             if !matches!(result, Err(DriverError::Incomplete(_)))
                 && let Some(loss_check) = self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)))
             {
@@ -505,9 +541,9 @@ impl Driver for Redis {
         slots: &'a SlotSet,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move {
-            verify::slots_closed(&self.pool, topology, slots).await?;
-            self.suspensions.restore(&self.pool, &topology.cluster_id).await;
-            Ok(())
+            let ((), closed) =
+                futures::join!(self.restore_settings(topology), verify::slots_closed(&self.pool, topology, slots));
+            Ok(closed?)
         })
     }
 
@@ -522,7 +558,7 @@ impl Driver for Redis {
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move {
             verify::verify(topology, &self.servers.survey(topology, Depth::Views).await)?;
-            self.suspensions.restore(&self.pool, &topology.cluster_id).await;
+            self.restore_settings(topology).await;
             Ok(())
         })
     }

@@ -77,7 +77,7 @@ pub(crate) async fn authorize_claim(
     }
     if !abandoned.is_empty() {
         job.report_data_loss(
-            Loss::Shown,
+            Loss::Possible,
             &abandoned,
             "the slots were taken from an unreachable node, as the operator acknowledged",
         );

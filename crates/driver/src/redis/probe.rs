@@ -243,6 +243,16 @@ impl NodeProbe {
         matches!(self.view.flag(slot), Some(Flag::Migrating(_)))
     }
 
+    /// Returns whether this node owns `slot`, and sends clients elsewhere for the keys that it lacks.
+    pub(crate) fn redirects(&self, slot: Slot) -> bool {
+        self.owns(slot) && self.migrates(slot)
+    }
+
+    /// Returns whether `slot` is `IMPORTING` on this node.
+    pub(crate) fn imports_slot(&self, slot: Slot) -> bool {
+        matches!(self.view.flag(slot), Some(Flag::Importing(_)))
+    }
+
     /// Returns whether any slot is `IMPORTING` on this node.
     #[must_use]
     pub(crate) fn imports(&self) -> bool {

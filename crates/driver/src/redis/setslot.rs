@@ -13,7 +13,7 @@ use slotkeeper_core::domain::{NodeId, SLOT_COUNT, Slot};
 use super::conn::connection::Connection;
 use super::conn::error::{ConnectionError, Reply};
 use super::conn::reply::command;
-use super::deadline::{self, deadline_check, deadline_ms, is_late};
+use super::deadline::{self, deadline_check, is_late};
 use super::probe::NodeProbe;
 use super::throttle::pipeline_size;
 use super::wait::{Interval, PollTimer};
@@ -21,6 +21,8 @@ use crate::Lease;
 
 /// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.
 const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
+/// How late a claim may start. It is short because a veto is in place meanwhile.
+pub(crate) const CLAIM_DELAY_MAX: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A Lua script that bumps the config epoch and claims the slots. Only the last slot is still `IMPORTING` when it is
@@ -86,7 +88,7 @@ pub(crate) async fn claim_slots(
 ) -> Result<Vec<Reply>, ConnectionError> {
     // Compute one deadline for all chunks, because a single probe showed that taking these slots is safe, and it
     // becomes outdated.
-    let deadline_ms = deadline_ms(server);
+    let deadline_ms = deadline::deadline_after_ms(server, CLAIM_DELAY_MAX);
     let chunk_size = pipeline_size(max_block_time, 2 * SETSLOT_COST);
     let (quiet, last) = slots.split_at(slots.len().saturating_sub(if server.is_valkey { 1 } else { chunk_size }));
     let mut chunks: Vec<_> = quiet.chunks(chunk_size).map(|chunk| (Some(QUIET_SCRIPT), chunk)).collect();

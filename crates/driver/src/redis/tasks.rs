@@ -7,8 +7,8 @@ use slotkeeper_core::domain::{Node, SlotSet};
 
 use super::conn::connection::Connection;
 use super::conn::pool::ConnectionPool;
-use super::conn::reply::{command, fields, list, number, text};
-use super::probe::NodeError;
+use super::conn::reply::{command, field, fields, list, number, text};
+use super::probe::{NodeError, parse_version};
 use super::protocol::atomic::{self, Dialect, Task};
 use crate::Job;
 
@@ -54,17 +54,34 @@ fn list_command(dialect: Dialect) -> (Cmd, &'static str) {
     }
 }
 
-/// Returns the tasks that a server drives and that have not ended. A server that lists none in either dialect has none.
-pub(crate) async fn list_running_tasks(conn: &Connection, time_limit: Duration) -> Vec<Task> {
+/// Returns the tasks that a server drives and that have not ended.
+///
+/// # Errors
+/// Fails unless the server lists its tasks or has no atomic migration.
+pub(crate) async fn list_running_tasks(conn: &Connection, time_limit: Duration) -> Result<Vec<Task>, NodeError> {
+    let info = conn.request(&command(&["INFO", "server"]), time_limit).await?;
+    let info = info.map_err(|reply| conn.reply_error(reply))?;
+    let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
+    // Older servers can deny the query to a restricted user although they do not know it.
+    let valkey_major = field(info, "valkey_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+    let dialect = match (valkey_major, &parse_version(info)[..]) {
+        (Some(9..), _) => Dialect::Valkey,
+        (Some(_), _) | (None, [0..=7, ..] | [8, 0..=3, ..]) => return Ok(Vec::new()),
+        (None, _) => Dialect::Redis,
+    };
+    let (query, side) = list_command(dialect);
+    let reply = match conn.request(&query, time_limit).await? {
+        Err(reply) if reply.text().to_lowercase().contains("unknown subcommand") => return Ok(Vec::new()),
+        reply => reply.map_err(|reply| conn.reply_error(reply))?,
+    };
     let mut running = Vec::new();
-    for dialect in [Dialect::Valkey, Dialect::Redis] {
-        let (query, side) = list_command(dialect);
-        let Ok(Ok(reply)) = conn.request(&query, time_limit).await else { continue };
-        let tasks = list(&reply).into_iter().flatten().filter_map(|entry| task(dialect, entry, conn).ok());
-        let tasks = tasks.filter(|(operation, task)| operation == side && !dialect.has_ended(task));
-        running.extend(tasks.map(|(_, task)| task));
+    for entry in list(&reply).ok_or_else(|| conn.unexpected("list of tasks"))? {
+        let (operation, task) = task(dialect, entry, conn)?;
+        if operation == side && !dialect.has_ended(&task) {
+            running.push(task);
+        }
     }
-    running
+    Ok(running)
 }
 
 /// Returns a Valkey target's error for the latest failed import of `slots`. The source reports only a lost connection,

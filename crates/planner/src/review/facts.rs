@@ -26,7 +26,7 @@ pub struct Facts {
     pub repair_errors: Vec<String>,
     /// The reasons why servers cannot join or leave as the plan requires.
     pub membership_errors: Vec<String>,
-    /// The evidence that another tool or controller is migrating slots, one message per server.
+    /// The evidence that another tool or controller is or may be migrating slots, one message per server.
     pub other_migrations: Vec<String>,
     /// Slots whose most recent move was abandoned and rolled back to the source.
     pub aborted_slots: SlotSet,

@@ -211,7 +211,10 @@ fn data_loss(review: &ReviewInput<'_>) -> Option<Check> {
     let returned: SlotSet = entering.filter(|slot| repaired.contains(*slot)).collect();
     let returned = (!returned.is_empty()).then(|| {
         let count = plural(returned.len(), "slot");
-        format!("the keys that had already moved to a lost node are lost, in {count} ({})", ranges(&returned))
+        format!(
+            "the keys that had already moved to a lost node are lost, in {count} ({}), unless its replica has taken over",
+            ranges(&returned)
+        )
     });
     let parts: Vec<String> = reassigned.into_iter().chain(returned).collect();
     (!parts.is_empty()).then(|| Check::ack(CheckName::DataLoss, parts.join("; ")))

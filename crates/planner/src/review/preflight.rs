@@ -56,6 +56,7 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(other_migration(facts));
     findings.extend(membership(body, facts));
     findings.extend(repairs::findings(body, shards, facts));
+    findings.extend(uncounted_keys(&participants, body, facts));
     findings.extend(writable(&participants, body, facts));
     findings.extend(less_durable(&participants, body, facts));
     findings.extend(server_settings(&participants, body, facts));
@@ -81,8 +82,15 @@ pub(crate) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
 
 /// Fails while another tool or controller migrates slots, because neither would know about the other's moves.
 fn other_migration(facts: &Facts) -> Option<Check> {
-    let text = format!("{}; wait until that migration ends, or stop it", facts.other_migrations.first()?);
-    Some(Check::fail(CheckName::OtherMigration, text))
+    Some(Check::fail(CheckName::OtherMigration, facts.other_migrations.first()?))
+}
+
+/// Fails if a target or a promoted replica may have stray keys that no other check knows of.
+fn uncounted_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Check> {
+    let routes = body.routes();
+    let targets = routes.iter().filter_map(|(_, to)| Some(&participants.shards.get(to)?.primary));
+    let mut nodes = targets.chain(promotions(body).map(|(_, to)| to)).filter_map(|id| facts.nodes.get(id));
+    Some(Check::fail(CheckName::StrayKeys, nodes.find_map(NodeFacts::describe_uncounted)?))
 }
 
 /// Fails if a server cannot join or leave.
@@ -411,8 +419,9 @@ fn less_durable(participants: &Participants<'_>, body: &PlanBody, facts: &Facts)
                 risks.insert(Risk::NoReplica(to.clone()));
             }
         }
-        if source.durability > Durability::None && target.durability == Durability::None {
-            add("has no persistence", unlike_source());
+        if source.durability > Durability::None && target.durability <= Durability::None {
+            let is_known = target.durability == Durability::None;
+            add(if is_known { "has no persistence" } else { "has no known persistence" }, unlike_source());
             risks.insert(Risk::NoPersistence(participants.shards[&to].primary.clone()));
         }
     }

@@ -71,6 +71,11 @@ fn replicas_ahead(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Ch
                 replica.address, primary.address, primary.keys
             ));
             risks.push(Risk::ReplicaAhead(id.clone()));
+        } else if replica.outage().is_some() && !replica.lost && primary.is_empty() && body.node_repairs().any(connects)
+        {
+            descriptions
+                .push(format!("{} cannot be read and its primary {} is empty", replica.address, primary.address));
+            risks.push(Risk::ReplicaAhead(id.clone()));
         }
     }
     let text = format!(
@@ -99,7 +104,7 @@ fn stray_keys(body: &PlanBody, facts: &Facts) -> Option<Check> {
     }
     let text = format!(
         "clients cannot read {names}; the plan moves such keys to the owners of their slots, which brings back any that \
-         clients have deleted there; a repair with --discard-stray-keys deletes them instead"
+         clients have deleted there"
     );
     let risks = holders.iter().map(|(_, id, _)| Risk::CollectedKeys((*id).clone()));
     Some(Check::ack(CheckName::StrayKeys, text).with_risks(risks))

@@ -227,7 +227,10 @@ impl<'a> Roles<'a> {
         let drift = facts.drift.iter().find(|drift| drift.blocks(Operation::Maintenance(self.topology)));
         let drift = drift.map(|drift| Refusal { shard: drift.shard.clone(), reason: drift.message.clone() });
         let migration = facts.other_migrations.first().map(|reason| Refusal { shard: None, reason: reason.clone() });
-        drift.or(migration).map_or(Ok(()), Err)
+        let primaries = self.topology.shards.iter().filter_map(|shard| facts.nodes.get(&shard.primary.id));
+        let uncounted =
+            primaries.filter_map(NodeFacts::describe_uncounted).map(|reason| Refusal { shard: None, reason });
+        drift.into_iter().chain(migration).chain(uncounted).next().map_or(Ok(()), Err)
     }
 
     /// Refuses if stopping `nodes` would leave fewer replicas than `min-replicas-to-write` requires.

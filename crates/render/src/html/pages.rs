@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use askama::Template;
 use slotkeeper_core::domain::ShardId;
-use slotkeeper_core::domain::{Ack, CauseCode, Permission};
+use slotkeeper_core::domain::{Ack, Permission};
 use slotkeeper_core::wire::{
     AuditView, CauseView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount, Timestamp, TokenCreated,
     TokenView, WhoAmI,

@@ -112,6 +112,9 @@ impl Controller {
             Some(node) => inspector.nodes().find_holder(Some(&after.id), &node.address).await,
             None => None,
         };
+        let is_idle = holder.is_none() && after.active.is_none();
+        let changed =
+            if is_idle { inspector.nodes().list_changed_settings(&topology, &survey).await } else { Vec::new() };
         let report = compare_off_thread(move || {
             let mut drift = drift::drift(&topology, &survey, &expected_changes);
             drift.extend(drift::unhealthy_nodes(&topology, &survey, &expected_changes, &drift));
@@ -120,6 +123,8 @@ impl Controller {
             let facts = Facts { nodes: survey.nodes.iter().map(facts).collect(), ..Facts::default() };
             let mut warnings = planner::standing_warnings(&topology, &facts, &after.reserved_nodes());
             warnings.extend(holder.map(|holder| Check::warn(CheckName::OtherMigration, holder.to_string())));
+            let describe = |change| format!("{change}; the next rollout or `apply --seed` restores it");
+            warnings.extend(changed.into_iter().map(|change| Check::warn(CheckName::ServerSettings, describe(change))));
             DriftReport { version, nodes, drift, conditions, warnings }
         });
         Ok(report.await)
@@ -281,6 +286,7 @@ async fn collect_observations(inspector: &NodeInspector, cluster: &Cluster, scop
         join3(surveyed, sampled, inspector.nodes().find_other_migrations(&topology)).await;
     let unjoined = survey_unjoined(inspector, cluster).await;
     let cluster = cluster.clone();
+    let other_migrations = other_migrations.into_obstacles(&survey);
     let big_key_bytes = inspector.nodes().big_key_bytes();
     let observations = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);

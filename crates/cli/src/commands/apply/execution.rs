@@ -3,17 +3,20 @@
 use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{PlanState, RolloutState};
-use slotkeeper_core::wire::{ReasonRequest, RolloutView, SteerRequest};
+use slotkeeper_core::domain::{CauseCode, PlanState, RolloutState};
+use slotkeeper_core::wire::{DataLossView, ReasonRequest, RolloutView, SteerRequest};
 
 use super::Apply;
 use super::interrupts::Deferral;
 use crate::commands::rollout;
 use crate::error::{CliError, Exit};
+use crate::local::LocalController;
 use crate::settings::Settings;
-use crate::term::output::warn_line;
+use crate::term::output::{escape, warn_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to wait for the moves in flight of a rollout that is stalled and makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +51,11 @@ impl Apply<'_> {
         self.outcome.borrow_mut().changed = true;
         let rollout = if let Some(local) = &self.session.local {
             local.start_executor();
-            self.follow_locally(handle, &deferral, settings)?
+            let rollout = self.follow_locally(local.as_ref(), handle, &deferral, settings)?;
+            if !matches!(rollout.state, RolloutState::Succeeded | RolloutState::CompletedWithDataLoss) {
+                leave_servers(local.as_ref(), &rollout, settings);
+            }
+            rollout
         } else {
             self.watch(handle, &deferral, settings)?
         };
@@ -80,6 +87,7 @@ impl Apply<'_> {
 
     fn follow_locally(
         &self,
+        local: &dyn LocalController,
         handle: &PlanHandle,
         deferral: &Deferral<'_>,
         settings: &Settings,
@@ -91,13 +99,13 @@ impl Apply<'_> {
             if followed.is_none() {
                 self.pause(handle);
             }
-            let rollout = api.wait(wait_until_idle(handle, settings))?;
+            let mut rollout = api.wait(wait_until_idle(handle, settings))?;
+            if followed.is_some() && can_continue(&rollout) {
+                rollout = self.wait_while_blocked(local, handle, rollout, settings)?;
+            }
             // The moves in flight can report more than the watch has shown.
             if rollout.data_loss.len() > followed.as_ref().map_or(0, |shown| shown.data_loss.len()) {
                 warn_line(rollout::render_status(&rollout, settings).trim_end());
-            }
-            if rollout.state != RolloutState::Running && rollout.progress.slots_in_flight > 0 {
-                warn_line("The moves in flight have stalled, so their slots can stay open until the next run.");
             }
             // A blocked rollout continues by itself once an outage is over.
             if followed.is_none() || rollout.state != RolloutState::Running {
@@ -106,11 +114,41 @@ impl Apply<'_> {
         }
     }
 
+    /// Waits for the stalled moves of a blocked rollout if they have left a temporary change on the servers. Nothing else
+    /// would undo it. Returns when they have ended, need a decision, or a signal has arrived.
+    fn wait_while_blocked(
+        &self,
+        local: &dyn LocalController,
+        handle: &PlanHandle,
+        mut rollout: RolloutView,
+        settings: &Settings,
+    ) -> Result<RolloutView, CliError> {
+        if rollout.progress.slots_in_flight > 0 {
+            let changes = local.list_temporary_changes();
+            if changes.is_empty() {
+                return self.api.call(handle.rollout());
+            }
+            warn_line(&format_changes("The command waits, because these changes are in place:", &changes, settings));
+            warn_line("It continues by itself when the cause is gone. To run another command, press Ctrl-C first.");
+        }
+        let mut shown_at = Instant::now();
+        while can_continue(&rollout) && !self.interrupts.is_received() {
+            std::thread::sleep(BLOCKED_POLL_INTERVAL);
+            let previous = std::mem::replace(&mut rollout, self.api.call(handle.rollout())?);
+            let is_due = previous.cause != rollout.cause || shown_at.elapsed() >= REMINDER_INTERVAL;
+            if is_due && rollout.state == RolloutState::Blocked {
+                warn_line(rollout::render_status(&rollout, settings).trim_end());
+                shown_at = Instant::now();
+            }
+        }
+        Ok(rollout)
+    }
+
     /// Pauses the rollout. An abort or a rollback cannot pause, and runs to its end.
     fn pause(&self, handle: &PlanHandle) {
         let is_paused = self.api.call(handle.steer(Steer::Pause, &SteerRequest::default())).is_ok();
         let goal = if is_paused { "Pausing after the moves in flight" } else { "Waiting for the rollout to stop" };
-        warn_line(&format!("\n{goal}. A second Ctrl-C exits at once, and the next run recovers."));
+        warn_line(&format!("\n{goal}. A second Ctrl-C exits at once, and can leave slots open until the next run."));
     }
 
     /// Fails with [`Exit::RolloutStopped`] unless the rollout has succeeded.
@@ -119,12 +157,44 @@ impl Apply<'_> {
         let message = match rollout.state {
             RolloutState::Succeeded => return Ok(()),
             RolloutState::Aborted | RolloutState::RolledBack => format!("the rollout was {state}"),
-            RolloutState::CompletedWithDataLoss => format!("the rollout {state}"),
+            RolloutState::CompletedWithDataLoss if rollout.data_loss.iter().any(DataLossView::is_shown) => {
+                format!("the rollout {state}")
+            }
+            RolloutState::CompletedWithDataLoss => "the rollout completed, but may have lost data".to_owned(),
             _ if self.session.local.is_none() => format!("the rollout is {state}"),
             _ => format!("the rollout is {state}\n  run the same command to continue, abort or roll back"),
         };
         Err(CliError::Exit(Exit::RolloutStopped, message))
     }
+}
+
+/// Returns whether a blocked rollout has moves that can go on without a decision, or is about to resume after them.
+fn can_continue(rollout: &RolloutView) -> bool {
+    let Some(cause) = rollout.cause.as_ref().filter(|_| rollout.state == RolloutState::Blocked) else { return false };
+    if rollout.progress.actions_in_flight == 0 {
+        return cause.code == CauseCode::ActionIncomplete;
+    }
+    // The servers belong to whoever has the hold.
+    rollout.progress.slots_in_flight > 0 && !cause.needs_decision && cause.code != CauseCode::FencingFailed
+}
+
+/// Restores the settings, and lists what a rollout that has not completed leaves on the servers.
+fn leave_servers(local: &dyn LocalController, rollout: &RolloutView, settings: &Settings) {
+    if rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::FencingFailed) {
+        return;
+    }
+    local.restore_settings();
+    let changes = local.list_temporary_changes();
+    if !changes.is_empty() {
+        let until = if rollout.state.is_final() { "a repair" } else { "the next run" };
+        let heading = format!("These changes stay on the servers until {until}, and can make requests fail:");
+        warn_line(&format_changes(&heading, &changes, settings));
+    }
+}
+
+fn format_changes(heading: &str, changes: &[String], settings: &Settings) -> String {
+    let lines: Vec<String> = changes.iter().map(|change| escape(&settings.describe(change))).collect();
+    format!("{heading}\n  {}", lines.join("\n  "))
 }
 
 const fn has_started(state: PlanState) -> bool {

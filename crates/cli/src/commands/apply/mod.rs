@@ -275,6 +275,10 @@ impl Apply<'_> {
         if changed && self.args.dry_run {
             return Ok(());
         }
+        // A rollout would have done this.
+        if let Some(local) = self.session.local.as_ref().filter(|_| !changed && !self.args.dry_run) {
+            local.restore_settings();
+        }
         self.wait_for_probes()?;
         let mut health = if changed { self.verify(request, before)? } else { Health::read(self.api)? };
         // The hints must suit the next run, which reads the servers again.

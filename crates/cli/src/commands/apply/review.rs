@@ -218,6 +218,7 @@ impl Apply<'_> {
         for ack in missing {
             confirm(settings, &format!("Accept the risk that the warning {ack} describes?"))?;
         }
+        let acks = acks.into_iter().chain(args.ack.contains(&Ack::HiddenKeys).then_some(Ack::HiddenKeys)).collect();
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 

@@ -54,7 +54,7 @@ impl Apply<'_> {
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
         let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
         // The user has answered what has blocked the rollout.
-        let has_chosen = self.args.ack.iter().any(|ack| matches!(ack, Ack::DiscardValues(_)));
+        let has_chosen = self.args.ack.iter().any(|ack| matches!(ack, Ack::DiscardValues(_) | Ack::HiddenKeys));
         let may_replace = decision == Decision::Continue && !is_ending && !has_chosen;
         let changes = if may_replace { self.find_other_changes(&handle)? } else { Vec::new() };
         if let Some(change) = changes.first() {
@@ -192,7 +192,7 @@ impl Apply<'_> {
     fn carry_out(&self, decision: Decision, handle: &PlanHandle) -> Result<RolloutView, CliError> {
         let Self { api, args, .. } = *self;
         let rollout = api.call(handle.rollout())?;
-        let declares_loss = args.ack.iter().any(|ack| ack.node().is_some());
+        let answers_action = args.ack.iter().any(Ack::answers_action);
         let commands: &[Steer] = match (decision, rollout.state) {
             (Decision::Continue, RolloutState::Paused | RolloutState::Blocked) => &[Steer::Resume],
             // Only a resume retries failed actions.
@@ -200,7 +200,7 @@ impl Apply<'_> {
             (Decision::Continue, _)
             | (Decision::Abort, RolloutState::Aborting)
             | (Decision::RollBack, RolloutState::RollingBack) => {
-                if declares_loss {
+                if answers_action {
                     &[Steer::Resume]
                 } else {
                     &[]

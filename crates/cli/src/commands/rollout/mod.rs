@@ -8,8 +8,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, PlanId, Rollback, RolloutState};
-use slotkeeper_core::domain::{Advice, CauseCode};
+use slotkeeper_core::domain::{Ack, Advice, PlanId, Rollback, RolloutState};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{
     ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest, UnhealthyNode,
@@ -167,8 +166,8 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
         Steer::Abort => confirm(
             settings,
             &format!(
-                "Abort the rollout of {plan} in cluster {cluster}? Moved slots stay on their targets. A stuck \
-                 slot is rolled back, and its migrated keys read as missing until they return to the source."
+                "Abort the rollout of {plan} in cluster {cluster}? Moved slots stay on their targets. A half-moved \
+                 slot that cannot finish stays open, unless you acknowledge hidden-keys."
             ),
         )?,
         Steer::RollBack if !settings.yes => {
@@ -322,16 +321,14 @@ fn format_unhealthy_nodes(rollout: &RolloutView, settings: &Settings) -> Report 
 fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
     let losses = rollout.data_loss.iter().map(|report| {
         let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
-        let certainty = if report.evidence.code == CauseCode::PossibleDataLoss { "possible " } else { "" };
-        (format!("{certainty}data loss in slots {}", slots.join(",")), &report.evidence)
+        let certainty = if report.is_shown() { "" } else { "possible " };
+        // The list grows while the rollout runs, and a watch would print each version.
+        let has_keys = !report.keys.is_empty() && outcome(rollout.state).is_some();
+        let keys = if has_keys { format!("; keys: {}", report.format_keys()) } else { String::new() };
+        (format!("{certainty}data loss in slots {}: {}{keys}", slots.join(","), report.evidence), &report.evidence)
     });
-    let warnings = rollout.warnings.iter().map(|warning| ("warning".to_owned(), warning));
-    losses
-        .chain(warnings)
-        .map(|(label, cause)| {
-            Report::entry(&format!("{label}: {}", escape(&cause.to_string())), cause.to_advice(), settings)
-        })
-        .collect()
+    let warnings = rollout.warnings.iter().map(|warning| (format!("warning: {warning}"), warning));
+    losses.chain(warnings).map(|(text, cause)| Report::entry(&escape(&text), cause.to_advice(), settings)).collect()
 }
 
 /// Returns the unit of progress and the counts `[done, in flight, total]`. The unit is slots, or actions if the plan

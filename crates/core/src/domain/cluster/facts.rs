@@ -132,6 +132,16 @@ impl NodeFacts {
     /// The entry in [`Self::unknown`] that means that `INFO` did not report the key count.
     pub const KEYSPACE: &'static str = "keyspace";
 
+    /// The entry of `unknown` for stray keys that could not be counted.
+    pub const STRAY_KEYS: &'static str = "stray keys";
+
+    /// Describes the node if it replies and its stray keys could not be counted.
+    #[must_use]
+    pub fn describe_uncounted(&self) -> Option<String> {
+        let is_uncounted = self.outage().is_none() && !self.lost && self.unknown.contains(&Self::STRAY_KEYS);
+        is_uncounted.then(|| format!("cannot count the stray keys of {}, which the change could delete", self.address))
+    }
+
     /// Returns whether the server is known to hold no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {

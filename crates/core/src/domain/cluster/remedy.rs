@@ -108,7 +108,8 @@ impl Remedy {
                 .and("; if not, ")
                 .and(propose(NextStep::Repair)),
             Self::CollectKeys => propose(NextStep::Repair)
-                .and(", which moves the keys to the owners of their slots; or ")
+                .and(", which moves the keys to the owners of their slots; ")
+                .and("they may be the only copies, but if you want to delete them, ")
                 .and(propose(NextStep::DiscardStrayKeys)),
             Self::Forget => Advice::from("start the node; if it is running with a new node ID, ")
                 .and(propose(NextStep::TakeBack { lost: Vec::new() }))

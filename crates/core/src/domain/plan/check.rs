@@ -220,6 +220,9 @@ pub enum Ack {
     /// `discard-values:ID` lets a rollout delete that node's value of each key that has another value on a second node.
     /// In a request, the id may be an unambiguous prefix.
     DiscardValues(NodeId),
+    /// `hidden-keys` lets a rollout return a half-moved slot that cannot move forward. Clients miss its moved keys until
+    /// they are back.
+    HiddenKeys,
 }
 
 impl Ack {
@@ -228,11 +231,18 @@ impl Ack {
     pub const fn node(&self) -> Option<&NodeId> {
         match self {
             Self::LostNode(node) | Self::DiscardValues(node) => Some(node),
-            Self::Check(_) | Self::KeysLost(_) => None,
+            Self::Check(_) | Self::KeysLost(_) | Self::HiddenKeys => None,
         }
+    }
+
+    /// Returns whether an action in flight can wait for this acknowledgement, in any state of its rollout.
+    #[must_use]
+    pub const fn answers_action(&self) -> bool {
+        matches!(self, Self::LostNode(_) | Self::DiscardValues(_) | Self::HiddenKeys)
     }
 }
 
+const HIDDEN_KEYS: &str = "hidden-keys";
 const KEYS_LOST_PREFIX: &str = "keys-lost-";
 const DISCARD_VALUES_PREFIX: &str = "discard-values:";
 const LOST_NODE_PREFIX: &str = "lost-node:";
@@ -241,6 +251,7 @@ impl fmt::Display for Ack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Check(name) => write!(f, "{name}"),
+            Self::HiddenKeys => f.write_str(HIDDEN_KEYS),
             Self::KeysLost(reports) => write!(f, "{KEYS_LOST_PREFIX}{reports}"),
             Self::LostNode(node) => write!(f, "{LOST_NODE_PREFIX}{node}"),
             Self::DiscardValues(node) => write!(f, "{DISCARD_VALUES_PREFIX}{node}"),
@@ -259,11 +270,14 @@ impl FromStr for Ack {
         }
         let known = match text.strip_prefix(KEYS_LOST_PREFIX) {
             Some(reports) => reports.parse().ok().map(Self::KeysLost),
+            None if text == HIDDEN_KEYS => Some(Self::HiddenKeys),
             None => text.parse().ok().map(Self::Check),
         };
         known.ok_or_else(|| {
-            let expected =
-                format!("the name of a check, {KEYS_LOST_PREFIX}N, {DISCARD_VALUES_PREFIX}ID or {LOST_NODE_PREFIX}ID");
+            let expected = format!(
+                "the name of a check, {HIDDEN_KEYS}, {KEYS_LOST_PREFIX}N, {DISCARD_VALUES_PREFIX}ID or \
+                 {LOST_NODE_PREFIX}ID"
+            );
             Invalid::new("acknowledgement", format!("{} is unknown; expected {expected}", quote(text)))
         })
     }
@@ -310,7 +324,7 @@ mod tests {
 
     #[test]
     fn unknown_names_are_refused() {
-        let expected = "acknowledgement: \"bigkey\" is unknown; expected the name of a check, keys-lost-N, discard-values:ID or lost-node:ID";
+        let expected = "acknowledgement: \"bigkey\" is unknown; expected the name of a check, hidden-keys, keys-lost-N, discard-values:ID or lost-node:ID";
         assert_eq!("bigkey".parse::<Ack>().unwrap_err().to_string(), expected);
         for text in ["", "keys-lost-", "keys-lost-x", "lost-node:", "lost-node:a b"] {
             assert!(text.parse::<Ack>().is_err(), "{text}");

@@ -41,13 +41,21 @@ pub enum CauseCode {
     DriverUnavailable,
     /// The controller state was restored from a backup, so the rollout's recorded progress may be out of date.
     Restored,
-    /// The driver found evidence of lost keys.
+    /// The driver has proof that keys or values were lost.
     DataLoss,
     /// The driver can neither show nor exclude that keys were lost.
     PossibleDataLoss,
     /// A cause of a newer release.
     #[serde(untagged)]
     Newer(NewerName),
+}
+
+impl CauseCode {
+    /// Returns whether keys were lost, or may have been.
+    #[must_use]
+    pub const fn is_loss(self) -> bool {
+        matches!(self, Self::DataLoss | Self::PossibleDataLoss)
+    }
 }
 
 /// A condition to show to the operator. Code may branch on `code` and `action`, never on the text.
@@ -66,12 +74,15 @@ pub struct Cause {
     /// The typed form of `hint`, unless that is only prose.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<Advice>,
+    /// Whether waiting cannot end the condition, because the hint offers only commands for the rollout.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_decision: bool,
 }
 
 impl Cause {
     /// Creates a cause with no action and no hint.
     pub fn new(code: CauseCode, message: impl Into<String>) -> Self {
-        Self { code, action: None, message: message.into(), hint: None, advice: None }
+        Self { code, action: None, message: message.into(), hint: None, advice: None, needs_decision: false }
     }
 
     /// Sets the affected action.

@@ -1,8 +1,13 @@
 //! Evidence that a rollout lost keys, and the operator's acknowledgement of it.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{Ack, Cause, CauseCode, SlotSet};
+
+/// The most key names that one stored report keeps.
+const KEYS_MAX: usize = 1_000;
 
 /// A driver's report that one action may have lost keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,6 +16,31 @@ pub struct DataLossReport {
     pub slots: SlotSet,
     /// The action and what the driver observed.
     pub evidence: Cause,
+    /// The affected keys, quoted and escaped, if the driver knows them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+    /// The number of known keys that `keys` leaves out.
+    #[serde(default)]
+    pub keys_omitted: u64,
+    /// Whether an operator has chosen this loss, so that it needs no further acknowledgement.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_chosen: bool,
+}
+
+impl DataLossReport {
+    /// Creates a report that names no keys and needs an acknowledgement.
+    #[must_use]
+    pub const fn new(slots: SlotSet, evidence: Cause) -> Self {
+        Self { slots, evidence, keys: Vec::new(), keys_omitted: 0, is_chosen: false }
+    }
+}
+
+impl fmt::Display for DataLossReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let certainty = if self.evidence.code == CauseCode::DataLoss { "" } else { "possible " };
+        write!(f, "{certainty}data loss in slots {}: {}", self.slots, self.evidence)?;
+        if self.keys.is_empty() { Ok(()) } else { write!(f, "; keys: {}", self.keys.join(" ")) }
+    }
 }
 
 /// All data loss reports of one rollout.
@@ -31,6 +61,31 @@ impl DataLoss {
         self.reports.is_empty()
     }
 
+    /// Records a chosen loss as acknowledged. Those with the same evidence share one report.
+    pub fn add_chosen(&mut self, report: DataLossReport) {
+        let DataLossReport { slots, evidence, keys, .. } = report;
+        let evidence = Cause { action: None, ..evidence };
+        let known = self.reports.iter().position(|known| known.is_chosen && known.evidence == evidence);
+        let index = known.unwrap_or(self.acknowledged);
+        if known.is_none() {
+            let empty = DataLossReport { is_chosen: true, ..DataLossReport::new(SlotSet::new(), evidence) };
+            self.reports.insert(index, empty);
+            self.acknowledged += 1;
+        }
+        let merged = &mut self.reports[index];
+        merged.slots = merged.slots.iter().chain(slots.iter()).collect();
+        for key in keys {
+            if merged.keys.contains(&key) {
+                continue;
+            }
+            if merged.keys.len() < KEYS_MAX {
+                merged.keys.push(key);
+            } else {
+                merged.keys_omitted += 1;
+            }
+        }
+    }
+
     /// Returns the reports that no operator has acknowledged.
     #[must_use]
     pub fn unacknowledged(&self) -> &[DataLossReport] {
@@ -46,9 +101,44 @@ impl DataLoss {
 
     /// Summarizes all reports as one cause.
     pub(super) fn summary(&self) -> Cause {
-        let slots: SlotSet = self.reports.iter().flat_map(|report| report.slots.iter()).collect();
-        let is_shown = self.reports.iter().any(|report| report.evidence.code == CauseCode::DataLoss);
-        let verdict = if is_shown { "detected" } else { "cannot be excluded" };
-        Cause::new(CauseCode::DataLoss, format!("data loss {verdict} in slots {slots}"))
+        let list_slots = |code: CauseCode| -> SlotSet {
+            let reports = self.reports.iter().filter(|report| report.evidence.code == code);
+            reports.flat_map(|report| report.slots.iter()).collect()
+        };
+        let shown = list_slots(CauseCode::DataLoss);
+        let possible = list_slots(CauseCode::PossibleDataLoss);
+        if shown.is_empty() {
+            return Cause::new(
+                CauseCode::PossibleDataLoss,
+                format!("data loss cannot be excluded in slots {possible}"),
+            );
+        }
+        let rest =
+            if possible.is_subset(&shown) { String::new() } else { format!(", and possible in slots {possible}") };
+        Cause::new(CauseCode::DataLoss, format!("data loss detected in slots {shown}{rest}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::Slot;
+
+    fn report(slot: usize, code: CauseCode, keys: std::ops::Range<usize>) -> DataLossReport {
+        let keys = keys.map(|number| number.to_string()).collect();
+        DataLossReport { keys, ..DataLossReport::new([Slot::at(slot)].into_iter().collect(), Cause::new(code, "")) }
+    }
+
+    #[test]
+    fn chosen_losses_share_one_report_and_acknowledge_no_other() {
+        let possible = report(1, CauseCode::PossibleDataLoss, 0..0);
+        let mut loss = DataLoss { reports: vec![possible.clone()], acknowledged: 0 };
+        assert_eq!(loss.summary().code, CauseCode::PossibleDataLoss);
+        loss.add_chosen(report(2, CauseCode::DataLoss, 0..600));
+        loss.add_chosen(report(3, CauseCode::DataLoss, 500..1200));
+        assert_eq!(loss.unacknowledged(), [possible]);
+        let chosen = &loss.reports[0];
+        assert_eq!((chosen.slots.len(), chosen.keys.len(), chosen.keys_omitted), (2, 1000, 200));
+        assert_eq!(loss.summary().code, CauseCode::DataLoss);
     }
 }

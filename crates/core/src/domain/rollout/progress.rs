@@ -220,7 +220,10 @@ pub struct Rollout {
     /// ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Cause>,
-    /// The data sent so far. A leader change can leave out the last few seconds before it.
+    /// The keys that the targets held in the slots of finished moves. A leader change loses none of this count.
+    #[serde(default)]
+    pub arrived_keys: u64,
+    /// The data that the leaders have counted. It can lack their last seconds, so read [`Self::total_migrated`].
     #[serde(default, skip_serializing_if = "Migrated::is_empty")]
     pub migrated: Migrated,
     /// Progress of every action that was begun.
@@ -321,9 +324,19 @@ impl Rollout {
             slots_per_second: None,
             restored: false,
             warnings: Vec::new(),
+            arrived_keys: 0,
             migrated: Migrated::default(),
             actions: RolloutActions::default(),
         }
+    }
+
+    /// Returns the data sent so far. Keys that no leader has counted are assumed to have the mean size of the others.
+    #[must_use]
+    pub fn total_migrated(&self) -> Migrated {
+        let Migrated { keys, bytes } = self.migrated;
+        let uncounted_keys = self.arrived_keys.saturating_sub(keys);
+        let uncounted_bytes = bytes.checked_div(keys).unwrap_or(0).saturating_mul(uncounted_keys);
+        Migrated { keys: keys + uncounted_keys, bytes: bytes.saturating_add(uncounted_bytes) }
     }
 
     /// Returns whether an abort or a rollback is in progress, including a rollback that is blocked.
@@ -358,7 +371,12 @@ impl Rollout {
                 .and(NextStep::Resume { ack: Some(ack) })
                 .and(" or ")
                 .and(NextStep::Abort);
-            return Some(self.data_loss.summary().with_hint(hint));
+            let summary = self.data_loss.summary();
+            let is_stall = |cause: &&Cause| cause.code == CauseCode::ActionIncomplete && self.jobs().next().is_some();
+            let Some(stall) = self.cause.as_ref().filter(is_stall) else { return Some(summary.with_hint(hint)) };
+            let message = format!("{}; {stall}", summary.message);
+            let hint = hint.and("; for the action in flight, ").and(stall.to_advice().unwrap_or_default());
+            return Some(Cause { message, needs_decision: stall.needs_decision, ..summary }.with_hint(hint));
         }
         if self.state.is_final() && !self.data_loss.is_empty() {
             return Some(self.data_loss.summary());

@@ -9,7 +9,7 @@ use slotkeeper_core::domain::{ActionId, Advice, Arrival, Fork, Slot, SlotSet, To
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
 use crate::redis::keys::transit::is_mostly_lost;
-use crate::redis::probe::{NodeError, NodeProbe, find_address, member_ids, probe_primary};
+use crate::redis::probe::{self, NodeError, NodeProbe, find_address, member_ids, probe_primary};
 use crate::{Direction, Hint, Loss, Reason, ShardQuery, ShardReport};
 
 /// Probes each shard of `query` once, and reports lost keys to its `progress`.
@@ -101,6 +101,8 @@ struct KeyCount {
     present: u64,
     /// Whether each slot has as many keys as it had.
     is_unchanged: bool,
+    /// Whether the server has no key at all.
+    is_empty: bool,
 }
 
 impl KeyCount {
@@ -136,13 +138,16 @@ impl KeyCount {
             slots: slots.into_iter().collect(),
             expected: expected.iter().sum(),
             is_unchanged: present == expected,
+            is_empty: !probe::has_keys(&conn).await?,
         }))
     }
 
     fn report(&self, query: &ShardQuery<'_>) {
         let Self { event, expected, present, .. } = self;
-        let (loss, caveat) = if present < expected {
+        let (loss, caveat) = if present < expected && self.is_empty {
             (Loss::Shown, "")
+        } else if present < expected {
+            (Loss::Possible, "; deletes and expiry can also explain that")
         } else {
             (Loss::Possible, "; it cannot prove that it has the same writes, and new keys can hide missing ones")
         };

@@ -4,21 +4,23 @@
 //! primaries to the owner that the slot table names, and then clears the slot's migration flags on every primary.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
 use redis::Cmd;
 use slotkeeper_cluster_nodes::{Flag, Health, Role};
-use slotkeeper_core::domain::{Advice, NextStep, Node, NodeId, NodeState, Risk, Slot, SlotSet, TopologyShard};
+use slotkeeper_core::domain::{Ack, Advice, NextStep, Node, NodeId, NodeState, Risk, Slot, SlotSet, TopologyShard};
 use tokio::time::{Instant, timeout};
 
-use super::detour;
 use super::loss_check::LossCheck;
+use super::replica_migration::Suspensions;
 use super::stray_keys::{discard, list_discarded_slots};
+use super::{detour, redirects};
+use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, text};
+use crate::redis::conn::reply::{command, number, text};
 use crate::redis::deadline::send_all;
 use crate::redis::hints;
 use crate::redis::keys::in_doubt::resolve_in_doubt;
@@ -52,6 +54,9 @@ pub(crate) struct SlotAssignment<'a> {
     /// The number of key batches migrated and slots claimed so far. Each increase restarts the stall timeout.
     pub(crate) sent: AtomicU64,
     pub(crate) loss_check: Arc<LossCheck>,
+    pub(in crate::redis) suspensions: &'a Suspensions,
+    /// Whether a half-moved slot returns without a detour, because that has failed and `hidden-keys` is acknowledged.
+    pub(crate) returns_directly: AtomicBool,
 }
 
 /// Maximum slots per command. It is sent through a Lua script, which can pass only a few thousand arguments.
@@ -70,40 +75,11 @@ pub(crate) enum AssignmentKind<'a> {
 impl SlotAssignment<'_> {
     /// Runs the action. If a repair fails, makes the owner redirect clients to a node that still has keys of the slot.
     pub(crate) async fn run(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
-        if let AssignmentKind::Repair(slot) = kind {
-            self.finish_migration(slot).await?;
-        }
         let result = self.retry_until_done(kind).await;
         if let (Err(_), AssignmentKind::Repair(slot)) = (&result, kind) {
             self.redirect_to_remaining_keys(slot).await;
         }
         result
-    }
-
-    /// Completes a migration that still redirects clients, so that the slot can then return by an ordinary one. Its owner
-    /// accepts keys only after it has stopped redirecting, and clients would miss them until they are back.
-    async fn finish_migration(&self, slot: Slot) -> Result<(), DriverError> {
-        let Ok(survey) = self.survey_slot(slot).await else { return Ok(()) };
-        let Some(receiver) = survey.find_receiver().filter(|receiver| !self.discards(receiver, slot)) else {
-            return Ok(());
-        };
-        let Some(to) = self.shards().find(|shard| member_ids(shard).contains(&receiver.id)) else { return Ok(()) };
-        if self.job.is_ending() || !detour::is_safe(self.pool, self.job, slot, &survey.target, receiver).await {
-            return Ok(());
-        }
-        let detour = SlotAssignment {
-            to,
-            limiter: Arc::clone(&self.limiter),
-            propagation_started: OnceLock::new(),
-            sent: AtomicU64::new(0),
-            loss_check: Arc::clone(&self.loss_check),
-            ..*self
-        };
-        match detour.retry_until_done(AssignmentKind::Repair(slot)).await {
-            // The receiver may still reject the keys, which is often why the migration has stopped.
-            Err(DriverError::Incomplete(_)) => Ok(()),
-            result => result,
-        }
     }
 
     /// Runs one step of the action at a time until it is done. A step returns a transient error if more steps are
@@ -204,13 +180,17 @@ impl SlotAssignment<'_> {
         Some((node.id.clone(), address))
     }
 
-    /// Returns whether the node replies with its registered id or is loading its data.
+    /// Returns whether the node replies with its registered id, or a server at its address refuses to tell.
     async fn is_running(&self, node: &Node) -> bool {
         // Open a new connection, because a pooled one is dead if the node has restarted.
-        let Ok(conn) = self.pool.connect(&self.job.cluster, node).await else { return false };
+        let conn = match self.pool.connect(&self.job.cluster, node).await {
+            Ok(conn) => conn,
+            Err(ConnectionError::Server { reply, .. }) => return reply.is_transient(),
+            Err(error) => return matches!(error, ConnectionError::Denied { .. }),
+        };
         match conn.request(&command(&["CLUSTER", "MYID"]), LOST_NODE_TIMEOUT).await {
             Ok(Ok(id)) => text(&id) == Some(node.id.as_str()),
-            Ok(Err(error_reply)) => error_reply.is_loading(),
+            Ok(Err(error_reply)) => error_reply.is_transient() || error_reply.is_denied(),
             Err(_) => false,
         }
     }
@@ -367,7 +347,7 @@ impl SlotAssignment<'_> {
 /// Returns the primary to which a lost shard was moving `slot`. It takes the slot in place of the plan's target, so that
 /// its keys stay readable until the cluster is up and a repair can migrate them.
 fn find_heir<'p>(slot: Slot, primaries: impl Iterator<Item = &'p NodeProbe>) -> Option<&'p NodeProbe> {
-    let receives = |probe: &&NodeProbe| probe.owns(slot) || matches!(probe.view.flag(slot), Some(Flag::Importing(_)));
+    let receives = |probe: &&NodeProbe| probe.owns(slot) || probe.imports_slot(slot);
     primaries.filter(receives).max_by_key(|probe| (probe.owns(slot), probe.slot_state(slot).keys))
 }
 
@@ -485,7 +465,9 @@ impl SlotAssignment<'_> {
         let needs_check = |slot: &&Slot| {
             let state = server.slot_state(**slot);
             // Also accept a slot that is already importing from the target, as left behind by an interrupted attempt.
-            let can_open = state.flag.is_none_or(|flag| flag == Flag::Importing(target.id.clone()));
+            // But such a slot must stay open while clients are sent to it.
+            let is_left_behind = |flag| flag == Flag::Importing(target.id.clone()) && !target.redirects(**slot);
+            let can_open = state.flag.is_none_or(is_left_behind);
             can_open && state.owner.as_ref() != Some(&server.id)
         };
         let unchecked: Vec<Slot> = slots.iter().filter(needs_check).copied().collect();
@@ -547,9 +529,12 @@ impl SlotAssignment<'_> {
     }
 }
 
-/// The state of one slot as reported by its intended owner (`target`) and by all other primaries.
+/// The state of one slot as reported by its next owner (`target`) and by all other primaries.
 struct SlotSurvey {
     slot: Slot,
+    /// Whether the slot is half-moved and `target` is its receiver. The recorded owner accepts keys only after it has
+    /// stopped redirecting clients, so the slot finishes its move and then returns by an ordinary migration.
+    is_detour: bool,
     target: NodeProbe,
     others: Vec<NodeProbe>,
 }
@@ -579,13 +564,17 @@ impl SlotSurvey {
         self.others.iter().find(|other| other.slot_state(self.slot).keys > 0)
     }
 
-    /// Returns the node to which the target, as the only owner, redirects clients for keys that have moved there.
-    fn find_receiver(&self) -> Option<&NodeProbe> {
+    /// Returns the index of the node that has the moved keys, if the target is the only owner and redirects clients.
+    /// After an interrupted `MIGRATE` or a failover, that is not the node which the target names.
+    fn find_receiver(&self) -> Option<usize> {
         let slot = self.slot;
-        let Some(Flag::Migrating(id)) = self.target.view.flag(slot) else { return None };
-        let receiver = self.others.iter().find(|other| other.id == *id && other.slot_state(slot).keys > 0)?;
+        let Some(Flag::Migrating(named)) = self.target.view.flag(slot) else { return None };
+        let (index, receiver) = self.others.iter().enumerate().max_by_key(|(_, other)| {
+            let state = other.slot_state(slot);
+            (state.keys > 0, other.imports_slot(slot), other.id == *named, state.keys)
+        })?;
         let is_only_owner = self.target.owns(slot) && !self.others.iter().any(|other| other.owns(slot));
-        (is_only_owner && matches!(receiver.view.flag(slot), Some(Flag::Importing(_)))).then_some(receiver)
+        (is_only_owner && receiver.slot_state(slot).keys > 0).then_some(index)
     }
 
     fn next_step(&self) -> RepairStep<'_> {
@@ -633,7 +622,8 @@ impl SlotAssignment<'_> {
         self.update_importers(&survey).await?;
         self.discard_stray_keys(&survey).await?;
         let is_involved = |probe: &&NodeProbe| {
-            probe.id == survey.target.id || probe.slot_state(slot).keys > 0 && !self.discards(probe, slot)
+            let has_keys = probe.slot_state(slot).keys > 0 && !self.discards(probe, slot);
+            probe.id == survey.target.id || has_keys || probe.redirects(slot)
         };
         let nodes: Vec<_> = survey.all().filter(is_involved).map(|probe| &probe.node).collect();
         self.loss_check.record(self.pool, self.job, &nodes, &[slot]).await?;
@@ -649,10 +639,20 @@ impl SlotAssignment<'_> {
             // them.
             return Err(NodeError::Transient(format!("{} has keys in slot {slot}", other.node).into()));
         }
+        if let Some(owner) = survey.others.iter().find(|other| survey.is_detour && other.owns(slot)) {
+            // Clients get their keys back even if the slot cannot move on.
+            if target.view.flag(slot).is_none() || owner.view.flag(slot) != Some(&Flag::Migrating(target.id.clone())) {
+                self.open(slot, owner, target).await?;
+                return Err(NodeError::Transient(format!("waiting to confirm that slot {slot} is open").into()));
+            }
+            let checked = detour::check(self.pool, self.job, slot, owner, target).await;
+            checked.map_err(|error| self.handle_detour_error(error))?;
+        }
         match next_step {
             RepairStep::Withdraw(older, newer) => self.withdraw(slot, older, newer).await,
             RepairStep::Fetch(other) => {
-                self.fetch(slot, other, target).await?;
+                let fetched = self.fetch(slot, other, target).await;
+                fetched.map_err(|error| if survey.is_detour { self.handle_detour_error(error) } else { error })?;
                 Err(NodeError::Transient(
                     format!("waiting to confirm that {} has migrated its keys", other.node).into(),
                 ))
@@ -667,11 +667,44 @@ impl SlotAssignment<'_> {
             RepairStep::Claim(..) => self.claim_exclusively(slot).await,
             RepairStep::Close => {
                 for probe in survey.all().filter(|probe| probe.slot_state(slot).flag.is_some()) {
-                    self.execute(probe, vec![set_slot(slot, SetSlot::Stable)]).await?;
+                    if target.migrates(slot) && probe.imports_slot(slot) {
+                        self.close_empty_import(slot, probe, target).await?;
+                    } else {
+                        self.execute(probe, vec![set_slot(slot, SetSlot::Stable)]).await?;
+                    }
                 }
                 self.check_propagated(target, &[slot], self.reachable_primaries(&[slot]).await).await
             }
         }
+    }
+
+    /// Offers the direct way back, or takes it if the operator has agreed.
+    fn handle_detour_error(&self, error: NodeError) -> NodeError {
+        match error {
+            // The way back would meet the same question.
+            NodeError::Permanent(reason) if reason.hint.offers_ack() => NodeError::Permanent(reason),
+            error if self.job.has_ack(&Ack::HiddenKeys) => {
+                self.returns_directly.store(true, Ordering::Relaxed);
+                NodeError::Transient(error.reason().clone())
+            }
+            NodeError::Permanent(reason) => NodeError::Permanent(hints::offer_return(&reason)),
+            NodeError::Transient(reason) => NodeError::Transient(hints::offer_return(&reason)),
+        }
+    }
+
+    /// Closes `slot` on a node to which `owner` still sends clients. Opens it again if one has just created a key there.
+    async fn close_empty_import(&self, slot: Slot, importer: &NodeProbe, owner: &NodeProbe) -> Result<(), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &importer.node).await?;
+        let count = command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()]);
+        // Redis 8.4 counts keys only before the slot closes, and Valkey serves clients while it closes one.
+        let commands = vec![count.clone(), set_slot(slot, SetSlot::Stable), count];
+        self.job.lease.held().await;
+        let replies = conn.pipeline(commands, conn.timeout()).await?;
+        if replies.iter().all(|reply| reply.as_ref().is_ok_and(|value| number(value).is_none_or(|keys| keys == 0))) {
+            return Ok(());
+        }
+        self.execute(importer, vec![set_slot(slot, SetSlot::Importing(&owner.id))]).await?;
+        Err(NodeError::Transient(format!("{} may have keys in slot {slot}", importer.node).into()))
     }
 
     fn discards(&self, holder: &NodeProbe, slot: Slot) -> bool {
@@ -723,7 +756,13 @@ impl SlotAssignment<'_> {
         let index = others.iter().position(|probe| member_ids(self.to).contains(&probe.id));
         let target =
             others.swap_remove(index.ok_or_else(|| NodeError::Transient("cannot probe the slot's owner".into()))?);
-        let survey = SlotSurvey { slot, target, others };
+        let mut survey = SlotSurvey { slot, is_detour: false, target, others };
+        if !self.returns_directly.load(Ordering::Relaxed)
+            && let Some(index) = survey.find_receiver().filter(|index| !self.discards(&survey.others[*index], slot))
+        {
+            std::mem::swap(&mut survey.target, &mut survey.others[index]);
+            survey.is_detour = true;
+        }
         let others = &survey.others;
         let target = &survey.target;
         for probe in survey.all() {
@@ -793,7 +832,12 @@ impl SlotAssignment<'_> {
         // other slots may still need. Prevent that by first removing the slot from it with `DELSLOTS`.
         let is_last = owner.is_some_and(|owner| owner.owned().count() == 1);
         if is_last {
-            self.execute(from, bulk_commands("DELSLOTS", &[slot])).await?;
+            if let Some(shard) = self.shards().find(|shard| member_ids(shard).contains(&from.id)) {
+                self.suspensions.suspend_shard(self.pool, self.job, shard).await;
+            }
+            let mut commands = bulk_commands("DELSLOTS", &[slot]);
+            commands.push(set_slot(slot, SetSlot::Stable));
+            self.execute(from, commands).await?;
         }
         self.execute(claimant, claim_commands(slot, &from.id, &claimant.id)).await?;
         if let Some(owner) = owner.filter(|_| !is_last) {
@@ -801,6 +845,7 @@ impl SlotAssignment<'_> {
             wait_for_gossip(&conn, &self.job.lease, slot, &claimant.id).await?;
             drop(self.notify_owner(owner, &claimant.id, &[slot]).await);
         }
+        self.loss_check.redirects.clear();
         *claimed_at = Instant::now();
         self.sent.fetch_add(1, Ordering::Relaxed);
         Err(NodeError::Transient(format!("waiting to confirm that {} has claimed slot {slot}", claimant.node).into()))
@@ -858,12 +903,9 @@ impl SlotAssignment<'_> {
             // An interrupted move in the other direction may have left copies of keys that clients have deleted since.
             resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, to, from, &[slot]).await?;
             if target.flag == Some(Flag::Migrating(from.id.clone())) {
-                self.job.warn(&format!(
-                    "clients could not reach the keys that had moved to {} while they returned, so any that they \
-                     deleted in that moment are back",
-                    from.node
-                ));
+                redirects::warn_of_return(self.job, &from.node, &[slot].into_iter().collect());
             }
+            self.loss_check.redirects.clear();
             self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
         }
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, from, to, &[slot]).await?;
@@ -875,6 +917,7 @@ impl SlotAssignment<'_> {
             return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
         }
         let state = if owns {
+            self.loss_check.redirects.add(&from.view, &from.id, &to.node, &[slot]);
             SetSlot::Migrating(&to.id)
         } else {
             SetSlot::Importing(reported_owner.as_ref().unwrap_or(&to.id))

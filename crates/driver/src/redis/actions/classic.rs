@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use slotkeeper_cluster_nodes::{Flag, Open};
-use slotkeeper_core::domain::{NextStep, NodeId, Slot, SlotSet, TopologyShard, plural};
+use slotkeeper_core::domain::{Ack, NextStep, NodeId, Slot, SlotSet, TopologyShard, plural};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
@@ -20,7 +20,7 @@ use super::loss_check::LossCheck;
 use super::replica_migration::Suspensions;
 use super::step_history::StepHistory;
 use super::veto::{Unready, Veto};
-use super::{claims, former_primary, membership, turns};
+use super::{claims, former_primary, membership, redirects, turns};
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::error::{ConnectionError, Reply};
 use crate::redis::conn::pool::ConnectionPool;
@@ -141,6 +141,8 @@ pub(crate) struct ClassicMigration<'a> {
     arrived: bool,
     /// Slots that are redirected to a third node because a `MIGRATE` had an unknown outcome. See the `in_doubt` module.
     redirected: BTreeSet<Slot>,
+    /// Slots that cannot return without hiding keys, if both nodes replied to the last probe.
+    half_moved: BTreeSet<Slot>,
     /// Slots that the source serves as usual until it is their turn. See [`turns`].
     waiting: BTreeSet<Slot>,
     /// The lock for which the last claim waited until its probe was too old. The next probe is made under that lock.
@@ -185,6 +187,7 @@ impl<'a> ClassicMigration<'a> {
             foreign: BTreeSet::new(),
             arrived: false,
             redirected: BTreeSet::new(),
+            half_moved: BTreeSet::new(),
             waiting: BTreeSet::new(),
             contended_lock: None,
             early_guard: None,
@@ -195,6 +198,15 @@ impl<'a> ClassicMigration<'a> {
     /// Migrates the slots. If they cannot be migrated and the rollout is aborting or rolling back, returns them to the
     /// source.
     pub(in crate::redis) async fn run(mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<(), DriverError> {
+        let result = self.move_or_return(slots, suspensions).await;
+        // A node has come back during the rollback, so its half-moved slots may be able to move forward now.
+        if result.is_err() && self.must_move_forward() && self.retry_state.rollback_reason.take().is_some() {
+            return self.move_or_return(slots, suspensions).await;
+        }
+        result
+    }
+
+    async fn move_or_return(&mut self, slots: &[Slot], suspensions: &Suspensions) -> Result<(), DriverError> {
         self.unclean = slots.iter().copied().collect();
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
         if self.retry_state.rollback_reason.is_none() {
@@ -207,6 +219,9 @@ impl<'a> ClassicMigration<'a> {
             }
             if !is_ending {
                 return Err(DriverError::Incomplete(stall.reason));
+            }
+            if self.must_move_forward() {
+                return Err(DriverError::Incomplete(hints::offer_return(&stall.reason)));
             }
             debug!(cluster = %self.job.cluster, action = %self.job.action.id, reason = %stall.reason, "rolling back");
             self.blocked.clear();
@@ -229,6 +244,10 @@ impl<'a> ClassicMigration<'a> {
                 Err(DriverError::Incomplete(stall.reason.context(format_args!("{reason}; cannot roll back"))))
             }
         }
+    }
+
+    fn must_move_forward(&self) -> bool {
+        !self.half_moved.is_empty() && !self.job.has_ack(&Ack::HiddenKeys)
     }
 
     /// Returns the final error for an action whose slots are not `MIGRATING` or `IMPORTING` on any reachable node. The
@@ -262,6 +281,9 @@ impl<'a> ClassicMigration<'a> {
             let mut last_error = None;
             match self.probe_pair(&remaining, destination).await {
                 Ok(None) => break,
+                Ok(Some(_)) if destination == Destination::Source && self.must_move_forward() => {
+                    return Err(Stall { reason: "a slot is half-moved".into(), clean: false });
+                }
                 Ok(Some(pair)) => {
                     let steps = self.decide(&mut remaining, &pair, destination, &mut obstacles);
                     if remaining.is_empty() {
@@ -304,7 +326,10 @@ impl<'a> ClassicMigration<'a> {
                 self.stall(&remaining, last_error.as_ref(), &obstacles).reason
             });
             self.expire_obstacles(&mut obstacles, destination);
-            timer.pause().await;
+            tokio::select! {
+                () = timer.pause() => {}
+                () = self.loss_check.redirects.wait_for_failover() => timer = PollTimer::start(BACKOFF),
+            }
         }
         if self.blocked.is_empty() { Ok(()) } else { Err(self.stall(&[], None, &obstacles)) }
     }
@@ -459,6 +484,7 @@ impl<'a> ClassicMigration<'a> {
         let (source, target) = match (source, target) {
             (Ok(source), Ok(target)) => (source, target),
             (source, target) => {
+                self.half_moved.clear();
                 if self.is_finished(slots, destination, [source.as_ref().ok(), target.as_ref().ok()]) {
                     return Ok(None);
                 }
@@ -496,28 +522,8 @@ impl<'a> ClassicMigration<'a> {
         }
         self.last_primaries = (source.id.clone(), target.id.clone());
         self.record_target_keys(slots, &target);
-        for slot in slots {
-            let on_source = source.slot_state(*slot);
-            let on_target = target.slot_state(*slot);
-            if on_source.is_stable_owner() && on_target.is_untouched() {
-                self.unclean.remove(slot);
-            } else {
-                self.unclean.insert(*slot);
-            }
-            let owns = |state: &SlotState<NodeId>| state.owner.as_ref() == Some(&state.me);
-            // After a failover, trust a key count of zero only if the slot is `IMPORTING` or `MIGRATING`. A failover
-            // can leave keys in a slot that the node neither owns nor imports, and Redis 8.4 does not count those keys.
-            let has_none = |state: &SlotState<NodeId>| {
-                state.keys == 0 && (state.flag.is_some() || self.job.failed_over.is_empty())
-            };
-            for (owner, own_state, other) in [(&source, &on_source, &on_target), (&target, &on_target, &on_source)] {
-                if owns(own_state) && !owns(other) && has_none(other) {
-                    self.retry_state.trusted.insert(*slot, Some(owner.history.clone()));
-                } else if owns(own_state) && own_state.flag.is_none() && other.keys > 0 {
-                    self.retry_state.trusted.insert(*slot, None);
-                }
-            }
-        }
+        self.record_redirects(slots, &source, &target);
+        self.record_slot_states(slots, &source, &target);
         if !self.one_database {
             for probe in [&source, &target] {
                 probe.check_single_database(&*pool.shared(&self.job.cluster, &probe.node).await?).await?;
@@ -533,6 +539,32 @@ impl<'a> ClassicMigration<'a> {
             self.redirected.extend(found);
         }
         Ok(Some(ProbePair { source, target }))
+    }
+
+    /// Records which slots are in their original state, and in which the owner's copy of a key is the newer one.
+    fn record_slot_states(&mut self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
+        for slot in slots {
+            let on_source = source.slot_state(*slot);
+            let on_target = target.slot_state(*slot);
+            if on_source.is_stable_owner() && on_target.is_untouched() {
+                self.unclean.remove(slot);
+            } else {
+                self.unclean.insert(*slot);
+            }
+            let owns = |state: &SlotState<NodeId>| state.owner.as_ref() == Some(&state.me);
+            // After a failover, trust a key count of zero only if the slot is `IMPORTING` or `MIGRATING`. A failover
+            // can leave keys in a slot that the node neither owns nor imports, and Redis 8.4 does not count those keys.
+            let has_none = |state: &SlotState<NodeId>| {
+                state.keys == 0 && (state.flag.is_some() || self.job.failed_over.is_empty())
+            };
+            for (owner, own_state, other) in [(source, &on_source, &on_target), (target, &on_target, &on_source)] {
+                if owns(own_state) && !owns(other) && has_none(other) {
+                    self.retry_state.trusted.insert(*slot, Some(owner.history.clone()));
+                } else if owns(own_state) && own_state.flag.is_none() && other.keys > 0 {
+                    self.retry_state.trusted.insert(*slot, None);
+                }
+            }
+        }
     }
 
     /// Handles a probe in which the source or target shard has no reachable primary. Returns `true` if that shard has
@@ -557,6 +589,12 @@ impl<'a> ClassicMigration<'a> {
                 return true;
             }
             self.record_target_keys(slots, target);
+            for &slot in slots.iter().filter(|_| destination == Destination::Target) {
+                // A new leader has not seen the source's flags.
+                if let SlotState { flag: Some(Flag::Importing(source)), keys: 1.., .. } = target.slot_state(slot) {
+                    self.loss_check.redirects.add(&target.view, &source, &target.node, &[slot]);
+                }
+            }
             self.mark_clean(slots, |slot| target.slot_state(slot).is_untouched());
         }
         // After a controller backup is restored, one of the two shards may no longer exist. In that case, treat a slot
@@ -672,12 +710,23 @@ impl<'a> ClassicMigration<'a> {
     fn warn_of_hidden_keys(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
         let is_hidden = |slot: &Slot| source.slot_state(*slot).is_stable_owner() && target.slot_state(*slot).keys > 0;
         let hidden: SlotSet = slots.iter().copied().filter(is_hidden).collect();
-        if !hidden.is_empty() {
-            self.job.warn(&format!(
-                "slots {hidden}: the source {} stopped redirecting clients during the migration, for example after a \
-                 failover; keys that had moved to {} read as missing, and deleting them had no effect",
-                source.node, target.node
-            ));
+        redirects::warn_of_hidden_keys(self.job, &source.node, &target.node, &hidden);
+    }
+
+    /// Records which of `slots` either node redirects to the other.
+    fn record_redirects(&mut self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
+        let redirects = &self.loss_check.redirects;
+        redirects.remove(slots);
+        for (owner, other) in [(source, target), (target, source)] {
+            let open: Vec<Slot> = slots.iter().copied().filter(|slot| owner.redirects(*slot)).collect();
+            redirects.add(&owner.view, &owner.id, &other.node, &open);
+        }
+        for &slot in slots {
+            if source.redirects(slot) && !target.owns(slot) && target.slot_state(slot).keys > 0 {
+                self.half_moved.insert(slot);
+            } else {
+                self.half_moved.remove(&slot);
+            }
         }
     }
 
@@ -792,6 +841,7 @@ impl<'a> ClassicMigration<'a> {
                 self.choose_migrating(source, [imported, slots_at(Step::Migrate)].concat(), is_idle && is_counted);
             self.mark_opened(&migrating);
             resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &migrating).await?;
+            self.loss_check.redirects.add(&source.view, &source.id, &target.node, &migrating);
             let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
             // Move keys only for slots that had keys at the last probe. The other slots are probed again before the
             // target takes ownership, so keys written since then are not missed.
@@ -902,7 +952,7 @@ impl<'a> ClassicMigration<'a> {
             return Ok(self.postpone(slots, error.reason()));
         }
         let claiming = self.send_setslot(target, slots, SetSlot::Node(&target.id));
-        let ((), results) = futures::join!(veto.place_with_claim(), claiming);
+        let results = veto.accompany(slots, claiming).await;
         if !results.as_ref().is_ok_and(|rejections| rejections.iter().any(Option::is_none)) {
             veto.lift(slots).await;
         }
@@ -990,6 +1040,9 @@ impl<'a> ClassicMigration<'a> {
             self.confirm_keys(source).await?;
         }
         resolve_in_doubt(self.pool, &self.migrations.in_doubt, self.job, source, target, &selected).await?;
+        self.loss_check.redirects.remove(&selected);
+        let filled = selected.iter().copied().filter(|slot| target.slot_state(*slot).keys > 0).collect();
+        redirects::warn_of_return(self.job, &target.node, &filled);
         let closed = self.set(source, selected, SetSlot::Stable, "close-source").await?;
         let can_return = |slot: &Slot| {
             let on_source = source.slot_state(*slot);

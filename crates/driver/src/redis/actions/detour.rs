@@ -1,73 +1,67 @@
-//! Decides whether a half-moved slot may finish its move before it returns to its owner.
+//! Decides whether a half-moved slot can finish its move before it returns to its owner.
 //!
-//! This *detour* keeps every key readable. But no plan has checked the receiver, and keys that were safe on the owner
-//! pass through it. It must therefore have room for them, and protect them as well as the owner does.
+//! This *detour* keeps every key readable. The repair simply tries it, except for what a server would not refuse: an
+//! eviction, or a key that blocks it for long.
 
-use slotkeeper_core::domain::{Durability, Slot};
+use slotkeeper_core::domain::Slot;
 
-use crate::Job;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
-use crate::redis::info::{Info, durability};
-use crate::redis::keys::listing::{Listing, config_value, find_big_key, key_size_limit, list_keys};
-use crate::redis::probe::NodeProbe;
+use crate::redis::hints;
+use crate::redis::info::Info;
+use crate::redis::keys::listing::{Listing, find_big_key, key_size_limit, list_keys};
+use crate::redis::probe::{NodeError, NodeProbe};
+use crate::{Job, Reason};
 
 /// Detours may fill this share of the receiver's free memory. The rest covers the error of the sample, and clients.
 const FREE_MEMORY_DIVISOR: u64 = 2;
 
-/// A server that has a part of the slot.
-struct Holder {
-    /// The first keys of the slot.
-    listing: Listing,
-    free_bytes: u64,
-    durability: Durability,
-    has_replica: bool,
-}
-
-impl Holder {
-    async fn read(pool: &ConnectionPool, job: &Job, server: &NodeProbe, slot: Slot) -> Option<Self> {
-        let conn = pool.shared(&job.cluster, &server.node).await.ok()?;
-        let mut listings = list_keys(&conn, &[slot], pool.settings().max_block_time, true).await.ok()?;
-        let reply = conn.request(&command(&["INFO"]), conn.timeout()).await.ok()?.ok()?;
-        let info = Info::parse(text(&reply)?);
-        let appendfsync = config_value(&conn, "appendfsync").await.ok()?;
-        let save = config_value(&conn, "save").await.ok()?;
-        let capacity_bytes = info.number("maxmemory").filter(|bytes| *bytes > 0);
-        let capacity_bytes = capacity_bytes.or_else(|| info.number("total_system_memory"))?;
-        Some(Self {
-            listing: listings.remove(&slot).unwrap_or_default(),
-            free_bytes: capacity_bytes.saturating_sub(info.number("used_memory")?),
-            durability: durability(info.get("aof_enabled") == Some("1"), appendfsync.as_deref(), save.as_deref()),
-            has_replica: !info.downstream().is_empty(),
-        })
-    }
-
-    fn mean_key_bytes(&self) -> u64 {
-        let total: u64 = self.listing.keys.iter().map(|key| key.bytes).sum();
-        total.checked_div(self.listing.keys.len() as u64).unwrap_or(0)
-    }
-}
-
-/// Returns whether the rest of `slot` may move from `owner` to `receiver`. The answer is no if a fact cannot be read.
-pub(super) async fn is_safe(
+/// Checks that the rest of `slot` may move from `owner` to `receiver`.
+///
+/// # Errors
+/// Fails if it may not, or if a fact cannot be read.
+pub(super) async fn check(
     pool: &ConnectionPool,
     job: &Job,
     slot: Slot,
     owner: &NodeProbe,
     receiver: &NodeProbe,
-) -> bool {
-    // The replicas of a primary that loses its last slot can leave it.
-    if receiver.owned().next().is_none() || owner.owned().nth(1).is_none() {
-        return false;
+) -> Result<(), NodeError> {
+    if job.is_ending() {
+        return Err(NodeError::Permanent(format!("the rollout ended while slot {slot} was half-moved").into()));
     }
-    let holders = futures::join!(Holder::read(pool, job, owner, slot), Holder::read(pool, job, receiver, slot));
-    let (Some(from), Some(to)) = holders else { return false };
-    let limit = key_size_limit(pool, job, false);
-    let has_big_key = |holder: &Holder| limit.is_some_and(|limit| find_big_key(&holder.listing, limit).is_some());
-    // The receiver's other open slots may take a detour at the same time, so each gets an equal share.
-    let open_slots = receiver.view.myself().map_or(1, |me| me.open.len().max(1)) as u64;
-    let needed_bytes = from.mean_key_bytes().saturating_mul(owner.slot_state(slot).keys);
-    let has_room = needed_bytes <= to.free_bytes / FREE_MEMORY_DIVISOR / open_slots;
-    let is_as_durable = to.durability >= from.durability && (to.has_replica || !from.has_replica);
-    has_room && is_as_durable && !has_big_key(&from) && !has_big_key(&to)
+    let (staying, moved) = futures::try_join!(list(pool, job, owner, slot), list(pool, job, receiver, slot))?;
+    if let Some(limit) = key_size_limit(pool, job, false)
+        && let Some(reason) = find_big_key(&staying, limit).or_else(|| find_big_key(&moved, limit))
+    {
+        return Err(NodeError::Permanent(reason.context(format_args!("slot {slot}"))));
+    }
+    let listed_bytes: u64 = staying.keys.iter().map(|key| key.bytes).sum();
+    let needed_bytes = listed_bytes / staying.keys.len().max(1) as u64 * owner.slot_state(slot).keys;
+    if needed_bytes > read_room_bytes(pool, job, receiver).await? {
+        let message = format!("{} has no room for the rest of the half-moved slot {slot}", receiver.node);
+        return Err(NodeError::Permanent(Reason::new(message, hints::full_target())));
+    }
+    Ok(())
+}
+
+async fn list(pool: &ConnectionPool, job: &Job, server: &NodeProbe, slot: Slot) -> Result<Listing, NodeError> {
+    let conn = pool.shared(&job.cluster, &server.node).await?;
+    let mut listings = list_keys(&conn, &[slot], pool.settings().max_block_time, true).await?;
+    Ok(listings.remove(&slot).unwrap_or_default())
+}
+
+/// Returns the memory that one detour may use. All half-moved slots of `receiver` may take one at the same time.
+async fn read_room_bytes(pool: &ConnectionPool, job: &Job, receiver: &NodeProbe) -> Result<u64, NodeError> {
+    let conn = pool.shared(&job.cluster, &receiver.node).await?;
+    let reply = conn.call(&command(&["INFO", "memory"])).await?;
+    let info = Info::parse(text(&reply).unwrap_or_default());
+    let capacity_bytes = info.number("maxmemory").filter(|bytes| *bytes > 0);
+    let capacity_bytes = capacity_bytes.or_else(|| info.number("total_system_memory"));
+    let memory = capacity_bytes.zip(info.number("used_memory"));
+    let (capacity_bytes, used_bytes) = memory.ok_or_else(|| conn.unexpected("memory usage"))?;
+    let open: Vec<Slot> = receiver.view.myself().into_iter().flat_map(|me| &me.open).map(|open| open.slot).collect();
+    let counted = NodeProbe::fetch(&conn, &receiver.node, &open).await?;
+    let half_moved = open.iter().filter(|slot| counted.key_count(**slot) > Some(0)).count();
+    Ok(capacity_bytes.saturating_sub(used_bytes) / FREE_MEMORY_DIVISOR / half_moved.max(1) as u64)
 }

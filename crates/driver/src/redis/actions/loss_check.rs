@@ -17,6 +17,7 @@ use redis::Value;
 use slotkeeper_cluster_nodes::Flag;
 use slotkeeper_core::domain::{ClusterName, Node, NodeId, Slot, SlotSet};
 
+use super::redirects::Redirects;
 use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, field, list, text};
@@ -38,6 +39,7 @@ const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd ge
 pub(crate) struct LossCheck {
     baseline: OnceLock<Baseline>,
     pub(crate) transit: Transit,
+    pub(crate) redirects: Redirects,
 }
 
 /// Key counts and server statistics from before an action.
@@ -128,7 +130,7 @@ impl LossCheck {
                  these slots hold {total} fewer keys than before",
                 owner.node
             );
-            job.report_data_loss(Loss::Shown, &slots, &message);
+            job.report_data_loss(if total > 0 { Loss::Shown } else { Loss::Possible }, &slots, &message);
         } else if total > 0 {
             let allowance = baseline.allowance(pool, &job.cluster, &owner.id).await;
             if allowance.is_some_and(|allowance| allowance.unexplained(missing.into_values().collect()) > 0) {

@@ -13,6 +13,7 @@ pub(super) mod former_primary;
 pub(super) mod loss_check;
 pub(super) mod membership;
 pub(super) mod promotion;
+mod redirects;
 pub(super) mod replica_migration;
 pub(super) mod roles;
 mod step_history;

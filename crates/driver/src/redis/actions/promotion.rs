@@ -184,7 +184,15 @@ impl Promotion<'_> {
             return is_marked_failed(pool, job, shard).await.then_some(Mode::Force);
         }
         let others = other_primaries(pool, job, shard).await;
-        others.iter().all(|other| suspects(other, &shard.primary.id)).then_some(Mode::Takeover)
+        let mut witnesses = job
+            .topology
+            .shards
+            .iter()
+            .filter(|other| other.id != shard.id && other.primary.state != NodeState::Lost)
+            .filter(|other| job.topology.table.count_of(&other.id) > 0);
+        let have_all_replied = witnesses.all(|other| others.iter().any(|probe| member_ids(other).contains(&probe.id)));
+        let is_unheard = others.iter().all(|other| suspects(other, &shard.primary.id));
+        (is_unheard && (has_no_slots || have_all_replied)).then_some(Mode::Takeover)
     }
 
     /// Returns why the replica would not take over from its running primary at once.
@@ -233,10 +241,13 @@ impl Promotion<'_> {
             return Err(NodeError::Permanent(stale_replica_reason(&shard.primary, to, missed_s)));
         }
         for other in members(shard).filter(|other| other.id != to.id) {
-            if let Ok(other_state) = replication(pool, job, other).await
-                && other_state.is_replica
-                && other_state.offset > state.offset
-            {
+            let is_gone =
+                other.id == shard.primary.id || other.state == NodeState::Lost || suspects(replica, &other.id);
+            let other_state = match replication(pool, job, other).await {
+                Err(_) if is_gone => continue,
+                result => result?,
+            };
+            if other_state.is_replica && other_state.offset > state.offset {
                 return Err(NodeError::Permanent(
                     format!("the primary failed, and {other} is more up to date than {to}").into(),
                 ));

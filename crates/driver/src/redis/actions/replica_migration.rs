@@ -11,10 +11,9 @@ use super::roles::{replicates, set_replica_of};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::command;
 use crate::redis::keys::listing::config_value;
+use crate::redis::nodes::{REPLICA_MIGRATION as SETTING, marks};
 use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::{DriverError, Job};
-
-const SETTING: &str = "cluster-allow-replica-migration";
 
 /// Brings back the replicas of each shard that has lost them all to replica migration, and waits for their sync.
 ///
@@ -56,7 +55,7 @@ pub(super) async fn has_migrated(pool: &ConnectionPool, job: &Job, shard: &Topol
 ///
 /// With it on, all nodes of an emptied shard become replicas of the primary that takes the last slot. That primary then
 /// forks and sends its whole data set to servers that are about to leave. The servers decide only at that moment, so
-/// the setting needs to be off only then.
+/// the setting needs to be off only then. A mark on the server lets any later process turn it on again.
 #[derive(Debug, Default)]
 pub(in crate::redis) struct Suspensions(Mutex<BTreeMap<ClusterId, Vec<Node>>>);
 
@@ -71,6 +70,11 @@ impl Suspensions {
         if leaving.len() < table.count_of(&source.id) as usize {
             return;
         }
+        self.suspend_shard(pool, job, source).await;
+    }
+
+    /// Turns replica migration off in a shard that is about to lose its last slot.
+    pub async fn suspend_shard(&self, pool: &ConnectionPool, job: &Job, source: &TopologyShard) {
         let results = join_all(members(source).map(|node| self.suspend(pool, job, node))).await;
         for (node, result) in members(source).zip(results) {
             if let Err(error) = result {
@@ -85,22 +89,34 @@ impl Suspensions {
             return Ok(());
         }
         job.lease.held().await;
+        // This changes nothing, and keeps a user who may not change settings from leaving a mark.
+        conn.call(&command(&["CONFIG", "SET", SETTING, "yes"])).await?;
+        marks::write_suspension(pool, node, true)
+            .await
+            .map_err(|error| NodeError::Transient(error.to_string().into()))?;
+        job.lease.held().await;
         conn.call(&command(&["CONFIG", "SET", SETTING, "no"])).await?;
         let mut clusters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         clusters.entry(job.topology.cluster_id.clone()).or_default().push(node.clone());
         Ok(())
     }
 
-    /// Turns replica migration on again where [`Self::prepare_move`] has turned it off in `cluster`.
-    pub async fn restore(&self, pool: &ConnectionPool, cluster: &ClusterId) {
-        let nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(cluster).unwrap_or_default();
+    /// Turns replica migration on again where this process has turned it off in `cluster`, and on those of `candidates`
+    /// that have the mark of an earlier one.
+    pub async fn restore(&self, pool: &ConnectionPool, cluster: &ClusterId, candidates: Vec<&Node>) {
+        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(cluster).unwrap_or_default();
+        nodes.extend(marks::list_suspended(pool, candidates).await.into_iter().cloned());
+        nodes.sort_by(|one, other| one.id.cmp(&other.id));
+        nodes.dedup();
         let restore = async |node: &Node| {
             let conn = pool.dial_unfenced(&node.host, node.port).await?;
             conn.call(&command(&["CONFIG", "SET", SETTING, "yes"])).await
         };
         for node in &nodes {
-            if let Err(error) = restore(node).await {
-                warn!(%node, %error, "could not turn {SETTING} on again");
+            match restore(node).await {
+                // A mark that stays only makes the next rollout repeat this.
+                Ok(_) => drop(marks::write_suspension(pool, node, false).await),
+                Err(error) => warn!(%node, %error, "could not turn {SETTING} on again"),
             }
         }
     }

@@ -8,18 +8,19 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use rand::seq::SliceRandom as _;
 use redis::{Cmd, Value};
 use slotkeeper_cluster_nodes::{self as cluster_nodes, Health, NodeEntry, Role, View};
 use slotkeeper_core::domain::{Node, NodeId, Slot, TopologyShard};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, text};
 use crate::redis::ownership::{find_node, is_loss_acknowledged};
 use crate::redis::probe::{NodeError, NodeProbe, member_ids, members, parse_version};
-use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::setslot::{CLAIM_DELAY_MAX, SetSlot, set_slot};
 use crate::{Hint, Job, Reason};
 
 /// Valkey waits up to 2 s for its replicas in `SETSLOT`.
@@ -102,21 +103,33 @@ impl<'a> Veto<'a> {
         self.place(true).await
     }
 
-    /// Places the veto on the other primaries. Run this together with the claim: if the controller died in between,
-    /// they would refuse the source's replicas for good.
-    pub(crate) async fn place_with_claim(&self) {
-        if self.job.lease.holds() {
-            drop(self.place(false).await);
-        }
+    /// Runs `claiming`, the claim of `slots`, and places the veto on the other primaries at the same time. If the
+    /// controller died in between, those would refuse the source's replicas for good.
+    ///
+    /// Only the target ends a veto by itself. If it dies, the voters take the slot for unserved and go down. The veto is
+    /// therefore lifted as soon as the claim has missed its deadline, without waiting for the reply.
+    pub(crate) async fn accompany<T>(&self, slots: &[Slot], claiming: impl Future<Output = T>) -> T {
+        let answered = Notify::new();
+        let claiming = claiming.inspect(|_| answered.notify_one());
+        let guarding = async {
+            if self.job.lease.holds() {
+                drop(self.place(false).await);
+            }
+            // A claim on Valkey has no deadline.
+            if !self.target.is_valkey && timeout(CLAIM_DELAY_MAX, answered.notified()).await.is_err() {
+                self.lift(slots).await;
+            }
+        };
+        futures::join!(guarding, claiming).1
     }
 
-    /// Takes the veto back, unless the target has claimed a slot or cannot be asked.
+    /// Takes the veto back, unless the target has claimed a slot or that cannot be told.
     pub(crate) async fn lift(&self, claimed: &[Slot]) {
         if self.voters.is_empty() {
             return;
         }
         if !claimed.is_empty() {
-            let view = read_view(self.pool, self.job, &self.target.node).await;
+            let view = self.read_outcome().await;
             if view.is_none_or(|view| claimed.iter().any(|slot| is_owner(&view, *slot, &self.target.id))) {
                 return;
             }
@@ -124,6 +137,21 @@ impl<'a> Veto<'a> {
         self.job.lease.held().await;
         let commands = vec![set_slot(self.slot, SetSlot::Node(&self.source.id))];
         join_all(self.voters.iter().map(|voter| send(self.pool, self.job, voter.node, commands.clone()))).await;
+    }
+
+    /// Returns the view of the target, or else that of the source, to which the target broadcasts a claim.
+    async fn read_outcome(&self) -> Option<View> {
+        let Node { host, port, .. } = &self.target.node;
+        let query = async {
+            // The claim may be blocking the action's own connection.
+            let conn = self.pool.dial_unfenced(host, *port).await.ok()?;
+            let reply = conn.call(&command(&["CLUSTER", "NODES"])).await.ok()?;
+            cluster_nodes::view(bytes(&reply)?, Some(host)).ok()
+        };
+        match timeout(OPTIONAL_REPLY_TIMEOUT, query).await {
+            Ok(Some(view)) => Some(view),
+            _ => read_view(self.pool, self.job, &self.source.node).await,
+        }
     }
 
     async fn place(&self, expiring: bool) -> Result<(), NodeError> {

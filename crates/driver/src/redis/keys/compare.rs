@@ -12,7 +12,7 @@ use crate::redis::conn::error::Reply;
 use crate::redis::conn::reply::{bytes, command, list, text};
 use crate::redis::probe::NodeError;
 
-/// A key's serialized value and TTL. Equality tolerates a small TTL difference.
+/// A key's serialized value and TTL.
 #[derive(Debug)]
 struct KeyDump {
     dump: Vec<u8>,
@@ -25,16 +25,18 @@ struct KeyDump {
     received_at: Instant,
 }
 
-impl PartialEq for KeyDump {
-    fn eq(&self, other: &Self) -> bool {
+impl KeyDump {
+    fn has_same_ttl(&self, other: &Self) -> bool {
         const SLACK: Duration = Duration::from_secs(2);
         let elapsed = self.received_at.max(other.received_at) - self.requested_at.min(other.requested_at);
         let is_persistent = |key: &Self| key.ttl_ms < 0;
         let difference = Duration::from_millis(self.ttl_ms.abs_diff(other.ttl_ms));
-        let same_ttl = is_persistent(self) == is_persistent(other) && difference <= SLACK + elapsed;
-        // Also compare the digests, because equal values can have different encodings and therefore different dumps.
-        let digest = self.digest.is_some() && self.digest == other.digest;
-        same_ttl && (self.dump == other.dump || digest)
+        is_persistent(self) == is_persistent(other) && difference <= SLACK + elapsed
+    }
+
+    /// Also compares the digests, because equal values can have different encodings and therefore different dumps.
+    fn has_same_value(&self, other: &Self) -> bool {
+        self.dump == other.dump || self.digest.is_some() && self.digest == other.digest
     }
 }
 
@@ -68,7 +70,7 @@ pub(crate) async fn find_duplicates(
         (chunk, keys) = keys.split_at(fitting.count().max(1));
         if first.bytes > max_bytes {
             let replies = query(target, chunk, &[&["PTTL"]]).await?;
-            let exists = matches!(replies[..], [Ok(Value::Int(-1..))]);
+            let exists = parse_ttl_ms(target, replies.into_iter().next())?.is_some();
             found.different.extend(exists.then(|| first.name.clone()));
             continue;
         }
@@ -76,7 +78,11 @@ pub(crate) async fn find_duplicates(
         let copies = dump_keys(source, chunk).await?.into_iter().zip(dump_keys(target, chunk).await?);
         for (key, copies) in chunk.iter().zip(copies) {
             let (Some(one), Some(other)) = copies else { continue };
-            let names = if one == other { &mut found.equal } else { &mut found.different };
+            let mut is_equal = one.has_same_value(&other);
+            if !is_equal && let Some(entries) = read_entries(source, key, &one).await {
+                is_equal = read_entries(target, key, &other).await == Some(entries);
+            }
+            let names = if is_equal && one.has_same_ttl(&other) { &mut found.equal } else { &mut found.different };
             names.insert(key.name.clone());
         }
     }
@@ -108,6 +114,30 @@ async fn dump_keys(conn: &Connection, keys: &[Key]) -> Result<Vec<Option<KeyDump
     keys.iter().map(|_| parse_dump(conn, QUERIES.map(|_| replies.next()), (requested_at, received_at))).collect()
 }
 
+/// Parses the reply to `PTTL`. Returns `None` if the key is not on this server.
+fn parse_ttl_ms(conn: &Connection, reply: Option<Reply>) -> Result<Option<i64>, NodeError> {
+    match reply {
+        Some(Ok(Value::Int(ttl_ms))) => Ok((ttl_ms >= -1).then_some(ttl_ms)),
+        Some(Err(error_reply)) if matches!(error_reply.code(), "ASK" | "MOVED") => Ok(None),
+        Some(Err(error_reply)) => Err(conn.reply_error(error_reply).into()),
+        _ => Err(conn.unexpected("reply to PTTL").into()),
+    }
+}
+
+/// Returns the sorted members of a set or the sorted fields of a hash, which servers dump in random order. Returns
+/// `None` for another type, or if the server does not tell.
+async fn read_entries(conn: &Connection, key: &Key, copy: &KeyDump) -> Option<BTreeSet<Vec<Vec<u8>>>> {
+    // A dump begins with the type's number in `rdb.h`. Hashes whose fields expire have other numbers.
+    let (name, width) = match copy.dump.first()? {
+        2 | 11 | 20 => ("SMEMBERS", 1),
+        4 | 13 | 16 => ("HGETALL", 2),
+        _ => return None,
+    };
+    let reply = query(conn, std::slice::from_ref(key), &[&[name]]).await.ok()?.pop()?.ok()?;
+    let entries = list(&reply).filter(|parts| !parts.is_empty())?.chunks(width);
+    entries.map(|entry| entry.iter().map(|part| bytes(part).map(<[u8]>::to_vec)).collect()).collect()
+}
+
 fn parse_dump(
     conn: &Connection,
     [dump, ttl, digest]: [Option<Reply>; 3],
@@ -121,10 +151,7 @@ fn parse_dump(
         None => return Err(conn.unexpected("reply to DUMP").into()),
     };
     let Some(dump) = bytes(&dump).map(<[u8]>::to_vec) else { return Ok(None) };
-    let ttl_ms = match ttl {
-        Some(Ok(Value::Int(ttl))) => ttl,
-        _ => -1,
-    };
+    let Some(ttl_ms) = parse_ttl_ms(conn, ttl)? else { return Ok(None) };
     let digest = digest.and_then(Result::ok);
     let digest = digest.as_ref().and_then(list).and_then(|digests| text(digests.first()?)).map(str::to_owned);
     Ok(Some(KeyDump { dump, digest, ttl_ms, requested_at, received_at }))

@@ -31,7 +31,7 @@ use crate::redis::probe::{NodeError, NodeProbe};
 use crate::redis::throttle::{BatchSample, BatchSizer, ByteRateLimiter};
 use crate::redis::wait::delay;
 use crate::redis::window::{Reservation, WINDOW_KEYS, Window, window_share};
-use crate::{Direction, Job, Reason};
+use crate::{Direction, Job, Loss, Reason};
 
 /// The base I/O timeout of `MIGRATE`. A source that blocks for much longer risks being marked as failed.
 pub(super) const MIGRATE_TIMEOUT_MS: u64 = 500;
@@ -513,7 +513,7 @@ impl KeyMigrator<'_> {
                 );
                 return Ok(Some(SlotOutcome::Blocked(Reason::new(reason, hints::for_conflict(owner, other)))));
             };
-            self.job.warn(&format!("keys had two values, and those on {loser} were deleted as acknowledged"));
+            self.commit_discarded(batch, &different, loser).await?;
             keeps_target = loser.id == source.id;
             redundant.extend(different);
         }
@@ -548,6 +548,22 @@ impl KeyMigrator<'_> {
                 Some(SlotOutcome::Retry(self.describe_error(batch, &error_reply)))
             }
         })
+    }
+
+    /// Records that the values of `names` on `loser` are about to be deleted.
+    async fn commit_discarded(
+        &self,
+        batch: &KeyBatch,
+        names: &BTreeSet<Vec<u8>>,
+        loser: &Node,
+    ) -> Result<(), NodeError> {
+        let max_bytes = self.pool.settings().big_key_bytes;
+        let was_compared = batch.keys.iter().any(|key| key.bytes <= max_bytes && names.contains(&key.name));
+        let loss = if was_compared { Loss::Shown } else { Loss::Possible };
+        let message = format!("keys had two values, and those on {loser} were deleted as acknowledged");
+        let mut report = loss.to_report(self.job.action.id, &[batch.slot].into_iter().collect(), &message);
+        report.keys = names.iter().map(|name| format_key(name)).collect();
+        self.job.progress.commit_loss(self.job.direction, report).await.map_err(NodeError::Transient)
     }
 
     async fn compare(&self, conn: &Connection, keys: &[Key]) -> Result<Duplicates, NodeError> {

@@ -13,7 +13,7 @@ use super::listing::KeyBatch;
 use crate::redis::conn::error::Reply;
 use crate::redis::conn::last_keys::look_up;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::number;
+use crate::redis::conn::reply::{format_key, number};
 use crate::redis::migration_state::locked;
 use crate::redis::probe::{NodeError, NodeProbe, members};
 use crate::redis::window::Confirmed;
@@ -217,7 +217,7 @@ impl Transit {
         for sent in locked(&self.0).values_mut() {
             sent.doubtful.retain(|key| keys.contains(key));
             let missing: Vec<_> = sent.doubtful.extract_if(.., |key| !unknown.contains(key.slot)).collect();
-            report_missing(job, &sent.failover, &missing, Loss::Shown, "are missing");
+            report_missing(job, &sent.failover, &missing, "were not found; they are lost unless clients deleted them");
         }
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Transit {
     /// Reports the keys that are still doubtful when the action ends.
     pub(crate) fn finish(&self, job: &Job) {
         for sent in locked(&self.0).values() {
-            report_missing(job, &sent.failover, &sent.doubtful, Loss::Possible, "could not be looked up");
+            report_missing(job, &sent.failover, &sent.doubtful, "could not be looked up");
         }
     }
 
@@ -243,11 +243,14 @@ pub(crate) const fn is_mostly_lost(present: u64, expected: u64) -> bool {
     present < expected.div_ceil(2)
 }
 
-fn report_missing(job: &Job, failover: &str, keys: &[SentKey], loss: Loss, state: &str) {
+fn report_missing(job: &Job, failover: &str, keys: &[SentKey], state: &str) {
     let now = Instant::now();
     let keys: Vec<&SentKey> = keys.iter().filter(|key| key.expires.is_none_or(|expires| expires > now)).collect();
     if !keys.is_empty() {
         let message = format!("{failover}, and {} keys that no replica had confirmed {state}", keys.len());
-        job.report_data_loss(loss, &keys.iter().map(|key| key.slot).collect(), &message);
+        let slots = keys.iter().map(|key| key.slot).collect();
+        let mut report = Loss::Possible.to_report(job.action.id, &slots, &message);
+        report.keys = keys.iter().map(|key| format_key(&key.name)).collect();
+        job.progress.queue_loss(job.direction, report);
     }
 }

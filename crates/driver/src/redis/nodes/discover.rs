@@ -66,7 +66,7 @@ pub(super) async fn discover(
         }
         timer.pause().await;
     };
-    let discovery = match other_migrations::find(servers, None, &reading.primaries).await.first() {
+    let discovery = match other_migrations::find(servers, None, &reading.primaries).await.running.first() {
         Some(evidence) => Err(format!("{evidence}; wait until that migration ends, or stop it")),
         None => reading.discovery,
     };
@@ -296,14 +296,15 @@ impl Servers {
         Ok(facts.denied)
     }
 
-    /// Describes an atomic migration that runs in the cluster of `seed`. Skips the servers that do not reply.
+    /// Describes an atomic migration that runs in the cluster of `seed`. Skips the servers that do not tell, for which
+    /// the checks of a plan fail.
     pub async fn find_atomic_migration(&self, seed: &Address) -> Option<String> {
         let nodes = self.read_view(seed).await.ok()?.nodes.into_iter();
         let primaries = nodes.filter(|node| node.role == Role::Master && node.health == Health::Good);
         let queries = primaries.map(async |node| {
             let address = Address { host: node.host?, port: node.port };
             let link = self.client(&address).with_timeout(QUERY_TIMEOUT).link().await.ok()?;
-            let task = list_running_tasks(&link, QUERY_TIMEOUT).await.into_iter().next()?;
+            let task = list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.into_iter().next()?;
             Some(format!("an atomic migration of slots {} on {address}", task.slots))
         });
         let found: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;

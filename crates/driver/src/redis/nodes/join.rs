@@ -231,6 +231,10 @@ impl Servers {
     /// Returns the most that any reachable node of the topology knows about `node`.
     pub(in crate::redis) async fn find_standing(&self, topology: &Topology, node: &NodeId) -> Standing {
         let survey = survey(self, topology).await;
+        // Without any reply, the join may have begun.
+        if !topology.shards.is_empty() && survey.reports().next().is_none() {
+            return Standing::Known;
+        }
         let entries = members(topology, &survey).into_iter().filter_map(|(_, report)| report.view.node(node));
         let standings =
             entries.map(|entry| if entry.ranges.is_empty() { Standing::Known } else { Standing::OwnsSlots });

@@ -1,17 +1,20 @@
-//! Notes on the servers that a shard is being resized, so that a retry without state can tell it from one that is
-//! small or large on purpose. See decision 0058.
+//! Notes on the servers what a retry without state must tell from an operator's intention: that a shard is being
+//! resized (decision 0058), and that slotkeeper has turned a setting off (decision 0070).
 //!
 //! The script cache is the only store that needs no key and outlasts a connection. A single script cannot be deleted,
-//! so each node has a counter: scripts 1 to N exist, and N selects one of [`STATES`].
+//! so each mark is a counter: scripts 1 to N exist, and N selects the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use slotkeeper_core::domain::{Address, NodeId, ShardId, Topology, TopologyShard};
+use slotkeeper_core::domain::{Address, Node, NodeId, NodeState, ShardId, Topology, TopologyShard};
+use tokio::time::timeout;
 
-use super::{QUERY_TIMEOUT, Servers};
+use super::client::NodeClient;
+use super::{CONCURRENCY, QUERY_TIMEOUT, REPLICA_MIGRATION, SURVEY_TIMEOUT, Servers};
 use crate::nodes::{NodesError, Resize};
+use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, list, number};
 
 const STATES: [Option<Resize>; 3] = [None, Some(Resize::Growing), Some(Resize::Shrinking)];
@@ -21,6 +24,36 @@ const SCRIPTS_PER_QUERY: usize = 12;
 /// Ends the queries to a server that claims to have every script.
 const COUNTER_MAX: usize = 12_000;
 const CONCURRENT_SHARDS: usize = 16;
+const RESIZE: &str = "resize";
+
+/// What is marked, and for which node.
+type Mark<'a> = (&'static str, &'a NodeId);
+
+/// Notes on `node` whether slotkeeper has its replica migration turned off. A restart ends both the mark and the change.
+pub(crate) async fn write_suspension(pool: &ConnectionPool, node: &Node, is_suspended: bool) -> Result<(), NodesError> {
+    let address = Address::from(node);
+    let mark = (REPLICA_MIGRATION, &node.id);
+    let counter = count_scripts(pool, &address, mark).await?;
+    if (counter % 2 == 1) == is_suspended {
+        return Ok(());
+    }
+    load_scripts(pool, &address, mark, counter + 1).await
+}
+
+/// Returns those of `nodes` that show the mark of [`write_suspension`]. One that does not reply keeps it for later.
+pub(crate) async fn list_suspended<'n>(pool: &ConnectionPool, nodes: Vec<&'n Node>) -> Vec<&'n Node> {
+    let mut queries = Vec::new();
+    for node in nodes.into_iter().filter(|node| node.state != NodeState::Lost) {
+        queries.push(async move {
+            let address = Address::from(node);
+            let query = count_scripts(pool, &address, (REPLICA_MIGRATION, &node.id));
+            let counter = timeout(SURVEY_TIMEOUT, query).await.ok()?.ok()?;
+            (counter % 2 == 1).then_some(node)
+        });
+    }
+    let found: Vec<_> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    found.into_iter().flatten().collect()
+}
 
 pub(super) async fn read(
     servers: &Servers,
@@ -70,7 +103,8 @@ async fn write_node(
     if counter == 0 {
         return Ok(());
     }
-    let results = join_all(holders.iter().map(|holder| load_scripts(servers, holder, node, counter))).await;
+    let results =
+        join_all(holders.iter().map(|holder| load_scripts(&servers.links, holder, (RESIZE, node), counter))).await;
     results.into_iter().reduce(Result::or).expect("a shard has a node")
 }
 
@@ -81,17 +115,17 @@ fn list_holders(topology: &Topology, shard: &TopologyShard) -> BTreeSet<Address>
 
 /// Returns the highest counter among the holders. Fails if none of them replies.
 async fn read_counter(servers: &Servers, holders: &BTreeSet<Address>, node: &NodeId) -> Result<usize, NodesError> {
-    let results = join_all(holders.iter().map(|holder| count_scripts(servers, holder, node))).await;
+    let results = join_all(holders.iter().map(|holder| count_scripts(&servers.links, holder, (RESIZE, node)))).await;
     results.into_iter().max_by_key(|result| result.as_ref().ok().copied()).expect("a shard has a node")
 }
 
-async fn count_scripts(servers: &Servers, holder: &Address, node: &NodeId) -> Result<usize, NodesError> {
-    let client = servers.client(holder).with_timeout(QUERY_TIMEOUT);
+async fn count_scripts(pool: &ConnectionPool, holder: &Address, mark: Mark<'_>) -> Result<usize, NodesError> {
+    let client = NodeClient::new(pool, holder).with_timeout(QUERY_TIMEOUT);
     let mut counter = 0;
     loop {
         let mut query = command(&["SCRIPT", "EXISTS"]);
         for index in counter + 1..=counter + SCRIPTS_PER_QUERY {
-            query.arg(sha1_smol::Sha1::from(format_script(node, index)).digest().to_string());
+            query.arg(sha1_smol::Sha1::from(format_script(mark, index)).digest().to_string());
         }
         let reply = client.pipeline(vec![query]).await?.remove(0);
         let reply = reply.map_err(|error| NodesError::Refused(format!("{holder} rejected SCRIPT EXISTS: {error}")))?;
@@ -103,13 +137,18 @@ async fn count_scripts(servers: &Servers, holder: &Address, node: &NodeId) -> Re
     }
 }
 
-async fn load_scripts(servers: &Servers, holder: &Address, node: &NodeId, counter: usize) -> Result<(), NodesError> {
-    let loads = (1..=counter).map(|index| command(&["SCRIPT", "LOAD", &format_script(node, index)])).collect();
-    let replies = servers.client(holder).with_timeout(QUERY_TIMEOUT).pipeline(loads).await?;
+async fn load_scripts(
+    pool: &ConnectionPool,
+    holder: &Address,
+    mark: Mark<'_>,
+    counter: usize,
+) -> Result<(), NodesError> {
+    let loads = (1..=counter).map(|index| command(&["SCRIPT", "LOAD", &format_script(mark, index)])).collect();
+    let replies = NodeClient::new(pool, holder).with_timeout(QUERY_TIMEOUT).pipeline(loads).await?;
     let refusal = replies.into_iter().find_map(Result::err);
     refusal.map_or(Ok(()), |error| Err(NodesError::Refused(format!("{holder} rejected SCRIPT LOAD: {error}"))))
 }
 
-fn format_script(node: &NodeId, index: usize) -> String {
-    format!("return 'slotkeeper resize {node} {index}'")
+fn format_script((topic, node): Mark<'_>, index: usize) -> String {
+    format!("return 'slotkeeper {topic} {node} {index}'")
 }

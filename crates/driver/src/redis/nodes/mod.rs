@@ -8,13 +8,14 @@ mod endpoints;
 mod facts;
 mod join;
 mod leave;
-mod marks;
+pub(super) mod marks;
 mod members;
 mod other_migrations;
 mod rejoin;
 mod sample;
 mod slot_stats;
 mod stray_keys;
+mod temporary_changes;
 mod timing;
 mod vitals;
 
@@ -44,9 +45,12 @@ use super::method;
 use super::wait::{Interval, PollTimer};
 use crate::hold::Holder;
 use crate::nodes::{
-    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, Resize, Survey,
+    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeReport, NodeSurvey, NodesError, OtherMigrations, Resize,
+    Survey,
 };
 
+/// The only setting that slotkeeper changes.
+pub(super) const REPLICA_MIGRATION: &str = "cluster-allow-replica-migration";
 /// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
@@ -242,7 +246,11 @@ impl NodeAdmin for Servers {
         Box::pin(other_migrations::find_holder(self, own, address))
     }
 
-    fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Vec<String>> {
+    fn list_changed_settings<'a>(&'a self, topology: &'a Topology, survey: &'a Survey) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(temporary_changes::list_changed_settings(self, topology, survey))
+    }
+
+    fn find_other_migrations<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, OtherMigrations> {
         let primaries: Vec<Address> = members::live_shards(topology).map(|shard| (&shard.primary).into()).collect();
         Box::pin(async move { other_migrations::find(self, Some(&topology.cluster_id), &primaries).await })
     }

@@ -3,13 +3,15 @@
 //! An open slot does not show whether a tool is still moving it, and none is open between two moves. The evidence is
 //! therefore a hold, a client that keeps sending migration commands, or an atomic migration task that has not ended.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{Address, ClusterId};
 
-use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
+use super::{CONCURRENCY, SLOW_NODE_GRACE, Servers};
 use crate::hold::{Holder, PATIENCE};
+use crate::nodes::OtherMigrations;
 use crate::redis::conn::fence::parse_cluster_id;
 use crate::redis::conn::reply::{client_field, command, text};
 use crate::redis::tasks::list_running_tasks;
@@ -23,6 +25,11 @@ const IDLE_MAX_S: u64 = 3;
 const IDLE_RESOLUTION: Duration = Duration::from_millis(1_200);
 const OBSERVATION_MAX: Duration = Duration::from_secs(IDLE_MAX_S + 2);
 const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(200));
+/// A missing reply refuses a plan, so a slow server gets as long as in a full survey.
+const REPLY_TIMEOUT: Duration = SLOW_NODE_GRACE;
+
+/// The description of a migration, if there is one. The error says why that is unknown.
+type Evidence = Result<Option<String>, String>;
 
 /// A client that has recently taken part in a migration.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,19 +38,27 @@ struct Migrator {
     idle_s: u64,
 }
 
-/// Returns one message for each of `primaries` that has such evidence. The leaders of `cluster` do not count, because a
-/// rollout fences them. Other checks report the servers that do not reply or deny `CLIENT LIST`.
-pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primaries: &[Address]) -> Vec<String> {
+/// Looks for such evidence on `primaries`. The leaders of `cluster` do not count, because a rollout fences them.
+pub(super) async fn find(servers: &Servers, cluster: Option<&ClusterId>, primaries: &[Address]) -> OtherMigrations {
     let queries: Vec<_> = primaries.iter().map(|address| find_on(servers, cluster, address)).collect();
-    let found: Vec<Option<String>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
-    found.into_iter().flatten().collect()
+    let results: Vec<Evidence> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    let mut found = OtherMigrations::default();
+    for (address, result) in primaries.iter().zip(results) {
+        match result {
+            Ok(evidence) => found.running.extend(evidence),
+            Err(message) => _ = found.unknown.insert(address.clone(), message),
+        }
+    }
+    found
 }
 
-/// Returns another slotkeeper that the server at `address` keeps listing as the holder.
+/// Returns another slotkeeper that the server at `address` keeps listing as the holder. This only gives an early
+/// answer: a holder that it misses is found when the hold is taken.
 pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<Holder> {
     let mut timer = PollTimer::start(POLL_INTERVAL);
     loop {
-        let holder = servers.links.holds.identity(cluster).find_holder(&list_clients(servers, address).await?)?;
+        let clients = list_clients(servers, address).await.ok()?;
+        let holder = servers.links.holds.identity(cluster).find_holder(&clients)?;
         if timer.has_lasted(PATIENCE) {
             return Some(holder);
         }
@@ -51,35 +66,50 @@ pub(super) async fn find_holder(servers: &Servers, cluster: Option<&ClusterId>, 
     }
 }
 
-async fn list_clients(servers: &Servers, address: &Address) -> Option<String> {
-    let server = servers.client(address).with_timeout(QUERY_TIMEOUT);
-    let reply = server.pipeline(vec![command(&["CLIENT", "LIST"])]).await.ok()?.pop()?.ok()?;
-    text(&reply).map(str::to_owned)
+async fn list_clients(servers: &Servers, address: &Address) -> Result<String, String> {
+    let link = servers.client(address).link().await.map_err(|error| describe_unknown(address, &error))?;
+    let reply = link.request(&command(&["CLIENT", "LIST"]), REPLY_TIMEOUT).await;
+    let reply = reply.map_err(|error| describe_unknown(address, &error))?;
+    let reply = reply.map_err(|error| describe_unknown(address, &error))?;
+    text(&reply).map(str::to_owned).ok_or_else(|| describe_unknown(address, &"its list of clients is malformed"))
 }
 
-async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<String> {
+fn describe_unknown(address: &Address, reason: &dyn Display) -> String {
+    format!("cannot tell whether {address} is migrating slots: {reason}")
+}
+
+async fn find_on(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Evidence {
     let (holder, migration) =
         futures::join!(find_holder(servers, cluster, address), find_migration(servers, cluster, address));
-    holder.map(|holder| holder.to_string()).or(migration)
+    holder.map_or(migration, |holder| Ok(Some(holder.to_string())))
 }
 
-async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Option<String> {
-    let server = servers.client(address).with_timeout(QUERY_TIMEOUT);
-    if let Some(task) = list_running_tasks(&*server.link().await.ok()?, QUERY_TIMEOUT).await.first() {
-        return Some(format!("{address} runs an atomic migration of slots {} (task {})", task.slots, task.id));
+/// Looks for an atomic migration that the server at `address` drives.
+pub(super) async fn find_task(servers: &Servers, address: &Address) -> Evidence {
+    let link = servers.client(address).link().await.map_err(|error| describe_unknown(address, &error))?;
+    let tasks = list_running_tasks(&link, REPLY_TIMEOUT).await;
+    let tasks = tasks.map_err(|error| describe_unknown(address, &error.reason().message))?;
+    Ok(tasks
+        .first()
+        .map(|task| format!("{address} runs an atomic migration of slots {} (task {})", task.slots, task.id)))
+}
+
+async fn find_migration(servers: &Servers, cluster: Option<&ClusterId>, address: &Address) -> Evidence {
+    if let Some(task) = find_task(servers, address).await? {
+        return Ok(Some(task));
     }
     let mut timer = PollTimer::start(POLL_INTERVAL);
     while !timer.has_lasted(OBSERVATION_MAX) {
         let is_conclusive = timer.has_lasted(IDLE_RESOLUTION);
         let clients = list_clients(servers, address).await?;
         let migrators = clients.lines().filter_map(|line| parse_migrator(line, cluster));
-        let latest = migrators.min_by_key(|migrator| migrator.idle_s)?;
+        let Some(latest) = migrators.min_by_key(|migrator| migrator.idle_s) else { break };
         if is_conclusive && latest.idle_s == 0 {
-            return Some(format!("{} is migrating slots on {address}", latest.description));
+            return Ok(Some(format!("{} is migrating slots on {address}", latest.description)));
         }
         timer.pause().await;
     }
-    None
+    Ok(None)
 }
 
 /// Parses a line of `CLIENT LIST`.

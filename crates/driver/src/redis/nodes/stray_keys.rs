@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_cluster_nodes::Role;
-use slotkeeper_core::domain::{Address, NodeId, ServerVersion, Slot, SlotSet, Topology, ranges_of};
+use slotkeeper_core::domain::{Address, NodeFacts, NodeId, ServerVersion, Slot, SlotSet, Topology, ranges_of};
 
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
@@ -79,7 +79,7 @@ impl Servers {
             report.facts.foreign_slots = foreign_slots;
             match counts[&node] {
                 Some(keys) => report.facts.stray_keys = keys,
-                None => report.facts.unknown.push("stray keys"),
+                None => report.facts.unknown.push(NodeFacts::STRAY_KEYS),
             }
         }
         let endangered = list_slots_lost_on_promotion(&survey);
@@ -87,7 +87,7 @@ impl Servers {
             let Some(Ok(report)) = survey.nodes.get_mut(&node).map(|node| &mut node.report) else { continue };
             match keys {
                 Some(keys) => report.facts.keys_lost_on_promotion = keys,
-                None => report.facts.unknown.push("stray keys"),
+                None => report.facts.unknown.push(NodeFacts::STRAY_KEYS),
             }
         }
         survey
@@ -120,7 +120,8 @@ impl Servers {
         // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source after.
         let info = replies[0].as_ref().ok().and_then(text).unwrap_or_default();
         let is_trimming = field(info, "cluster_slot_migration_active_trim_running").is_some_and(|count| count != "0");
-        let is_migrating = keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.is_empty());
+        let is_migrating =
+            keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty());
         Some(if is_migrating { 0 } else { keys })
     }
 }

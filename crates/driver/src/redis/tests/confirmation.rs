@@ -349,7 +349,7 @@ async fn restart_after_the_action_is_reported_only_if_the_counts_differ() {
     fill(&cluster.servers[SOURCE], SLOT, 100);
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
     let evidence = move_with_evidence(&cluster, &job).await;
-    for (lost_bytes, expected) in [(0, None), (500, Some(CauseCode::DataLoss))] {
+    for (lost_bytes, expected) in [(0, None), (500, Some(CauseCode::PossibleDataLoss))] {
         super::hand_over::restart_without_tail(&mut cluster.servers[TARGET], lost_bytes);
         cluster.settle();
         assert_eq!(check_arrival(&cluster, &job, &evidence).await.1.map(|loss| loss.evidence.code), expected);

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use redis::cmd;
 use tokio::time::timeout;
 
-use super::fixture::{Cluster, TIMEOUT, driver, key_in, topology_from};
+use super::fixture::{Cluster, TIMEOUT, abort_hiding_keys, driver, key_in, topology_from};
 use crate::redis::{Credentials, Failpoints, Secret, Settings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
 
@@ -139,7 +139,7 @@ fn relay((mut client, mut server): (TcpStream, TcpStream), pattern: &str, error_
 async fn rollback_returns_oversized_keys() {
     const HALF: u16 = SLOT + 1;
     let cluster = Cluster::start(2, 1, 0, &[]);
-    let job = Job { ending: true, ..cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, HALF)]) };
+    let job = abort_hiding_keys(cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, HALF)]));
     let [source, target] = [0, 1].map(|index: usize| &cluster.servers[index]);
     let large = vec![7_u8; 3 << 20];
     // This key blocks the migration of `HALF`.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use redis::{Value, cmd};
 use slotkeeper_core::domain::{CauseCode, NodeId, Slot};
-use slotkeeper_test_support::{Flavor, test_on};
+use slotkeeper_test_support::{Flavor, eventually, test_on};
 use tokio::sync::Notify;
 
 use super::confirmation::{fill, once_at};
@@ -79,7 +79,7 @@ async fn run_until(job: &Job, failpoint: &'static str) {
 }
 
 /// Reads a key as a cluster client that starts at `server`.
-fn follow_redirects<'a>(cluster: &'a Cluster, mut server: &'a Server, key: &[u8]) -> Value {
+pub(super) fn follow_redirects<'a>(cluster: &'a Cluster, mut server: &'a Server, key: &[u8]) -> Value {
     let mut is_asking = false;
     for _ in 0..4 {
         let mut connection = server.connect().unwrap();
@@ -167,6 +167,28 @@ async fn veto_of_a_dead_controller_stops_neither_clients_nor_an_election(flavor:
     assert_eq!((cluster.servers[TARGET].keys_in(SLOT + 1), job.progress.pending_data_loss()), (KEYS, None));
 }
 test_on!(veto_of_a_dead_controller_stops_neither_clients_nor_an_election: redis7; matrix: redis8, valkey);
+
+/// If the target and the controller died now, a voter with a veto would take the slot for unserved.
+#[tokio::test(flavor = "multi_thread")]
+async fn veto_is_lifted_while_the_target_holds_the_claim_back() {
+    let (cluster, job) = start(Flavor::Redis7, &["--cluster-node-timeout", "15000"]);
+    let [source, target, voter] = [SOURCE, TARGET, VOTER].map(|index| &cluster.servers[index]);
+    let pause = |cluster: &Cluster| _ = cluster.servers[TARGET].call(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+    let driver = driver(once_at(&cluster, MethodSetting::Classic, "before-own", pause));
+    // A ping of the target can end the veto too, so count the commands.
+    let lifted = eventually("the veto is placed and lifted", || async {
+        voter.text(&["INFO", "commandstats"]).contains("cluster|setslot:calls=2,").then_some(())
+    });
+    let unpausing = async {
+        lifted.await;
+        assert_eq!(owner(voter, SLOT), Some(source.id()));
+        // The driver closes the connection if it gives up on the reply.
+        assert!(target.text(&["INFO", "clients"]).contains("blocked_clients:1"));
+        target.call(&["CLIENT", "UNPAUSE"]);
+    };
+    tokio::join!(execute_with_retries(&driver, &job), unpausing).0.unwrap();
+    assert_eq!((target.keys_in(SLOT), job.progress.pending_data_loss()), (KEYS, None));
+}
 
 /// Makes the source the owner again with a higher epoch, as a replica that is promoted without votes would be.
 fn win_back(cluster: &Cluster) {

@@ -65,7 +65,7 @@ async fn unexplained_loss_names_the_slots(flavor: Flavor) {
         run(target, "GET a");
     })
     .await;
-    let DataLossReport { slots, evidence: Cause { message, .. } } =
+    let DataLossReport { slots, evidence: Cause { message, .. }, .. } =
         job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100");
     assert!(message.contains("20 fewer keys"), "{message}");
@@ -138,7 +138,7 @@ async fn rejected_import_is_reported_on_redis8() {
     let job =
         migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;
     assert_eq!(cluster.servers[TARGET].keys_in(100), 0);
-    let DataLossReport { slots, evidence: Cause { message, .. } } =
+    let DataLossReport { slots, evidence: Cause { message, .. }, .. } =
         job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100-101");
     assert!(message.contains("unexpected_error_replies"), "{message}");

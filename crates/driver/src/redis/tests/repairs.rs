@@ -9,10 +9,10 @@ use slotkeeper_core::domain::{ActionKind, Slot, SlotRange};
 use slotkeeper_test_support::{Flavor, test_on};
 use tokio::time::sleep;
 
-use super::fixture::{Cluster, driver, key_in};
+use super::fixture::{Cluster, abort_hiding_keys, driver, key_in};
 use super::network_latency::{assert_slot_intact, names, repair};
 use crate::redis::{Failpoints, Settings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
 const OTHER: u16 = 701;
@@ -85,7 +85,7 @@ async fn blocked_repair_keeps_remaining_keys_readable() {
     set_slot(&cluster, 0, SLOT, "MIGRATING", 1);
     // Make the owner reject every key with `OOM`.
     cluster.servers[0].call(&["CONFIG", "SET", "maxmemory", "1"]);
-    let result = cluster.execute(&Job { ending: true, ..job.clone() }).await;
+    let result = cluster.execute(&abort_hiding_keys(job.clone())).await;
     assert!(matches!(&result, Err(error) if error.to_string().contains("OOM")), "{result:?}");
     let [mut owner, mut importer] = [0, 1].map(|index: usize| cluster.servers[index].connect().unwrap());
     for (number, name) in names(SLOT, 0..KEYS).iter().enumerate() {

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use redis::{Cmd, cmd};
 use slotkeeper_core::domain::Slot;
 
-use super::fixture::{Cluster, Server, driver, key_in};
+use super::fixture::{Cluster, Server, abort_hiding_keys, driver, key_in};
 use crate::redis::{Failpoints, Settings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Driver as _, DriverError};
 
 const SLOT: u16 = 700;
 
@@ -168,7 +168,7 @@ async fn target_copy_wins_when_completed_slot_is_rolled_back() {
     for slot in [SLOT, 701] {
         open(&cluster, slot);
     }
-    let result = driver(settings).execute(&Job { ending: true, ..job }).await;
+    let result = driver(settings).execute(&abort_hiding_keys(job)).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("big-key")), "{result:?}");
     assert_eq!(value(&cluster, 4).as_deref(), Some("4"));
     for (slot, keys) in [(SLOT, 10), (701, 1)] {
@@ -194,7 +194,7 @@ async fn rollback_preserves_client_writes_to_duplicate_keys() {
     for number in 0..2 {
         asking(&cluster.servers[1], cmd("SET").arg(key_in(SLOT, number)).arg(number));
     }
-    let result = driver(settings).execute(&Job { ending: true, ..job }).await;
+    let result = driver(settings).execute(&abort_hiding_keys(job)).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("big-key")), "{result:?}");
     cluster.assert_owned(SLOT, 0);
     assert_eq!([0, 1].map(|number| value(&cluster, number)), [None, Some("2".to_owned())]);

@@ -6,7 +6,7 @@ use redis::{Cmd, FromRedisValue, Value, cmd};
 use slotkeeper_cluster_nodes::Role;
 use slotkeeper_core::domain::{ActionKind, Slot};
 
-use super::fixture::{Cluster, Server, driver, key_in};
+use super::fixture::{Cluster, Server, abort_hiding_keys, driver, key_in};
 use crate::redis::{Failpoints, Settings};
 use crate::{Driver as _, DriverError, Job};
 
@@ -51,7 +51,7 @@ async fn retry_does_not_migrate_rolled_back_slots_again() {
     const OTHER: u16 = SLOT + 1;
     let cluster = Cluster::start(2, 1, 0, &[]);
     let [source, target] = [0, 1].map(|index: usize| &cluster.servers[index]);
-    let job = Job { ending: true, ..cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, OTHER)]) };
+    let job = abort_hiding_keys(cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, OTHER)]));
     for slot in [SLOT, OTHER] {
         write(source, slot, 1, "here");
         import(source, target, slot);
@@ -104,7 +104,7 @@ async fn key_recreated_while_slot_was_closed_is_a_conflict() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_recovers_target_importing_from_dead_primary() {
     let mut cluster = Cluster::start(3, 0, 1, &[]);
-    let job = Job { ending: true, ..cluster.job(&Arc::new(cluster.topology()), 0, 2, &[(SLOT, SLOT)]) };
+    let job = abort_hiding_keys(cluster.job(&Arc::new(cluster.topology()), 0, 2, &[(SLOT, SLOT)]));
     let [source, target] = [0, 2].map(|index: usize| &cluster.servers[index]);
     // This key blocks the migration.
     write(source, SLOT, 1, &"x".repeat(200_000));
@@ -143,7 +143,7 @@ async fn action_succeeds_if_source_becomes_replica_during_rollback() {
         }
         Box::pin(std::future::ready(()))
     });
-    let job = Job { ending: true, ..cluster.job(&topology, 2, 1, &[(SLOT, SLOT)]) };
+    let job = abort_hiding_keys(cluster.job(&topology, 2, 1, &[(SLOT, SLOT)]));
     driver(Settings { big_key_bytes: 100_000, failpoints, ..Settings::default() }).execute(&job).await.unwrap();
     assert!(!source.is_primary());
     cluster.assert_owned(SLOT, 1);
@@ -171,7 +171,7 @@ fn finish_manually(cluster: &Cluster, from: usize, to: usize) {
 async fn keys_on_unreachable_target_are_reported_and_repaired() {
     let mut cluster = Cluster::start(2, 1, 0, &FSYNC_ALWAYS);
     let topology = Arc::new(cluster.topology());
-    let job = Job { ending: true, ..cluster.job(&topology, 0, 2, &[(SLOT, SLOT)]) };
+    let job = abort_hiding_keys(cluster.job(&topology, 0, 2, &[(SLOT, SLOT)]));
     import(&cluster.servers[0], &cluster.servers[2], SLOT);
     write(&cluster.servers[2], SLOT, 1, "kept");
     write(&cluster.servers[0], SLOT, 1, "recreated");

@@ -144,11 +144,13 @@ fn drain_that_is_repeated_without_its_state_removes_no_other_shard() {
 }
 
 #[test]
-fn outage_blocks_the_rollout_until_the_next_run() {
+fn outage_without_open_slots_blocks_the_rollout_until_the_next_run() {
     let mut user = User::with_cluster(3, 0, &Options { durable: true, ..options(Flavor::Redis7) });
     let (add, run) = start_slow_add(&mut user);
+    run.signal("INT");
+    run.finish(130);
     user.cluster.servers[3].kill_9();
-    let output = run.finish(7);
+    let output = user.run(&format!("{add} --yes"), 7);
     assert_contains(&output, "the rollout is blocked");
     assert!(!output.contains("slotkeeper rollout"), "a hint needs a controller: {output}");
     user.cluster.servers[3].restart();
@@ -156,6 +158,70 @@ fn outage_blocks_the_rollout_until_the_next_run() {
     user.run(&format!("{add} --yes"), 0);
     assert_eq!(user.layout(3), [(4096, 0); 4]);
     user.assert_intact();
+}
+
+/// Kills the new server of a scale-out while a slot is half-moved, and returns the command once it has begun to wait.
+fn kill_target_of_open_slot(user: &mut User) -> (String, Run) {
+    let add = format!("apply --seed {} --add {} --yes", user.address(0), user.add_server());
+    user.run_until_killed(&add, "after-drain:12");
+    user.cluster.servers[3].kill_9();
+    let run = user.start(&add);
+    run.wait_for("no reachable primary");
+    run.wait_for("blocked, ");
+    assert_contains(&run.wait_for("Ctrl-C"), &format!("is migrating to {}", user.address(3)));
+    (add, run)
+}
+
+#[test]
+fn command_outlasts_an_outage_while_a_slot_is_open() {
+    let mut user = User::with_cluster(3, 0, &Options { durable: true, ..options(Flavor::Redis7) });
+    let (_, run) = kill_target_of_open_slot(&mut user);
+    user.cluster.servers[3].restart();
+    run.finish(0);
+    assert_eq!(user.layout(3), [(4096, 0); 4]);
+    user.assert_intact();
+}
+
+#[test]
+fn stopped_command_names_the_open_slots_and_the_next_one_counts_all_keys() {
+    let mut user = User::with_cluster(3, 0, &Options { durable: true, ..options(Flavor::Redis7) });
+    let (add, run) = kill_target_of_open_slot(&mut user);
+    let shown = run.text().len();
+    run.signal("INT");
+    assert_contains(&run.finish(130)[shown..], &format!("is migrating to {}", user.address(3)));
+    user.cluster.servers[3].restart();
+    let output = user.command(&format!("{add} -o json")).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let outcome: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(outcome["rollout"]["progress"]["keys_moved"], user.cluster.servers[3].query(&["DBSIZE"]).number());
+    user.assert_intact();
+}
+
+#[test]
+fn setting_of_a_killed_drain_is_found_and_restored() {
+    const SETTING: &str = "cluster-allow-replica-migration";
+    for recovery in ["--rollback", "--repair --state-dir elsewhere"] {
+        let mut user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+        let (seed, drained) = (user.address(0), user.add_server());
+        user.run(&format!("apply --seed {seed} --add {drained},weight=0 --yes --state-dir setup"), 0);
+        let servers = &user.cluster.servers;
+        let reshard =
+            format!("--cluster reshard {seed} --cluster-slots 2 --cluster-yes --cluster-from {}", servers[0].id());
+        let resharded = user.command_of("redis-cli", &format!("{reshard} --cluster-to {}", servers[3].id())).output();
+        assert!(resharded.unwrap().status.success());
+        user.cluster.wait_for_agreement();
+        // This value is the operator's own.
+        servers[1].query(&["CONFIG", "SET", SETTING, "no"]);
+        let read_settings =
+            || [1, 3].map(|index| servers[index].query(&["CONFIG", "GET", SETTING]).array().remove(1).text());
+
+        user.run_until_killed(&format!("apply --seed {seed} --drain {drained} --yes"), "before-import");
+        assert_eq!(read_settings(), ["no", "no"]);
+        assert_contains(&user.run(&format!("check --seed {seed}"), 0), &format!("{SETTING} off on {drained}"));
+        user.run(&format!("apply --seed {seed} --yes {recovery}"), 0);
+        assert_eq!(read_settings(), ["no", "yes"]);
+        assert!(!user.run(&format!("check --seed {seed}"), 0).contains(SETTING));
+    }
 }
 
 #[test]

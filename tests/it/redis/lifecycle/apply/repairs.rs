@@ -98,6 +98,16 @@ async fn stray_keys_return_or_are_deleted_only_on_request(flavor: Flavor) {
 }
 test_on!(stray_keys_return_or_are_deleted_only_on_request: redis7; matrix: redis8, valkey);
 
+/// A server that has paused its writes holds back the script that counts them.
+#[test]
+fn stray_keys_that_cannot_be_counted_refuse_a_move() {
+    let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
+    user.strand_keys(20, &[0, 1]);
+    user.cluster.servers[1].query(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+    let output = user.run(&format!("apply --seed {0} --drain {0} --dry-run", user.address(0)), 3);
+    assert_contains(&output, "FAIL stray-keys");
+}
+
 #[test]
 fn user_chooses_between_two_values() {
     let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
@@ -108,7 +118,10 @@ fn user_chooses_between_two_values() {
         let ack = format!("--ack discard-values:{}", servers[loser].id());
         assert_contains(&user.repair("--ack stray-keys", 7), &ack);
         assert_eq!(servers[0].query(&["GET", &key]).text(), "rewritten");
-        user.run(&format!("apply --seed {} --yes {ack}", user.address(0)), 0);
+        let output = user.command(&format!("apply --seed {} --yes {ack} -o json", user.address(0))).output().unwrap();
+        let rollout = &serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["rollout"];
+        assert_eq!((output.status.code(), &rollout["state"]), (Some(7), &json!("completed_with_data_loss")));
+        assert_eq!(rollout["data_loss"][0]["keys"], json!([format!("{key:?}")]));
         let expected = if loser == 0 { key.strip_prefix("key:").unwrap() } else { "rewritten" };
         assert_eq!(servers[0].query(&["GET", &key]).text(), expected);
         user.check_seed(0);
@@ -251,6 +264,8 @@ fn repair_does_not_take_in_another_cluster() {
 fn client_finds_every_key_of_a_half_moved_slot_during_its_repair() {
     let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
     let (source, target) = (&user.cluster.servers[0], &user.cluster.servers[1]);
+    // The slot moves forward although its target is less durable.
+    source.query(&["CONFIG", "SET", "save", "3600 1"]);
     // The tag `b` has slot 3300.
     target.query(&["CLUSTER", "SETSLOT", "3300", "IMPORTING", &source.id()]);
     source.query(&["CLUSTER", "SETSLOT", "3300", "MIGRATING", &target.id()]);
@@ -268,15 +283,18 @@ fn client_finds_every_key_of_a_half_moved_slot_during_its_repair() {
 }
 
 #[test]
-fn half_moved_slot_does_not_pass_through_a_receiver_that_endangers_it() {
-    let lacks_memory = |user: &User| user.limit_memory(1);
-    let lacks_persistence = |user: &User| _ = user.cluster.servers[0].query(&["CONFIG", "SET", "save", "3600 1"]);
-    for endanger in [lacks_memory, lacks_persistence] {
+fn half_moved_slot_that_cannot_move_forward_returns_only_with_an_ack() {
+    for keeps_state in [true, false] {
         let user = User::with_cluster(3, 0, &options(Flavor::Redis7));
         user.half_move_large_slot(1, 10);
-        endanger(&user);
+        user.limit_memory(1);
         let keys = user.list_stored_keys();
-        user.repair("", 0);
+        assert_contains(&user.repair("", 7), "--ack hidden-keys");
+        assert_eq!(user.client().read(b"{b}1", &["EXISTS", "{b}1"]).number(), 1);
+        if !keeps_state {
+            std::fs::remove_dir_all(user.state_dir()).unwrap();
+        }
+        user.repair("--ack hidden-keys", 0);
         assert_eq!(user.list_stored_keys(), keys);
         assert_eq!(user.count_large_slot(0), LARGE_SLOT_KEYS);
         let commands = user.cluster.servers[1].query(&["INFO", "commandstats"]).text();

@@ -132,7 +132,12 @@ impl DialectCache {
             return Ok(*known);
         }
         let conn = pool.shared(&job.cluster, &server.node).await?;
-        let Ok(help) = conn.request(&command(&["CLUSTER", "HELP"]), conn.timeout()).await? else { return Ok(None) };
+        let help = match conn.request(&command(&["CLUSTER", "HELP"]), conn.timeout()).await? {
+            Ok(help) => help,
+            Err(reply) if reply.is_transient() => return Err(conn.reply_error(reply).into()),
+            // The driver starts no task on a server that refuses the command.
+            Err(_) => return Ok(None),
+        };
         let dialect = parse_dialect(&help);
         self.store(&server.run_id, dialect);
         Ok(dialect)

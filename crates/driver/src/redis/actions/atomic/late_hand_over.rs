@@ -41,7 +41,10 @@ pub(super) async fn report_for_shard(
     (from, target): (&TopologyShard, &Node),
     slots: &SlotSet,
 ) {
-    let Ok(list) = tasks::list_tasks(dialect, pool, job, target).await else { return };
+    let list = match tasks::list_tasks(dialect, pool, job, target).await {
+        Ok(list) => list,
+        Err(error) => return warn_unchecked(job, slots, &error),
+    };
     let imports = if dialect == Dialect::Valkey { list.others } else { list.tasks };
     let mut open = slots.clone();
     let mut pending = Vec::new();
@@ -49,10 +52,19 @@ pub(super) async fn report_for_shard(
         let taken: SlotSet = task.slots.iter().filter(|slot| open.remove(*slot)).collect();
         let source = members(from).find(|node| node.id.as_str() == task.source);
         if let Some(source) = source.filter(|_| dialect.has_succeeded(task) && !taken.is_empty()) {
-            pending.push(async move { report(dialect, pool, job, (source, target), &taken).await });
+            pending.push(async move {
+                if let Err(error) = report(dialect, pool, job, (source, target), &taken).await {
+                    warn_unchecked(job, &taken, &error);
+                }
+            });
         }
     }
     join_all(pending).await;
+}
+
+fn warn_unchecked(job: &Job, slots: &SlotSet, error: &NodeError) {
+    let reason = &error.reason().message;
+    job.warn(&format!("slots {slots}: cannot check whether the source took writes after the hand-over: {reason}"));
 }
 
 impl DialectCache {

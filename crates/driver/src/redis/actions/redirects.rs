@@ -1,0 +1,140 @@
+//! Restores the redirects of half-moved slots after a failover of their source.
+//!
+//! Redis does not replicate `MIGRATING`. A promoted replica reports the moved keys as missing, and clients write them
+//! anew. An action can be waiting for a timeout or a rate limit just then, so a watch of its own polls the replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use slotkeeper_cluster_nodes::{Role, View};
+use slotkeeper_core::domain::{Node, NodeId, Slot, SlotSet};
+use tokio::sync::Notify;
+
+use crate::Job;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{command, list, text};
+use crate::redis::deadline::send_all;
+use crate::redis::migration_state::locked;
+use crate::redis::ownership::find_node;
+use crate::redis::probe::{NodeError, NodeProbe};
+use crate::redis::setslot::{SetSlot, set_slot};
+use crate::redis::wait::delay;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The extra delay after a replica could not be queried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The slots of one action that a replica would have to redirect if it were promoted.
+#[derive(Debug, Default)]
+pub(crate) struct Redirects {
+    by_replica: Mutex<BTreeMap<NodeId, Redirect>>,
+    restored: Notify,
+}
+
+#[derive(Clone, Debug)]
+struct Redirect {
+    target: Node,
+    slots: BTreeSet<Slot>,
+}
+
+impl Redirects {
+    /// Records that `source`, whose replicas `view` lists, redirects the clients of `slots` to `target`.
+    pub(crate) fn add(&self, view: &View, source: &NodeId, target: &Node, slots: &[Slot]) {
+        let role = Role::ReplicaOf(source.clone());
+        let mut by_replica = locked(&self.by_replica);
+        for replica in view.nodes.iter().filter(|entry| entry.role == role && !slots.is_empty()) {
+            let mut all = by_replica.remove(&replica.id).map(|earlier| earlier.slots).unwrap_or_default();
+            all.extend(slots);
+            by_replica.insert(replica.id.clone(), Redirect { target: target.clone(), slots: all });
+        }
+    }
+
+    /// Ends the watch for `slots`.
+    pub(crate) fn remove(&self, slots: &[Slot]) {
+        locked(&self.by_replica).retain(|_, redirect| {
+            redirect.slots.retain(|slot| !slots.contains(slot));
+            !redirect.slots.is_empty()
+        });
+    }
+
+    pub(crate) fn clear(&self) {
+        locked(&self.by_replica).clear();
+    }
+
+    /// Waits until the watch has handled a failover.
+    pub(crate) async fn wait_for_failover(&self) {
+        self.restored.notified().await;
+    }
+
+    /// Polls each replica independently, so that a dead one does not delay the others.
+    pub(crate) async fn watch(&self, pool: &ConnectionPool, job: &Job) -> Infallible {
+        let mut polled = BTreeSet::new();
+        let mut polls = FuturesUnordered::new();
+        loop {
+            let replicas: Vec<&Node> = locked(&self.by_replica).keys().filter_map(|id| find_node(job, id)).collect();
+            for replica in replicas {
+                if polled.insert(&replica.id) {
+                    polls.push(self.poll(pool, job, replica));
+                }
+            }
+            tokio::select! {
+                Some(id) = polls.next() => {
+                    polled.remove(id);
+                }
+                () = delay(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn poll<'n>(&self, pool: &ConnectionPool, job: &Job, replica: &'n Node) -> &'n NodeId {
+        if job.lease.holds() && self.reopen_if_promoted(pool, job, replica).await.is_err() {
+            delay(RETRY_DELAY).await;
+        }
+        delay(POLL_INTERVAL).await;
+        &replica.id
+    }
+
+    async fn reopen_if_promoted(&self, pool: &ConnectionPool, job: &Job, replica: &Node) -> Result<(), NodeError> {
+        let conn = pool.shared(&job.cluster, replica).await?;
+        let role = conn.call(&command(&["ROLE"])).await?;
+        if list(&role).and_then(|parts| text(parts.first()?)) != Some("master") {
+            return Ok(());
+        }
+        let source = NodeProbe::fetch(&conn, replica, &[]).await?;
+        let Some(Redirect { target, slots }) = locked(&self.by_replica).get(&replica.id).cloned() else {
+            return Ok(());
+        };
+        let closed: Vec<Slot> = slots.into_iter().filter(|slot| source.slot_state(*slot).is_stable_owner()).collect();
+        let commands = closed.iter().map(|slot| set_slot(*slot, SetSlot::Migrating(&target.id))).collect();
+        // The action may end before the reply arrives, so the warning comes first.
+        warn_of_hidden_keys(job, replica, &target, &closed.iter().copied().collect());
+        send_all(pool, job, &source, commands).await?;
+        locked(&self.by_replica).remove(&replica.id);
+        self.restored.notify_one();
+        Ok(())
+    }
+}
+
+/// Warns that clients could not reach the keys of `slots` that had moved to `target`.
+pub(super) fn warn_of_hidden_keys(job: &Job, source: &Node, target: &Node, slots: &SlotSet) {
+    if !slots.is_empty() {
+        job.warn(&format!(
+            "slots {slots}: the source {source} stopped redirecting clients during the migration, for example after a \
+             failover; keys that had moved to {target} read as missing, and deleting them had no effect"
+        ));
+    }
+}
+
+/// Warns that the keys of `slots` return from `holder`, to which their owner no longer sends clients.
+pub(super) fn warn_of_return(job: &Job, holder: &Node, slots: &SlotSet) {
+    if !slots.is_empty() {
+        job.warn(&format!(
+            "slots {slots}: clients could not reach the keys that had moved to {holder} while they returned, so any that \
+             they deleted in that moment are back"
+        ));
+    }
+}

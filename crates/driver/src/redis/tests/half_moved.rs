@@ -1,0 +1,153 @@
+//! Clients find every key of a half-moved slot, on real servers.
+
+use std::sync::Arc;
+
+use redis::{Cmd, Value, cmd};
+use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_core::domain::{Ack, CauseCode, DriftKind, NextStep, Slot};
+use slotkeeper_test_support::{Flavor, eventually, test_on};
+
+use super::confirmation::fill;
+use super::fixture::{Cluster, Server, abort_hiding_keys, driver, key_in};
+use super::hand_over::follow_redirects;
+use super::network_latency::repair;
+use crate::drift::{ExpectedChanges, drift};
+use crate::nodes::Depth;
+use crate::redis::{Failpoints, MethodSetting, Settings};
+use crate::{Driver as _, DriverError, Job};
+
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+const SLOT: u16 = 100;
+const KEYS: i64 = 3000;
+const MOVED_KEYS: usize = 10;
+
+fn set_slot(server: &Server, state: &str, other: &Server) {
+    server.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), state, other.id().as_str()]);
+}
+
+fn half_move(source: &Server, target: &Server) {
+    fill(source, SLOT, KEYS);
+    set_slot(target, "IMPORTING", source);
+    set_slot(source, "MIGRATING", target);
+    let keys: Vec<_> = (0..MOVED_KEYS).map(|number| key_in(SLOT, number)).collect();
+    let mut migrate = cmd("MIGRATE");
+    migrate.arg("127.0.0.1").arg(target.port).arg("").arg(0).arg(10_000).arg("KEYS").arg(keys);
+    migrate.exec(&mut source.connect().unwrap()).unwrap();
+}
+
+fn send_asking(server: &Server, command: &Cmd) {
+    let mut connection = server.connect().unwrap();
+    cmd("ASKING").exec(&mut connection).unwrap();
+    command.exec(&mut connection).unwrap();
+}
+
+fn assert_readable(cluster: &Cluster) {
+    for number in [1, 2999] {
+        let value = follow_redirects(cluster, &cluster.servers[SOURCE], &key_in(SLOT, number));
+        assert_eq!(value, Value::BulkString(number.to_string().into_bytes()));
+    }
+}
+
+/// The migration itself stands still, as it does in a timeout or under a rate limit.
+async fn promoted_source_redirects_clients_while_the_action_waits(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
+    let [source, target, heir] = [SOURCE, TARGET, 3].map(|index| &cluster.servers[index]);
+    fill(source, SLOT, KEYS);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    let failpoints =
+        Failpoints::new(|name| if name == "in-drain" { Box::pin(std::future::pending()) } else { Box::pin(async {}) });
+    let stuck = driver(Settings { failpoints, migration_method: MethodSetting::Classic, ..Settings::default() });
+    let failing_over = async {
+        eventually("keys have moved", || async { (target.keys_in(SLOT) > 0).then_some(()) }).await;
+        heir.call(&["CLUSTER", "FAILOVER"]);
+        let redirect = Flag::Migrating(target.id());
+        let redirects = || heir.view().flag(Slot::at(SLOT.into())) == Some(&redirect);
+        eventually("the new source redirects", || async { redirects().then_some(()) }).await;
+    };
+    tokio::select! {
+        result = stuck.execute(&job) => panic!("{result:?}"),
+        () = failing_over => {}
+    }
+    assert!(job.progress.pending_warning().is_some());
+    cluster.execute(&Job { resumed: true, ..job }).await.unwrap();
+    assert_eq!(target.keys_in(SLOT), KEYS);
+}
+test_on!(promoted_source_redirects_clients_while_the_action_waits: redis7; matrix: redis8);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn abort_hides_no_keys_without_an_acknowledgement() {
+    let cluster = Cluster::start(3, 0, 0, &[]);
+    let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    half_move(source, target);
+    target.call(&["CONFIG", "SET", "maxmemory", "1"]);
+    let result = cluster.execute(&Job { ending: true, ..job.clone() }).await;
+    let Err(DriverError::Incomplete(reason)) = result else { panic!("{result:?}") };
+    let advice = reason.to_cause(CauseCode::ActionIncomplete).advice.unwrap();
+    assert_eq!(advice.steps().collect::<Vec<_>>(), [&NextStep::Resume { ack: Some(Ack::HiddenKeys) }]);
+    assert_readable(&cluster);
+
+    let result = cluster.execute(&abort_hiding_keys(job)).await;
+    assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
+    assert_eq!(source.keys_in(SLOT), KEYS);
+}
+
+/// The source names a third node, as after an interrupted `MIGRATE`. The receiver has no slot and, after a failover, no
+/// flag.
+async fn misdirected_slot_has_no_stray_keys_and_moves_forward(flavor: Flavor) {
+    const RECEIVER: usize = 3;
+    let args = ["--cluster-allow-replica-migration", "yes"];
+    let cluster = Arc::new(Cluster::start_with(&flavor.binary(), (3, 1, 0), &args));
+    let [source, third, receiver] = [SOURCE, 2, RECEIVER].map(|index| &cluster.servers[index]);
+    let topology = Arc::new(cluster.topology());
+    for has_flag in [true, false] {
+        half_move(source, receiver);
+        set_slot(source, "MIGRATING", third);
+        if !has_flag {
+            receiver.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "STABLE"]);
+        }
+        let shared = Arc::clone(&cluster);
+        let failpoints = Failpoints::new(move |name| {
+            if name == "in-drain" {
+                assert_readable(&shared);
+            }
+            Box::pin(async {})
+        });
+        let driver = driver(Settings { failpoints, ..Settings::default() });
+        let survey = driver.nodes().unwrap().survey(&topology, Depth::Keys).await;
+        let found = drift(&topology, &survey, &ExpectedChanges::default());
+        assert!(found.iter().all(|finding| finding.kind == DriftKind::OpenSlot), "{found:?}");
+
+        let job = repair(&cluster, &topology, SLOT, SOURCE);
+        driver.execute(&job).await.unwrap();
+        assert_eq!(job.progress.total().keys, 2990 + 3000);
+        assert_eq!((source.keys_in(SLOT), job.progress.pending_data_loss()), (KEYS, None));
+        assert!(receiver.is_primary());
+        cluster.assert_owned(SLOT, SOURCE);
+    }
+}
+test_on!(misdirected_slot_has_no_stray_keys_and_moves_forward: redis7, redis8; matrix: valkey);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_keys_whose_values_differ_are_reported_as_discarded() {
+    let cluster = Cluster::start(2, 0, 0, &["--enable-debug-command", "no"]);
+    let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
+    let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(SLOT, SLOT)]);
+    set_slot(target, "IMPORTING", source);
+    // Each server dumps so many entries in an order of its own.
+    let words: Vec<String> = (0..2000).map(|number| format!("w{number}")).collect();
+    for server in [source, target] {
+        send_asking(server, cmd("SADD").arg(key_in(SLOT, 1)).arg(&words));
+        send_asking(server, cmd("HSET").arg(key_in(SLOT, 2)).arg(&words));
+        send_asking(server, cmd("HSET").arg(key_in(SLOT, 3)).arg(&words).arg("port").arg(server.port));
+    }
+    let result = cluster.execute(&job).await;
+    assert!(result.unwrap_err().reason().to_cause(CauseCode::ActionIncomplete).needs_decision);
+
+    let job = Job { acks: Arc::new([Ack::DiscardValues(target.id())].into()), resumed: true, ..job };
+    cluster.execute(&job).await.unwrap();
+    let loss = job.progress.pending_data_loss().expect("the loss is reported");
+    let name = format!("{:?}", String::from_utf8(key_in(SLOT, 3)).unwrap());
+    assert_eq!((loss.evidence.code, loss.is_chosen, loss.keys), (CauseCode::DataLoss, true, vec![name]));
+}
