@@ -71,6 +71,8 @@ pub async fn admit(
         return Ok(Step::Begin(ids));
     };
     let sample = nodes.sample(&cluster.topology(), &candidates.slots()).await;
+    // All unexplained memory can be in this transfer.
+    let max_bytes = sample.unexplained.values().map(|memory| memory.bytes).fold(max_bytes, u64::saturating_sub);
     let merged = candidates.select(&sample.slot_bytes, max_bytes);
     Ok(if merged.len() > 1 { Step::BeginMerged(merged) } else { Step::Begin(ids) })
 }

@@ -9,6 +9,7 @@ mod claims;
 mod health;
 mod in_flight;
 mod leadership;
+mod memory;
 mod observer;
 mod rate_limit;
 mod resizes;

@@ -23,7 +23,7 @@ use super::claims::ReplicatedClaims;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, OutageWait, Step, next_step, route_of, surveys_max};
 use super::shards::RolloutShards;
-use super::{Drivers, resizes};
+use super::{Drivers, memory, resizes};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
 
 /// Base and maximum of the exponential backoff after a failed commit.
@@ -393,7 +393,16 @@ impl RolloutRunner {
         let load = if outage.is_none() { check_load(&ids, cluster, record, driver, local).await } else { Vec::new() };
         let admission = if load.is_empty() { admit(ids, cluster, record, driver, local).await } else { Err(load) };
         match (admission, outage) {
-            (Ok(step), None) => Some(step),
+            (Ok(step), None) => match local.reservations.admit(step, &self.shards(cluster, record, driver)).await {
+                Ok(Some(step)) => Some(step),
+                Ok(None) => {
+                    let since_ms = self.now_ms();
+                    local.outage =
+                        Some(OutageWait { since_ms, next_check_ms: since_ms + OUTAGE_CHECK_MS, cause: None });
+                    None
+                }
+                Err(error) => self.wait_for_outage(&error.to_string().into(), since_ms, local),
+            },
             (Ok(_), Some(outage)) => self.wait_for_outage(&outage, since_ms, local),
             (Err(violations), _) => {
                 local.recovery_wait = RecoveryWait::after_check(previous, violations, self.now_ms());
@@ -429,6 +438,7 @@ impl RolloutRunner {
                 Step::Fail(id, Cause { code: CauseCode::Outage, ..cause })
             }
             Step::Block(cause) if cause.code == CauseCode::Outage && shards.is_resolved(&cause).await => Step::Retry,
+            Step::Block(cause) if cause.code == CauseCode::TargetFull => Step::Block(cause),
             // Report the outage instead of the original error, which is often only a symptom, such as `CLUSTERDOWN`
             // from a healthy node.
             Step::Block(cause) => Step::Block(match driver.find_outage(&shards.topology).await {
@@ -597,6 +607,11 @@ impl RolloutRunner {
                 }
                 Verification::Failed(cause) => step = Step::Block(cause),
             }
+        }
+        if step == Step::Complete
+            && let Some(warning) = memory::describe_evictions(&self.shards(cluster, record, driver)).await
+        {
+            self.try_report(record, Step::Warn(warning)).await;
         }
         if matches!(step, Step::Block(_) | Step::Fail(..)) && !is_ending(record) {
             step = self.attribute_to_outage(step, cluster, record, driver).await;

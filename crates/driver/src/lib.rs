@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    Ack, Action, ActionKind, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits, Node, PlanId, Risk, ShardId,
-    SlotSet, Topology,
+    Ack, Action, ActionKind, Address, Check, Checkpoint, ClusterName, DriverKind, Evidence, Limits, Node, PlanId, Risk,
+    Sample, ShardId, SlotSet, Topology, TopologyShard,
 };
 use tracing::warn;
 
@@ -34,6 +34,7 @@ use self::hold::{Hold, HoldRequest};
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
+use self::nodes::{Memory, NodesError};
 pub use self::progress::{ClaimLog, Loss, MigrationCounters, ProgressReporter, Transfer};
 pub use self::reason::{Hint, Reason};
 #[cfg(any(test, feature = "test-util"))]
@@ -249,6 +250,21 @@ pub trait Driver: Send + Sync {
     /// Reads a node's latency, memory usage and replication offset. The error explains why they are unknown.
     fn read_vitals<'a>(&'a self, _node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
         Box::pin(std::future::ready(Err("the driver does not query nodes".to_owned())))
+    }
+
+    /// Reads the memory of a shard's primary. Returns `None` if the driver or the server does not report it.
+    fn read_memory<'a>(&'a self, _shard: &'a TopologyShard) -> BoxFuture<'a, Result<Option<Memory>, NodesError>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Measures the keys of slots that are about to leave the server at an address: all of them, unless they are very
+    /// many.
+    fn measure_slots<'a>(
+        &'a self,
+        _address: &'a Address,
+        _slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<Sample, NodesError>> {
+        Box::pin(std::future::ready(Ok(Sample::default())))
     }
 
     /// Checks that no reachable node still marks any of the slots as migrating or importing. Called before an abort or

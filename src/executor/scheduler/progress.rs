@@ -9,6 +9,7 @@ use slotkeeper_driver::Transfer;
 
 use super::limits;
 use crate::executor::backoff::{AutomaticBackoff, RecoveryWait};
+use crate::executor::memory::Reservations;
 use crate::executor::rate_limit::SlotRateLimiter;
 
 /// Attempts after which a transient error fails the action.
@@ -66,9 +67,10 @@ pub struct LocalProgress {
     pub transfers: BTreeMap<Route, Transfer>,
     /// The back-off that applies besides the policy's, if the executor has one.
     pub automatic_backoff: Option<AutomaticBackoff>,
+    pub reservations: Reservations,
     /// Set while a node exceeds a back-off limit.
     pub recovery_wait: Option<RecoveryWait>,
-    /// Set while no move may begin because a shard is down.
+    /// Set while no move may begin because a shard is down, or must first finish its moves to show its free memory.
     pub outage: Option<OutageWait>,
     /// What the shards hold after the actions in `executed`.
     pub arrivals: BTreeMap<ActionId, Arrival>,
@@ -114,6 +116,7 @@ impl LocalProgress {
             warning: None,
             transfers: BTreeMap::new(),
             automatic_backoff: None,
+            reservations: Reservations::new(),
             recovery_wait: None,
             outage: None,
             arrivals: BTreeMap::new(),

@@ -127,6 +127,10 @@ pub(super) fn steer(
     }
     let in_flight = rollout.in_flight().count();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
+    let memory = Ack::Check(CheckName::Memory);
+    if acks.contains(&memory) && cluster.record_mut(id)?.acks.insert(memory) {
+        events.push(AuditEvent::EvictionsAcknowledged);
+    }
     for (ack, event) in node_acks {
         cluster.record_mut(id)?.acks.insert(ack);
         events.push(event);

@@ -66,6 +66,7 @@ pub enum AuditEvent {
     RolloutControlled { command: SteerVerb, in_flight: usize },
     NodeLossAcknowledged { node: NodeId },
     ValueLossAcknowledged { node: NodeId },
+    EvictionsAcknowledged,
     RolloutBlocked { cause: Cause },
     RolloutWaiting { cause: Option<Cause> },
     RolloutWarning { warning: Cause },

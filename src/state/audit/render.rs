@@ -93,6 +93,7 @@ impl Display for AuditEvent {
             Self::RolloutStarted { actions, slots } => {
                 write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
             }
+            Self::EvictionsAcknowledged => f.write_str("evictions on the targets acknowledged"),
             Self::ValueLossAcknowledged { node } => write!(f, "loss of conflicting values on {node} acknowledged"),
             Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),
             Self::RolloutControlled { command, in_flight } => {

@@ -41,4 +41,4 @@ pub use rejection::Rejection;
 pub use rollout::*;
 pub use shared_map::SharedMap;
 pub use slots::*;
-pub use text::{inflect, plural};
+pub use text::{format_size, inflect, plural};

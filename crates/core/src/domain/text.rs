@@ -14,3 +14,9 @@ pub fn inflect(count: impl Display, singular: &str, plural: &str) -> String {
     let count = count.to_string();
     format!("{count} {}", if count == "1" { singular } else { plural })
 }
+
+/// Formats a size in whole KiB, or in whole MiB from 10 MiB.
+#[must_use]
+pub fn format_size(bytes: u64) -> String {
+    if bytes < 10 << 20 { format!("{} KiB", bytes >> 10) } else { format!("{} MiB", bytes >> 20) }
+}

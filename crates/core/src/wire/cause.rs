@@ -12,8 +12,8 @@ use crate::domain::{Advice, Cause, CauseCode, DataLoss, Rollout, RolloutState, S
 pub struct CauseView {
     /// A stable code: `action-waiting`, `action-failed`, `action-incomplete`, `action-rejected`, `action-warning`,
     /// `unsafe-to-continue`, `mover-failed`, `fencing-failed`, `verification-failed`, `slots-open`,
-    /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `restored` or `data-loss`. The evidence of a
-    /// data loss report has the code `data-loss` or `possible-data-loss`.
+    /// `commit-rejected`, `driver-unavailable`, `backing-off`, `outage`, `target-full`, `keys-evicted`, `restored` or
+    /// `data-loss`. The evidence of a data loss report has the code `data-loss` or `possible-data-loss`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: CauseCode,
     /// The id of the affected action, such as `a-1`.

@@ -36,8 +36,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_core::domain::{
-    ActionId, ActionKind, Advice, ClusterName, DriverKind, NextStep, Node, NodeId, NodeRepair, PlanId, Risk, ShardId,
-    Slot, SlotRange, SlotSet, Topology, TopologyShard,
+    ActionId, ActionKind, Address, Advice, ClusterName, DriverKind, NextStep, Node, NodeId, NodeRepair, PlanId, Risk,
+    Sample, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
 };
 use tokio::time::Instant;
 use tracing::info;
@@ -68,7 +68,7 @@ pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_pr
 use self::throttle::ByteRateLimiter;
 use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
-use crate::nodes::Depth;
+use crate::nodes::{Depth, Memory, NodesError};
 use crate::{
     Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
 };
@@ -493,6 +493,18 @@ impl Driver for Redis {
 
     fn nodes(&self) -> Option<&dyn NodeAdmin> {
         Some(&self.servers)
+    }
+
+    fn read_memory<'a>(&'a self, shard: &'a TopologyShard) -> BoxFuture<'a, Result<Option<Memory>, NodesError>> {
+        Box::pin(nodes::read_memory(&self.pool, shard))
+    }
+
+    fn measure_slots<'a>(
+        &'a self,
+        address: &'a Address,
+        slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<Sample, NodesError>> {
+        Box::pin(nodes::sample_server(&self.pool, address, slots, nodes::Effort::Thorough))
     }
 
     fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {

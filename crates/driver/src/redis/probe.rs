@@ -391,6 +391,7 @@ fn parse_checkpoint(node: &NodeId, server: &str, replication: &str, durability: 
         fork: fork.map(|(id, next)| Fork { replication_id: id.to_owned(), offset: next.saturating_sub(1) }),
         durability,
         uptime_ms: number(server, "uptime_in_seconds").unwrap_or(0).saturating_mul(1000),
+        evicted_keys: None,
     })
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use slotkeeper_core::domain::{
     ASSUMED_NODE_TIMEOUT_MS, Ack, ActionKind, Advice, Check, CheckLevel, CheckName, Condition, Diagnosis, Drift,
     DriftKind, Durability, MIGRATE_BYTES_PER_MS, NodeFacts, NodeId, Operation, PlanBody, PlanEffects, Risk,
-    ServerVersion, Shard, ShardChange, ShardId, ShardState, Slot, max_safe_key_bytes, plural,
+    ServerVersion, Shard, ShardChange, ShardId, ShardState, Slot, format_size, max_safe_key_bytes, plural,
 };
 
 use super::facts::Facts;
@@ -633,7 +633,9 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
         if capacity == 0 {
             continue;
         }
-        let Some(bytes) = facts.sample.bytes_in(slots) else { continue };
+        let Some(bytes) = facts.sample.bytes_in(slots.iter().copied()) else { continue };
+        let worst_bytes = facts.sample.worst_bytes_in(&slots.into_iter().collect()).unwrap_or(bytes);
+        let at_worst = node.used_bytes.saturating_add(worst_bytes);
         bounded = true;
         let after = node.used_bytes.saturating_add(bytes);
         let text = format!("{} would use {} of {}{suffix}", node.address, format_size(after), format_size(capacity));
@@ -642,6 +644,8 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
             risks.push(Risk::Eviction(id.clone()));
         } else if after > capacity {
             over.push(text);
+        } else if at_worst > capacity {
+            near_limit.push(format!("{text}, and {} in the worst case", format_size(at_worst)));
         } else if after > capacity / 10 * 9 {
             near_limit.push(text);
         }
@@ -760,13 +764,21 @@ fn node_timeout(participants: &Participants<'_>) -> Option<Check> {
 }
 
 fn unsampled(facts: &Facts) -> Option<Check> {
-    let errors = &facts.sample.errors;
-    (!errors.is_empty()).then(|| {
-        let names = format_list(errors.iter().map(String::as_str));
-        Check::warn(CheckName::Unsampled, format!("could not sample keys: {names}"))
-    })
-}
-
-fn format_size(bytes: u64) -> String {
-    if bytes < 10 << 20 { format!("{} KiB", bytes >> 10) } else { format!("{} MiB", bytes >> 20) }
+    let sample = &facts.sample;
+    let mut messages = Vec::new();
+    if !sample.errors.is_empty() {
+        messages.push(format!("could not sample keys: {}", format_list(sample.errors.iter().map(String::as_str))));
+    }
+    if !sample.unexplained.is_empty() {
+        let sizes: Vec<String> = sample
+            .unexplained
+            .iter()
+            .map(|(address, memory)| format!("{} on {address}", format_size(memory.bytes)))
+            .collect();
+        messages.push(format!(
+            "the measured keys do not explain {}; the sizes assume that this data is spread evenly",
+            format_list(sizes.iter().map(String::as_str))
+        ));
+    }
+    (!messages.is_empty()).then(|| Check::warn(CheckName::Unsampled, messages.join("; ")))
 }

@@ -230,6 +230,13 @@ impl Controller {
         let repairs = propose.repair || propose.repair_options.changes_topology || has_lost_primary(&after);
         let scope = Scope::of(first.as_ref().map(|plan| &plan.body), repairs);
         let mut observations = collect_observations(&inspector, &after, scope).await;
+        if matches!(propose.goal, Some(Goal::BalanceLoad { metric: LoadMetric::Bytes, .. })) {
+            // Such a plan also depends on the sizes of the slots that stay.
+            for (address, mut memory) in slot_stats::sample_all(inspector.nodes(), &after, false).await.unexplained {
+                memory.shares.clear();
+                observations.facts.sample.unexplained.entry(address).or_insert(memory);
+            }
+        }
         if is_independent(&after, propose) {
             omit_unjoined(&after, &mut observations);
         }

@@ -204,7 +204,11 @@ impl Apply<'_> {
         if api.call(handle.show())?.state != PlanState::Proposed {
             return Ok(());
         }
-        let acks: Vec<Ack> = required_acks(plan).collect();
+        let mut acks: Vec<Ack> = required_acks(plan).collect();
+        // These also cover what only the rollout finds.
+        let optional = plan.checks.iter().filter(|check| !check.needs_ack).map(|check| check.name);
+        let optional = optional.filter(|name| matches!(name, CheckName::Memory | CheckName::BigKey));
+        acks.extend(optional.map(Ack::from).filter(|ack| args.ack.contains(ack)));
         // Servers that start from backups claim only the slots in which they have keys. The file lists all of them.
         let is_formed = args.file.is_some() && self.outcome.borrow().has_connected_nodes;
         let is_given = |ack: &Ack| args.ack.contains(ack) || is_formed && *ack == CheckName::UnknownOwner.into();

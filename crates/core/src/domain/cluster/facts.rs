@@ -245,9 +245,11 @@ impl Durability {
 pub struct Sample {
     /// The key count of each requested slot.
     pub keys: BTreeMap<u16, u64>,
-    /// The estimated size of each slot in bytes, if available. The estimates for one server add up to at most the
-    /// memory that it uses.
+    /// The estimated size of each slot in bytes, if available. The estimates for all slots of a server add up to the
+    /// data that it reports.
     pub slot_bytes: BTreeMap<u16, u64>,
+    /// The memory that the measured keys do not explain, by the address of its server.
+    pub unexplained: BTreeMap<Address, Unexplained>,
     /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
     pub slot_busy_us: BTreeMap<u16, u64>,
     /// The number of keys whose size was measured.
@@ -273,6 +275,25 @@ impl Sample {
     pub fn bytes_in(&self, slots: impl IntoIterator<Item = Slot>) -> Option<u64> {
         slots.into_iter().try_fold(0_u64, |sum, slot| Some(sum.saturating_add(*self.slot_bytes.get(&slot.get())?)))
     }
+
+    /// Like [`Self::bytes_in`], if `slots` hold all of the unexplained memory that they can hold.
+    #[must_use]
+    pub fn worst_bytes_in(&self, slots: &SlotSet) -> Option<u64> {
+        let remainders = self.unexplained.values().filter_map(|memory| {
+            let shares = slots.iter().filter_map(|slot| memory.shares.get(&slot.get()).copied());
+            Some(memory.bytes.saturating_sub(shares.reduce(u64::saturating_add)?))
+        });
+        Some(remainders.fold(self.bytes_in(slots.iter())?, u64::saturating_add))
+    }
+}
+
+/// Data that a server reports, and whose slots are unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unexplained {
+    /// The size of the data.
+    pub bytes: u64,
+    /// The requested slots that can hold it, each with the bytes of it that [`Sample::slot_bytes`] includes.
+    pub shares: BTreeMap<u16, u64>,
 }
 
 /// A key and its size.

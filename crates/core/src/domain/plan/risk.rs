@@ -49,8 +49,8 @@ impl Risk {
     pub fn is_accepted(&self, reviewed: &[Check], acks: &BTreeSet<Ack>) -> bool {
         let name = self.check_name();
         let covers = |check: &Check| {
-            // A sample can miss big keys, so a reviewer may accept them although the check has passed.
-            let covers_all = check.risks.is_empty() && name == CheckName::BigKey;
+            // A sample can miss big keys, so a reviewer may accept their effects although the check has passed.
+            let covers_all = check.risks.is_empty() && matches!(name, CheckName::BigKey | CheckName::Memory);
             covers_all || check.risks.iter().any(|risk| risk.includes(self))
         };
         acks.contains(&name.into()) && reviewed.iter().filter(|check| check.name == name).any(covers)

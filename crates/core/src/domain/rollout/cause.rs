@@ -15,6 +15,10 @@ pub enum CauseCode {
     /// The rollout is waiting because a node exceeds the cluster's limit on latency, memory use or replica lag. It
     /// continues when the node recovers.
     BackingOff,
+    /// The next move could make its target evict keys. An operator must make room or acknowledge `memory`.
+    TargetFull,
+    /// Targets evicted keys during the rollout.
+    KeysEvicted,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,
     /// A node that the rollout needs is down. The rollout continues when the node is back.

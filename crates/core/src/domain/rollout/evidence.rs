@@ -35,6 +35,9 @@ pub struct Checkpoint {
     pub durability: Durability,
     /// The server's uptime in milliseconds.
     pub uptime_ms: u64,
+    /// The keys that the process has evicted. Read only for the checkpoints of a shard, not for those of an action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evicted_keys: Option<u64>,
 }
 
 /// The point up to which a server shares an earlier replication stream.
@@ -148,6 +151,12 @@ impl Evidence {
         self.checkpoints.insert(shard.clone(), Arc::new(checkpoints));
     }
 
+    /// Returns the checkpoints of `shard` with the times of their commits, oldest first, if it receives slots.
+    #[must_use]
+    pub fn checkpoints_of(&self, shard: &ShardId) -> Option<&[(Instant, Checkpoint)]> {
+        self.checkpoints.get(shard).map(|known| known.as_slice())
+    }
+
     /// Returns the latest checkpoint of `shard` that was committed by `time`.
     #[must_use]
     pub fn checkpoint_at(&self, shard: &ShardId, time: Instant) -> Option<&Checkpoint> {
@@ -244,6 +253,7 @@ mod tests {
             fork: None,
             durability: Durability::None,
             uptime_ms: 0,
+            evicted_keys: None,
         }
     }
 

@@ -9,6 +9,7 @@ use slotkeeper_core::domain::{ActionId, Advice, Arrival, Fork, Slot, SlotSet, To
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::hints;
 use crate::redis::keys::transit::is_mostly_lost;
+use crate::redis::nodes::read_memory;
 use crate::redis::probe::{NodeError, NodeProbe, find_address, member_ids, probe_primary};
 use crate::{Direction, Hint, Loss, Reason, ShardQuery, ShardReport};
 
@@ -25,7 +26,11 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
                 if query.evidence.needs_checkpoint(&shard.id, &primary.checkpoint)
                     && (query.targets.contains(&shard.id) || query.finished.contains_key(&shard.id))
                 {
-                    report.checkpoints.push((shard.id.clone(), primary.checkpoint.clone()));
+                    let memory = read_memory(pool, shard).await.ok().flatten();
+                    let memory = memory.filter(|memory| memory.run_id == primary.checkpoint.run_id);
+                    let mut checkpoint = primary.checkpoint.clone();
+                    checkpoint.evicted_keys = memory.map(|memory| memory.evicted_keys);
+                    report.checkpoints.push((shard.id.clone(), checkpoint));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
                 report_taken(query, shard, &primary, &unserved);

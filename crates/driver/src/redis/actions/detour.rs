@@ -10,6 +10,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::info::{Info, durability};
 use crate::redis::keys::listing::{Listing, config_value, find_big_key, key_size_limit, list_keys};
+use crate::redis::nodes::{Effort, sample_server};
 use crate::redis::probe::NodeProbe;
 
 /// Detours may fill this share of the receiver's free memory. The rest covers the error of the sample, and clients.
@@ -41,11 +42,6 @@ impl Holder {
             has_replica: !info.downstream().is_empty(),
         })
     }
-
-    fn mean_key_bytes(&self) -> u64 {
-        let total: u64 = self.listing.keys.iter().map(|key| key.bytes).sum();
-        total.checked_div(self.listing.keys.len() as u64).unwrap_or(0)
-    }
 }
 
 /// Returns whether the rest of `slot` may move from `owner` to `receiver`. The answer is no if a fact cannot be read.
@@ -66,7 +62,9 @@ pub(super) async fn is_safe(
     let has_big_key = |holder: &Holder| limit.is_some_and(|limit| find_big_key(&holder.listing, limit).is_some());
     // The receiver's other open slots may take a detour at the same time, so each gets an equal share.
     let open_slots = receiver.view.myself().map_or(1, |me| me.open.len().max(1)) as u64;
-    let needed_bytes = from.mean_key_bytes().saturating_mul(owner.slot_state(slot).keys);
+    let slots = [slot].into_iter().collect();
+    let sample = sample_server(pool, &(&owner.node).into(), &slots, Effort::Thorough).await;
+    let Some(needed_bytes) = sample.ok().and_then(|sample| sample.worst_bytes_in(&slots)) else { return false };
     let has_room = needed_bytes <= to.free_bytes / FREE_MEMORY_DIVISOR / open_slots;
     let is_as_durable = to.durability >= from.durability && (to.has_replica || !from.has_replica);
     has_room && is_as_durable && !has_big_key(&from) && !has_big_key(&to)

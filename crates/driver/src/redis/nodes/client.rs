@@ -60,7 +60,7 @@ impl<'a> NodeClient<'a> {
         Ok(link)
     }
 
-    fn check_reply(&self, reply: Result<Reply, ConnectionError>, args: &[&str]) -> Result<Value, NodesError> {
+    pub fn check_reply(&self, reply: Result<Reply, ConnectionError>, args: &[&str]) -> Result<Value, NodesError> {
         reply.map_err(|error| to_nodes_error(&error))?.map_err(|refusal| {
             NodesError::Refused(format!("{} rejected {}: {refusal}", self.address, command_name(args)))
         })

@@ -10,28 +10,56 @@ use slotkeeper_core::domain::{Address, LargeKey, Sample, Slot, SlotSet, Topology
 use tokio::time::timeout;
 
 use super::client::NodeClient;
+use super::memory::{parse_data_bytes, read_info};
+use super::sizes::{Tally, Totals, estimate};
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, Servers};
 use crate::nodes::NodesError;
 use crate::redis::conn::connection::Connection;
-use crate::redis::conn::reply::{bytes, command, field, list, number, text};
-use crate::redis::info::databases;
+use crate::redis::conn::error::Reply;
+use crate::redis::conn::pool::ConnectionPool;
+use crate::redis::conn::reply::{bytes, command, field, list, number};
+use crate::redis::info::{Info, databases};
 
 /// The time limit for counting and sampling the keys of one server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;
-/// The maximum numbers of keys and slots sampled per server.
-const KEYS_MAX: usize = 2_000;
-const SLOTS_MAX: usize = 512;
+/// The maximum numbers of keys and slots in the first sample of a server.
+const KEYS_MAX: u64 = 2_000;
+const SLOTS_MAX: u64 = 512;
 /// The number of collection elements that `MEMORY USAGE` inspects.
-const MEMORY_SAMPLES: &str = "5";
+const MEMORY_SAMPLES: &str = "128";
+/// A smaller key has no more elements than that, or is a single allocation.
+const EXACT_BYTES_MAX: u64 = 2 << 10;
+/// The elements per key and the estimated bytes per pipeline when larger keys are inspected again.
+const INSPECTED_ELEMENTS_MAX: &str = "50000";
+const INSPECTED_BYTES_MAX: u64 = 2 << 20;
+/// The most keys that one pipeline lists, which takes a server a few milliseconds. A server always lists a slot from its
+/// start, so the further keys of a larger slot cannot be measured.
+const LISTED_KEYS_MAX: u64 = 10_000;
 /// The number of largest keys to report, and the maximum length of their names in bytes.
 const LARGEST_MAX: usize = 16;
 const NAME_MAX: usize = 64;
 
-/// The count and total bytes of the measured keys, by slot.
-type Sizes = BTreeMap<u16, (u64, u64)>;
+/// How much is measured after the first sample of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::redis) enum Effort {
+    /// More keys only if the sample does not explain the server's data.
+    Estimate,
+    /// Always more keys, because a sample that explains the total can still miss a large key.
+    Thorough,
+}
+
+impl Effort {
+    /// Returns the limits on the further keys and on the time to measure them.
+    const fn limits(self) -> (u64, Duration) {
+        match self {
+            Self::Estimate => (100_000, Duration::from_secs(2)),
+            Self::Thorough => (1_000_000, Duration::from_secs(10)),
+        }
+    }
+}
 
 /// Counts the keys in `slots` and samples their sizes, on the primaries that own the slots according to the slot table.
 pub(super) async fn sample(servers: &Servers, topology: &Topology, slots: &SlotSet) -> Sample {
@@ -39,15 +67,13 @@ pub(super) async fn sample(servers: &Servers, topology: &Topology, slots: &SlotS
     for shard in &topology.shards {
         let owned: Vec<Slot> = slots.iter().filter(|slot| topology.table.owner(*slot) == Some(&shard.id)).collect();
         if !owned.is_empty() {
-            let is_complete = owned.len() == topology.table.count_of(&shard.id) as usize;
-            requests.push((shard.id.clone(), Address::from(&shard.primary), owned, is_complete));
+            requests.push((shard.id.clone(), Address::from(&shard.primary), owned));
         }
     }
-    let queries = requests.into_iter().map(|(shard, address, slots, is_complete)| async move {
-        let sampled = timeout(SAMPLE_TIMEOUT, sample_node(&servers.client(&address), &slots, is_complete)).await;
-        let timed_out =
-            || Err(NodesError::Unavailable(format!("sampling {address} timed out after {SAMPLE_TIMEOUT:?}")));
-        let (mut sample, stray_keys) = sampled.unwrap_or_else(|_| timed_out()).map_err(|error| error.to_string())?;
+    let queries = requests.into_iter().map(|(shard, address, slots)| async move {
+        let owned_slots = topology.table.count_of(&shard).into();
+        let sampled = sample_node(&servers.links, &address, &slots, Some(owned_slots), Effort::Estimate).await;
+        let (mut sample, stray_keys) = sampled.map_err(|error| error.to_string())?;
         sample.stray_keys.extend((stray_keys > 0).then_some((shard, stray_keys)));
         Ok(sample)
     });
@@ -59,6 +85,7 @@ pub(super) async fn sample(servers: &Servers, topology: &Topology, slots: &SlotS
                 sample.keys.extend(partial.keys);
                 sample.slot_bytes.extend(partial.slot_bytes);
                 sample.slot_busy_us.extend(partial.slot_busy_us);
+                sample.unexplained.extend(partial.unexplained);
                 sample.measured += partial.measured;
                 sample.largest.extend(partial.largest);
                 sample.stray_keys.extend(partial.stray_keys);
@@ -71,58 +98,240 @@ pub(super) async fn sample(servers: &Servers, topology: &Topology, slots: &SlotS
     sample
 }
 
-/// Samples `slots` on one server. `is_complete` means that the server owns no other slots.
-async fn sample_node(server: &NodeClient<'_>, slots: &[Slot], is_complete: bool) -> Result<(Sample, u64), NodesError> {
-    let mut sample = Sample::default();
-    let info = read_info(server).await?;
-    let stats = slot_stats(server, slots).await?;
-    sample.keys = stats.iter().map(|(slot, stats)| (*slot, stats.keys)).collect();
-    sample.slot_busy_us = stats.iter().filter_map(|(slot, stats)| Some((*slot, stats.busy_us?))).collect();
-    let stray_keys = if is_complete && stats.len() == slots.len() {
-        count_stray_keys(&info, sample.keys.values().sum(), &read_info(server).await?)
-    } else {
-        0
-    };
-    let non_empty: Vec<u16> = sample.keys.iter().filter(|(_, keys)| **keys > 0).map(|(slot, _)| *slot).collect();
-    let mut databases = databases(&info);
-    if databases.is_empty() {
-        databases.insert(0, 1);
-    }
-    let total = databases.values().sum::<u64>().max(1);
-    let mut sizes = Sizes::new();
-    for (database, keys) in databases {
-        // Give each database its share of the sample, and spread that share evenly over the slots.
-        let share = |max: usize| usize::try_from(keys * max as u64 / total).unwrap_or(max).max(1);
-        let step = non_empty.len().div_ceil(share(SLOTS_MAX)).max(1);
-        let chosen: Vec<u16> = non_empty.iter().copied().step_by(step).collect();
-        let keys_per_slot = (share(KEYS_MAX) / chosen.len().max(1)).max(1).to_string();
-        let conn = match database {
-            0 => server.link().await?,
-            other => Arc::new(server.connect_to_database(other).await?),
-        };
-        for slots in chosen.chunks(PIPELINE_SIZE) {
-            let names = |slot: &u16| command(&["CLUSTER", "GETKEYSINSLOT", &slot.to_string(), &keys_per_slot]);
-            let replies = server.pipeline_on(&conn, slots.iter().map(names).collect()).await?;
-            let mut keys: Vec<(u16, Vec<u8>)> = Vec::new();
-            for (slot, reply) in slots.iter().zip(replies) {
-                let names = reply.ok();
-                let names = names.as_ref().and_then(list).into_iter().flatten().filter_map(bytes);
-                keys.extend(names.map(|name| (*slot, name.to_vec())));
-            }
-            measure(server, &conn, &keys, &mut sample, &mut sizes).await?;
-        }
-    }
-    keep_largest(&mut sample.largest);
-    let used_bytes = field(&info, "used_memory").and_then(|bytes| bytes.parse().ok());
-    sample.slot_bytes = estimate_slot_bytes(&sample.keys, &sizes, used_bytes.unwrap_or(u64::MAX));
-    // Prefer the server's exact sizes to the estimates.
-    sample.slot_bytes.extend(stats.iter().filter_map(|(slot, stats)| Some((*slot, stats.bytes?))));
-    Ok((sample, stray_keys))
+/// Like [`sample`], on the server at `address`.
+pub(in crate::redis) async fn sample_server(
+    pool: &ConnectionPool,
+    address: &Address,
+    slots: &SlotSet,
+    effort: Effort,
+) -> Result<Sample, NodesError> {
+    let slots: Vec<Slot> = slots.iter().collect();
+    Ok(Box::pin(sample_node(pool, address, &slots, None, effort)).await?.0)
 }
 
-async fn read_info(server: &NodeClient<'_>) -> Result<String, NodesError> {
-    let reply = server.pipeline(vec![command(&["INFO"])]).await?.pop().and_then(Result::ok);
-    Ok(reply.as_ref().and_then(text).unwrap_or_default().to_owned())
+/// Samples `slots` on a server that owns `owned_slots` slots. Also returns its stray keys if it owns no others.
+async fn sample_node(
+    pool: &ConnectionPool,
+    address: &Address,
+    slots: &[Slot],
+    owned_slots: Option<u64>,
+    effort: Effort,
+) -> Result<(Sample, u64), NodesError> {
+    let server = NodeClient::new(pool, address);
+    let timed_out = |_| NodesError::Unavailable(format!("sampling {address} timed out after {SAMPLE_TIMEOUT:?}"));
+    let mut sampler =
+        timeout(SAMPLE_TIMEOUT, Sampler::start(&server, slots, owned_slots)).await.map_err(timed_out)??;
+    let is_thorough = effort == Effort::Thorough;
+    if sampler.sample.measured > 0 && (is_thorough || !estimate(&sampler.tallies, sampler.totals).is_consistent) {
+        let (keys_max, time_limit) = effort.limits();
+        // The keys that are left at the time limit stay unmeasured.
+        timeout(time_limit, sampler.measure_further(keys_max)).await.unwrap_or(Ok(()))?;
+    }
+    // The server's own slot sizes are exact.
+    sampler.tallies.append(&mut sampler.reported);
+    let sizes = estimate(&sampler.tallies, sampler.totals);
+    let mut sample = Sample { slot_bytes: sizes.slot_bytes, ..sampler.sample };
+    if !sizes.unexplained.shares.is_empty() && (is_thorough || !sizes.is_consistent) {
+        sample.unexplained.insert(address.clone(), sizes.unexplained);
+    }
+    Ok((sample, sampler.stray_keys))
+}
+
+/// The measurements of one server.
+struct Sampler<'a> {
+    server: &'a NodeClient<'a>,
+    /// A connection to each database that has keys.
+    connections: Vec<Arc<Connection>>,
+    tallies: BTreeMap<u16, Tally>,
+    /// The slots whose size the server reports.
+    reported: BTreeMap<u16, Tally>,
+    totals: Totals,
+    sample: Sample,
+    stray_keys: u64,
+}
+
+impl<'a> Sampler<'a> {
+    /// Counts the keys of `slots`, and takes the first sample.
+    async fn start(server: &'a NodeClient<'a>, slots: &[Slot], owned_slots: Option<u64>) -> Result<Self, NodesError> {
+        let info = read_info(server).await?;
+        let stats = slot_stats(server, slots).await?;
+        let mut sample = Sample::default();
+        let mut reported = BTreeMap::new();
+        for (slot, stats) in &stats {
+            sample.keys.insert(*slot, stats.keys);
+            sample.slot_busy_us.extend(stats.busy_us.map(|busy_us| (*slot, busy_us)));
+            if let Some(measured_bytes) = stats.bytes {
+                reported.insert(*slot, Tally { measured_keys: stats.keys, measured_bytes, unmeasured_keys: 0 });
+            }
+        }
+        let counted_keys = sample.keys.values().sum();
+        let databases = databases(&info);
+        let is_complete = owned_slots == Some(stats.len() as u64);
+        let stray_keys = if is_complete { count_stray_keys(&info, counted_keys, &read_info(server).await?) } else { 0 };
+        let fields = Info::parse(&info);
+        let counters = fields.numbered("db").flat_map(|counters| counters.split(','));
+        let totals = Totals {
+            data_bytes: parse_data_bytes(&fields),
+            other_keys: if is_complete {
+                stray_keys
+            } else {
+                databases.values().sum::<u64>().saturating_sub(counted_keys)
+            },
+            expiring_keys: counters.filter_map(|counter| counter.strip_prefix("expires=")?.parse::<u64>().ok()).sum(),
+            owned_slots: owned_slots.unwrap_or_else(|| Slot::all().count() as u64),
+        };
+        let mut sampler =
+            Self { server, connections: Vec::new(), tallies: BTreeMap::new(), reported, totals, sample, stray_keys };
+        sampler.measure_first_keys(databases).await?;
+        Ok(sampler)
+    }
+
+    /// Measures the first keys of some slots. `databases` has the key count of each database.
+    async fn measure_first_keys(&mut self, mut databases: BTreeMap<u32, u64>) -> Result<(), NodesError> {
+        let non_empty: Vec<u16> =
+            self.sample.keys.iter().filter(|(_, keys)| **keys > 0).map(|(slot, _)| *slot).collect();
+        if databases.is_empty() {
+            databases.insert(0, 1);
+        }
+        let total = databases.values().sum::<u64>().max(1);
+        let mut tallies = BTreeMap::new();
+        for (database, keys) in databases {
+            // Give each database its share of the sample, and spread that share evenly over the slots.
+            let share = |max: u64| (keys.saturating_mul(max) / total).max(1);
+            let step = non_empty.len().div_ceil(usize::try_from(share(SLOTS_MAX)).unwrap_or(1)).max(1);
+            let chosen: Vec<u16> = non_empty.iter().copied().step_by(step).collect();
+            let keys_per_slot = (share(KEYS_MAX) / chosen.len().max(1) as u64).max(1);
+            let conn = match database {
+                0 => self.server.link().await?,
+                other => Arc::new(self.server.connect_to_database(other).await?),
+            };
+            for slots in chosen.chunks(PIPELINE_SIZE) {
+                self.measure(&conn, slots, keys_per_slot, Effort::Estimate, &mut tallies).await?;
+            }
+            self.connections.push(conn);
+        }
+        for (slot, keys) in &self.sample.keys {
+            let tally = tallies.entry(*slot).or_default();
+            tally.unmeasured_keys = keys.saturating_sub(tally.measured_keys);
+            self.sample.measured += tally.measured_keys;
+        }
+        self.tallies = tallies;
+        Ok(())
+    }
+
+    /// Measures entire slots, up to `keys_max` keys. The results so far are kept if the future is dropped.
+    async fn measure_further(&mut self, keys_max: u64) -> Result<(), NodesError> {
+        for slots in self.group_slots(keys_max) {
+            let mut tallies = BTreeMap::new();
+            for conn in self.connections.clone() {
+                self.measure(&conn, &slots, LISTED_KEYS_MAX, Effort::Thorough, &mut tallies).await?;
+            }
+            for (slot, mut tally) in tallies {
+                let earlier = self.tallies.entry(slot).or_default();
+                if tally.keys() >= LISTED_KEYS_MAX || earlier.keys() > LISTED_KEYS_MAX {
+                    tally.unmeasured_keys = earlier.keys().saturating_sub(tally.measured_keys);
+                }
+                self.sample.measured += tally.measured_keys.saturating_sub(earlier.measured_keys);
+                *earlier = tally;
+            }
+        }
+        Ok(())
+    }
+
+    /// Divides the slots that have keys into pipelines, which list at most `keys_left` keys in total.
+    fn group_slots(&self, mut keys_left: u64) -> Vec<Vec<u16>> {
+        let mut groups: Vec<Vec<u16>> = Vec::new();
+        let mut group_keys = 0;
+        for (slot, tally) in self.tallies.iter().filter(|(_, tally)| tally.keys() > 0) {
+            let keys = tally.keys().min(LISTED_KEYS_MAX);
+            let Some(rest) = keys_left.checked_sub(keys) else { break };
+            keys_left = rest;
+            group_keys += keys;
+            match groups.last_mut() {
+                Some(group) if group.len() < PIPELINE_SIZE && group_keys <= LISTED_KEYS_MAX => group.push(*slot),
+                _ => {
+                    groups.push(vec![*slot]);
+                    group_keys = keys;
+                }
+            }
+        }
+        groups
+    }
+
+    /// Adds the first `keys_per_slot` keys of each of `slots` to `tallies`.
+    async fn measure(
+        &mut self,
+        conn: &Connection,
+        slots: &[u16],
+        keys_per_slot: u64,
+        effort: Effort,
+        tallies: &mut BTreeMap<u16, Tally>,
+    ) -> Result<(), NodesError> {
+        let count = keys_per_slot.to_string();
+        let list_keys = |slot: &u16| command(&["CLUSTER", "GETKEYSINSLOT", &slot.to_string(), &count]);
+        let replies = self.server.pipeline_on(conn, slots.iter().map(list_keys).collect()).await?;
+        let mut keys: Vec<(u16, Vec<u8>)> = Vec::new();
+        for (slot, reply) in slots.iter().zip(replies) {
+            let names = reply.as_ref().ok().and_then(list).into_iter().flatten().filter_map(bytes);
+            keys.extend(names.map(|name| (*slot, name.to_vec())));
+        }
+        let largest = &mut self.sample.largest;
+        for keys in keys.chunks(PIPELINE_SIZE) {
+            let queries = keys.iter().map(|(_, name)| query_size(name, MEMORY_SAMPLES));
+            let mut replies = self.server.pipeline_on(conn, queries.collect()).await?;
+            if effort == Effort::Thorough {
+                inspect_large_keys(self.server, conn, keys, &mut replies).await?;
+            }
+            let threshold_bytes = largest.get(LARGEST_MAX - 1).map_or(0, |key| key.bytes);
+            for ((slot, name), reply) in keys.iter().zip(replies) {
+                let tally = tallies.entry(*slot).or_default();
+                tally.unmeasured_keys += u64::from(reply.is_err());
+                // The key may have been deleted since it was listed.
+                let Some(bytes) = reply.ok().as_ref().and_then(number) else { continue };
+                tally.measured_keys += 1;
+                tally.measured_bytes = tally.measured_bytes.saturating_add(bytes);
+                if bytes > threshold_bytes {
+                    let prefix = &name[..name.len().min(NAME_MAX)];
+                    let more = if prefix.len() < name.len() { "…" } else { "" };
+                    largest.push(LargeKey { slot: *slot, name: format!("{}{more}", prefix.escape_ascii()), bytes });
+                }
+            }
+            keep_largest(largest);
+        }
+        Ok(())
+    }
+}
+
+fn query_size(name: &[u8], elements: &str) -> redis::Cmd {
+    let mut usage = command(&["MEMORY", "USAGE"]);
+    usage.arg(name).arg("SAMPLES").arg(elements);
+    usage
+}
+
+/// Replaces the `sizes` of those `keys` that may be collections with a few large elements, which the server has missed.
+async fn inspect_large_keys(
+    server: &NodeClient<'_>,
+    conn: &Connection,
+    keys: &[(u16, Vec<u8>)],
+    sizes: &mut [Reply],
+) -> Result<(), NodesError> {
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0_u64;
+    for index in 0..sizes.len() {
+        if let Some(bytes) = sizes[index].as_ref().ok().and_then(number).filter(|bytes| *bytes > EXACT_BYTES_MAX) {
+            batch.push(index);
+            batch_bytes = batch_bytes.saturating_add(bytes);
+        }
+        if batch_bytes >= INSPECTED_BYTES_MAX || batch_bytes > 0 && index + 1 == sizes.len() {
+            let queries = batch.iter().map(|index| query_size(&keys[*index].1, INSPECTED_ELEMENTS_MAX)).collect();
+            let replies = server.pipeline_on(conn, queries).await?;
+            for (index, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
+                sizes[index] = reply;
+            }
+            batch_bytes = 0;
+        }
+    }
+    Ok(())
 }
 
 /// Returns a lower bound on the keys that a server holds in slots that it does not own. `owned` is the key count of all
@@ -144,72 +353,15 @@ fn count_stray_keys(before: &str, owned: u64, after: &str) -> u64 {
     total(before).min(total(after)).saturating_sub(owned).saturating_sub(removed)
 }
 
-/// Estimates each slot's size in bytes as its key count times its mean key size. For a slot that was not sampled, uses
-/// the mean of all keys sampled on the server. One large key in the sample can inflate a mean many times, so the
-/// estimates are scaled down to a total of at most `used_bytes`.
-fn estimate_slot_bytes(keys: &BTreeMap<u16, u64>, sizes: &Sizes, used_bytes: u64) -> BTreeMap<u16, u64> {
-    let scale = |value: u64, numerator: u64, denominator: u64| {
-        u64::try_from(u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
-    };
-    let all = sizes.values().fold((0, 0_u64), |sum, slot| (sum.0 + slot.0, sum.1.saturating_add(slot.1)));
-    let estimate = |(slot, keys): (&u16, &u64)| {
-        let (measured, bytes) = sizes.get(slot).copied().unwrap_or(all);
-        (measured > 0 || *keys == 0).then(|| (*slot, scale(*keys, bytes, measured)))
-    };
-    let estimates: BTreeMap<u16, u64> = keys.iter().filter_map(estimate).collect();
-    let total = estimates.values().copied().fold(0, u64::saturating_add);
-    estimates.into_iter().map(|(slot, bytes)| (slot, scale(bytes, used_bytes.min(total), total))).collect()
-}
-
-async fn measure(
-    server: &NodeClient<'_>,
-    conn: &Connection,
-    keys: &[(u16, Vec<u8>)],
-    sample: &mut Sample,
-    sizes: &mut Sizes,
-) -> Result<(), NodesError> {
-    for keys in keys.chunks(PIPELINE_SIZE) {
-        let size = |(_, name): &(u16, Vec<u8>)| {
-            let mut usage = command(&["MEMORY", "USAGE"]);
-            usage.arg(name.as_slice()).arg("SAMPLES").arg(MEMORY_SAMPLES);
-            usage
-        };
-        let replies = server.pipeline_on(conn, keys.iter().map(size).collect()).await?;
-        for ((slot, name), reply) in keys.iter().zip(replies) {
-            // The key may have been deleted since it was listed.
-            let Some(bytes) = reply.ok().as_ref().and_then(number) else { continue };
-            let totals = sizes.entry(*slot).or_default();
-            *totals = (totals.0 + 1, totals.1 + bytes);
-            sample.measured += 1;
-            let prefix = &name[..name.len().min(NAME_MAX)];
-            let more = if prefix.len() < name.len() { "…" } else { "" };
-            sample.largest.push(LargeKey { slot: *slot, name: format!("{}{more}", prefix.escape_ascii()), bytes });
-        }
-        keep_largest(&mut sample.largest);
-    }
-    Ok(())
-}
-
 fn keep_largest(keys: &mut Vec<LargeKey>) {
     keys.sort_by(|a, b| (b.bytes, a.slot, &a.name).cmp(&(a.bytes, b.slot, &b.name)));
+    keys.dedup();
     keys.truncate(LARGEST_MAX);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn estimates_never_exceed_the_used_memory() {
-        let keys = [(1, 30_000), (2, 10_000), (3, 0)].into();
-        // Ten keys of slot 1 were measured, and have a mean size of 500,000 bytes.
-        let sizes = [(1, (10, 5_000_000))].into();
-        assert_eq!(
-            estimate_slot_bytes(&keys, &sizes, u64::MAX),
-            [(1, 15_000_000_000), (2, 5_000_000_000), (3, 0)].into()
-        );
-        assert_eq!(estimate_slot_bytes(&keys, &sizes, 8_000_000), [(1, 6_000_000), (2, 2_000_000), (3, 0)].into());
-    }
 
     #[test]
     fn concurrent_removals_are_not_stray_keys() {

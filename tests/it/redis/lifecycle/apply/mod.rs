@@ -6,6 +6,7 @@ mod file;
 mod group;
 mod interruptions;
 mod maintenance;
+mod memory;
 mod pace;
 mod recovery;
 mod refusals;

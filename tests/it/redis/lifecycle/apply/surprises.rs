@@ -7,7 +7,12 @@ use super::*;
 use crate::redis::lifecycle::{CLUSTER, controller};
 
 /// Starts slotkeeper, and calls `interfere` while it waits at a failpoint.
-fn start_and_interfere(user: &mut User, line: &str, failpoint: &str, interfere: impl FnOnce(&mut User)) -> Run {
+pub(super) fn start_and_interfere(
+    user: &mut User,
+    line: &str,
+    failpoint: &str,
+    interfere: impl FnOnce(&mut User),
+) -> Run {
     let hold = user.home.path().join("hold");
     let run =
         user.spawn(user.command(line).env("SLOTKEEPER_FAILPOINT", format!("{failpoint}:hold={}", hold.display())));

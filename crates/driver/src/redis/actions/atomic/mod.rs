@@ -28,12 +28,11 @@ use super::claims;
 use super::loss_check::LossCheck;
 use crate::redis::config::MethodSetting;
 use crate::redis::confirm::Replicas;
-use crate::redis::conn::connection::Connection;
 use crate::redis::conn::pool::ConnectionPool;
-use crate::redis::conn::reply::{command, number, text};
+use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
-use crate::redis::keys::listing::{list_first_keys, list_keys};
+use crate::redis::keys::listing::list_keys;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::redis::protocol::atomic::{
@@ -48,9 +47,6 @@ use crate::{Direction, DriverError, Job, Reason, Transfer};
 
 /// The minimum poll interval while other transfers wait for this one to end, if a poll takes less than half of it.
 const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(4);
-/// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
-const SAMPLE_SLOTS: usize = 16;
-const SAMPLE_KEYS_PER_SLOT: usize = 4;
 /// How often the target's replicas are checked while a task runs.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HAND_OVER_PENDING: &str = "the source and the target disagree on which of them owns the slots";
@@ -247,7 +243,7 @@ impl AtomicMigration<'_> {
     pub(crate) async fn record_migrated(&self) {
         let duration = self.started_at.get().map(Instant::elapsed);
         let keys = self.loss_check.key_counts().map(|(_, keys)| keys).fold(0, u64::saturating_add);
-        let bytes = if keys == 0 { 0 } else { keys.saturating_mul(self.mean_key_bytes().await.unwrap_or(0)) };
+        let bytes = if keys == 0 { 0 } else { self.arrived_bytes().await.unwrap_or(0) };
         self.job.progress.record_migrated(keys, bytes);
         if let Some(duration) = duration {
             let route = (self.from.id.clone(), self.to.id.clone());
@@ -255,16 +251,14 @@ impl AtomicMigration<'_> {
         }
     }
 
-    async fn mean_key_bytes(&self) -> Option<u64> {
-        let slots: Vec<Slot> =
-            self.loss_check.key_counts().filter(|(_, keys)| *keys > 0).map(|(slot, _)| slot).collect();
-        let slots: Vec<Slot> = slots.iter().copied().step_by(slots.len() / SAMPLE_SLOTS + 1).collect();
-        self.job.lease.held().await;
-        let conn = self.pool.shared(&self.job.cluster, &self.to.primary).await.ok()?;
-        let max_block_time = self.pool.settings().max_block_time;
-        let listings = list_first_keys(&conn, &slots, SAMPLE_KEYS_PER_SLOT, max_block_time, false).await.ok()?;
-        let sample = listings.values().flat_map(|listing| &listing.keys);
-        sample.clone().map(|key| key.bytes).fold(0, u64::saturating_add).checked_div(sample.count() as u64)
+    async fn arrived_bytes(&self) -> Option<u64> {
+        let slots: SlotSet = self.loss_check.key_counts().map(|(slot, _)| slot).collect();
+        self.estimate_bytes(&self.to.primary, &slots).await
+    }
+
+    async fn estimate_bytes(&self, owner: &Node, slots: &SlotSet) -> Option<u64> {
+        let sample = nodes::sample_server(self.pool, &owner.into(), slots, nodes::Effort::Estimate).await.ok()?;
+        sample.bytes_in(slots.iter())
     }
 
     /// Executes the next step.
@@ -837,24 +831,13 @@ impl AtomicMigration<'_> {
         let conn = self.pool.exclusive(&self.job.cluster, &observed.source.node).await?;
         let slots: Vec<Slot> = observed.pending.remaining.iter().collect();
         let listings = list_keys(&conn, &slots, self.pool.settings().max_block_time, false).await?;
-        let mut bytes = 0_u64;
-        for (slot, listing) in listings {
-            let listed: u64 = listing.keys.iter().map(|key| key.bytes).sum();
-            let total =
-                if listing.complete { listed } else { estimate_bytes(&conn, slot, listed, listing.keys.len()).await? };
-            bytes = bytes.saturating_add(total);
+        let listed_bytes = listings.values().flat_map(|listing| &listing.keys).map(|key| key.bytes).sum();
+        if listings.values().all(|listing| listing.complete) {
+            return Ok(listed_bytes);
         }
-        Ok(bytes)
+        let estimate = self.estimate_bytes(&observed.source.node, &observed.pending.remaining).await;
+        Ok(estimate.unwrap_or(listed_bytes))
     }
-}
-
-/// Extrapolates a slot's size from `listed` keys that total `bytes`.
-async fn estimate_bytes(conn: &Connection, slot: Slot, bytes: u64, listed: usize) -> Result<u64, NodeError> {
-    let mut count = command(&["CLUSTER", "COUNTKEYSINSLOT"]);
-    count.arg(slot.get());
-    let keys = number(&conn.call(&count).await?).ok_or_else(|| conn.unexpected("a key count"))?;
-    let total = u128::from(bytes) * u128::from(keys) / (listed.max(1) as u128);
-    Ok(u64::try_from(total).unwrap_or(u64::MAX))
 }
 
 impl AtomicMigration<'_> {

@@ -75,6 +75,7 @@ impl State {
             fork,
             durability: Durability::None,
             uptime_ms: 0,
+            evicted_keys: None,
         };
         let fork = Fork { replication_id: "target".to_owned(), offset: self.replicated as u64 };
         checkpoint("replica", Some(fork)).contains(&checkpoint("target", None))

@@ -1,0 +1,153 @@
+//! Turns measured keys into slot sizes that add up to the data that their server reports. Performs no I/O. See
+//! `docs/decisions/0069-sizes-and-evictions.md`.
+
+use std::collections::BTreeMap;
+
+use slotkeeper_core::domain::Unexplained;
+
+/// Memory that `INFO` does not tell from data, such as a latency histogram of 24 KiB for each command in use.
+const NOISE_BYTES: u64 = 2 << 20;
+/// The most that hash tables add to `MEMORY USAGE` for each key, each expiry and each slot with keys.
+const TABLE_BYTES_PER_KEY: u64 = 32;
+const TABLE_BYTES_PER_EXPIRY: u64 = 48;
+const TABLE_BYTES_PER_SLOT: u64 = 256;
+/// A sample explains a server's data if they differ by at most one part in this many.
+const TOLERANCE_DIVISOR: u64 = 10;
+
+/// What is known of the keys of one slot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tally {
+    pub measured_keys: u64,
+    pub measured_bytes: u64,
+    pub unmeasured_keys: u64,
+}
+
+impl Tally {
+    pub const fn keys(&self) -> u64 {
+        self.measured_keys.saturating_add(self.unmeasured_keys)
+    }
+}
+
+/// What a server reports beyond the requested slots.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Totals {
+    pub data_bytes: Option<u64>,
+    /// The keys outside the requested slots.
+    pub other_keys: u64,
+    pub expiring_keys: u64,
+    pub owned_slots: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Sizes {
+    pub slot_bytes: BTreeMap<u16, u64>,
+    pub unexplained: Unexplained,
+    /// Whether the measured keys explain the server's data within the tolerance.
+    pub is_consistent: bool,
+}
+
+/// Estimates the size of each slot. Keys that were not measured count with the mean of their slot, or else with that of
+/// the server. They also absorb the difference to the server's data.
+pub(super) fn estimate(tallies: &BTreeMap<u16, Tally>, totals: Totals) -> Sizes {
+    let sum = |value: &dyn Fn(&Tally) -> u64| tallies.values().map(value).fold(0, u64::saturating_add);
+    let measured_keys = sum(&|tally| tally.measured_keys);
+    let measured_bytes = sum(&|tally| tally.measured_bytes);
+    let guess = |tally: &Tally| match tally.measured_keys {
+        0 => scale(tally.unmeasured_keys, measured_bytes, measured_keys),
+        keys => scale(tally.unmeasured_keys, tally.measured_bytes, keys),
+    };
+    let guessed_bytes = sum(&guess);
+    let other_bytes = scale(totals.other_keys, measured_bytes, measured_keys);
+    let expected_bytes = measured_bytes.saturating_add(guessed_bytes).saturating_add(other_bytes);
+    let data_bytes = totals.data_bytes.unwrap_or(expected_bytes);
+
+    // The other slots may hold only small keys, so they take nothing from the limit of the requested ones.
+    let limit_bytes = data_bytes.saturating_add(NOISE_BYTES);
+    let kept_measured_bytes = measured_bytes.min(limit_bytes);
+    let kept_guessed_bytes = guessed_bytes.min(limit_bytes - kept_measured_bytes);
+
+    let all_keys = sum(&Tally::keys).saturating_add(totals.other_keys);
+    let unmeasured_keys = all_keys - measured_keys;
+    let missing_bytes = data_bytes.saturating_sub(NOISE_BYTES).saturating_sub(expected_bytes);
+    let table_bytes = missing_bytes.min(bound_table_bytes(all_keys, totals));
+    let mut unexplained = Unexplained { bytes: missing_bytes - table_bytes, shares: BTreeMap::new() };
+
+    let mut slot_bytes = BTreeMap::new();
+    let has_evidence = measured_keys > 0 || missing_bytes > 0;
+    for (slot, tally) in tallies.iter().filter(|(_, tally)| has_evidence || tally.keys() == 0) {
+        // If all keys were measured, `MEMORY USAGE` has underestimated some of them.
+        let (weight, total_weight) = match unmeasured_keys {
+            0 => (tally.measured_bytes, measured_bytes),
+            keys => (tally.unmeasured_keys, keys),
+        };
+        let share = scale(unexplained.bytes, weight, total_weight);
+        if weight > 0 && unexplained.bytes > 0 {
+            unexplained.shares.insert(*slot, share);
+        }
+        let parts = [
+            scale(tally.measured_bytes, kept_measured_bytes, measured_bytes),
+            scale(guess(tally), kept_guessed_bytes, guessed_bytes),
+            scale(table_bytes, tally.keys(), all_keys),
+            share,
+        ];
+        slot_bytes.insert(*slot, parts.into_iter().fold(0, u64::saturating_add));
+    }
+    let difference_bytes = unexplained.bytes.max(expected_bytes.saturating_sub(limit_bytes));
+    Sizes { slot_bytes, unexplained, is_consistent: difference_bytes <= data_bytes / TOLERANCE_DIVISOR }
+}
+
+fn bound_table_bytes(keys: u64, totals: Totals) -> u64 {
+    let parts = [
+        keys.saturating_mul(TABLE_BYTES_PER_KEY),
+        totals.expiring_keys.saturating_mul(TABLE_BYTES_PER_EXPIRY),
+        keys.min(totals.owned_slots) * TABLE_BYTES_PER_SLOT,
+    ];
+    parts.into_iter().fold(0, u64::saturating_add)
+}
+
+fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+    u64::try_from(u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each slot is given as its measured keys, their bytes and its unmeasured keys.
+    fn estimate_from(slots: &[(u64, u64, u64)], other_keys: u64, data_bytes: Option<u64>) -> Sizes {
+        let tally = |&(measured_keys, measured_bytes, unmeasured_keys)| Tally {
+            measured_keys,
+            measured_bytes,
+            unmeasured_keys,
+        };
+        let tallies = (1..=9).zip(slots.iter().map(tally)).collect();
+        estimate(&tallies, Totals { data_bytes, other_keys, ..Totals::default() })
+    }
+
+    #[test]
+    fn large_sampled_key_does_not_inflate_the_total() {
+        let slots = [(10, 5_000_000, 30_000), (0, 0, 10_000), (0, 0, 0)];
+        assert_eq!(estimate_from(&slots, 0, None).slot_bytes, [(1, 15_005_000_000), (2, 5_000_000_000), (3, 0)].into());
+        let sizes = estimate_from(&slots, 0, Some(9_000_000 - NOISE_BYTES));
+        assert_eq!(sizes.slot_bytes, [(1, 8_000_000), (2, 1_000_000), (3, 0)].into());
+        assert!(!sizes.is_consistent);
+    }
+
+    #[test]
+    fn missing_memory_is_attributed_to_unmeasured_keys() {
+        // 100 keys of 100 bytes need 13,200 bytes with their tables.
+        let sizes = estimate_from(&[(10, 1000, 0), (10, 1000, 20)], 60, Some(NOISE_BYTES + 13_200 + 40_000_000));
+        assert_eq!(sizes.slot_bytes, [(1, 1320), (2, 10_003_960)].into());
+        assert_eq!(sizes.unexplained, Unexplained { bytes: 40_000_000, shares: [(2, 10_000_000)].into() });
+        assert!(!sizes.is_consistent);
+    }
+
+    #[test]
+    fn nearly_empty_server_keeps_its_measured_sizes() {
+        for data_bytes in [0, 900_000] {
+            let sizes = estimate_from(&[(2, 200, 1)], 0, Some(data_bytes));
+            assert_eq!(sizes.slot_bytes, [(1, 300)].into());
+            assert!(sizes.is_consistent);
+        }
+    }
+}
