@@ -146,8 +146,8 @@ fn add_margins(bytes: u64, largest_key_bytes: u64, target: &Memory) -> u64 {
     margins.into_iter().fold(bytes, u64::saturating_add)
 }
 
-/// Returns whether the source is a full cache, and its slots get at least as much memory on the target. Clients fill any
-/// server of such a cache, so its evictions are not the rollout's doing.
+/// Returns whether the source is a full cache, and its slots get at least as much memory on the target. Clients fill
+/// any server of such a cache, so its evictions are not the rollout's doing.
 fn relieves_full_cache(
     shards: &RolloutShards<'_>,
     (from, to): &Route,

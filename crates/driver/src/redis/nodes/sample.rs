@@ -35,8 +35,8 @@ const EXACT_BYTES_MAX: u64 = 2 << 10;
 /// The elements per key and the estimated bytes per pipeline when larger keys are inspected again.
 const INSPECTED_ELEMENTS_MAX: &str = "50000";
 const INSPECTED_BYTES_MAX: u64 = 2 << 20;
-/// The most keys that one pipeline lists, which takes a server a few milliseconds. A server always lists a slot from its
-/// start, so the further keys of a larger slot cannot be measured.
+/// The most keys that one pipeline lists, which takes a server a few milliseconds. A server always lists a slot from
+/// its start, so the further keys of a larger slot cannot be measured.
 const LISTED_KEYS_MAX: u64 = 10_000;
 /// The number of largest keys to report, and the maximum length of their names in bytes.
 const LARGEST_MAX: usize = 16;
