@@ -28,7 +28,7 @@ impl Reason {
     /// Converts the reason to a cause with the given code.
     #[must_use]
     pub fn to_cause(&self, code: CauseCode) -> Cause {
-        let needs_decision = self.hint.fix.is_none() && self.hint.alternative.is_some();
+        let needs_decision = self.hint.needs_decision();
         let cause = Cause { needs_decision, ..Cause::new(code, &self.message) };
         if self.hint.is_empty() { cause } else { cause.with_hint(self.hint.to_advice()) }
     }
@@ -104,6 +104,11 @@ impl Hint {
             fix: join_distinct(hints.iter().filter_map(|hint| hint.fix.clone())),
             alternative: join_distinct(hints.iter().filter_map(|hint| hint.alternative.clone())),
         }
+    }
+
+    /// Returns whether the hint offers only commands for the rollout, and no fix for which an action could wait.
+    pub(super) const fn needs_decision(&self) -> bool {
+        self.fix.is_none() && self.alternative.is_some()
     }
 
     /// Returns whether the operator can let the action continue with an acknowledgement.

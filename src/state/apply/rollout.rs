@@ -84,10 +84,10 @@ pub(super) fn steer(
         SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
     let rollout = active_rollout(cluster, id, name)?;
-    let node_acks = resolve_action_acks(cluster, acks)?;
+    let action_acks = resolve_action_acks(cluster, acks)?;
     // Accept a resume that answers an action even if the rollout is not blocked, because an abort or a rollback can
     // also be waiting for that answer.
-    let unchanged = (verb == RolloutVerb::Resume && !node_acks.is_empty()).then_some(rollout.state);
+    let unchanged = (verb == RolloutVerb::Resume && !action_acks.is_empty()).then_some(rollout.state);
     let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
     let body = &cluster.plans[id].plan.body;
     let removes = |action: &Action| matches!(action.kind, ActionKind::Remove { .. });
@@ -127,7 +127,7 @@ pub(super) fn steer(
     }
     let in_flight = rollout.in_flight().count();
     let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
-    for (ack, event) in node_acks {
+    for (ack, event) in action_acks {
         cluster.record_mut(id)?.acks.insert(ack);
         events.push(event);
     }
@@ -209,11 +209,11 @@ fn resolve_action_acks(cluster: &Cluster, acks: &BTreeSet<Ack>) -> Result<Vec<(A
         }
     };
     let mut resolved = Vec::new();
-    if acks.contains(&Ack::HiddenKeys) {
-        resolved.push((Ack::HiddenKeys, AuditEvent::HiddenKeysAcknowledged));
-    }
-    for ack in acks {
-        let Some(node) = ack.node().map(resolve).transpose()? else { continue };
+    for ack in acks.iter().filter(|ack| ack.answers_action()) {
+        let Some(node) = ack.node().map(resolve).transpose()? else {
+            resolved.push((ack.clone(), AuditEvent::RiskAcknowledged { ack: ack.clone() }));
+            continue;
+        };
         resolved.push(match ack {
             Ack::DiscardValues(_) => (Ack::DiscardValues(node.clone()), AuditEvent::ValueLossAcknowledged { node }),
             _ => (Ack::LostNode(node.clone()), AuditEvent::NodeLossAcknowledged { node }),

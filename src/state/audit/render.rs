@@ -93,6 +93,7 @@ impl Display for AuditEvent {
             Self::RolloutStarted { actions, slots } => {
                 write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
             }
+            Self::RiskAcknowledged { ack } => write!(f, "{ack} acknowledged"),
             Self::ValueLossAcknowledged { node } => write!(f, "loss of conflicting values on {node} acknowledged"),
             Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),
             Self::RolloutControlled { command, in_flight } => {
@@ -113,7 +114,6 @@ impl Display for AuditEvent {
             Self::SlotsClaimed { action, slots } => write!(f, "action {action} hands over slots {slots}"),
             Self::KeysMigrated { keys, bytes } => write!(f, "moved {} ({bytes} bytes) so far", plural(*keys, "key")),
             Self::DataLossReported { report } => report.fmt(f),
-            Self::HiddenKeysAcknowledged => f.write_str("hiding the keys of half-moved slots acknowledged"),
             Self::RolloutCompleted { actions, data_loss } => {
                 let loss = if *data_loss { " with data loss" } else { "" };
                 write!(f, "rollout complete{loss}: {}", plural(*actions, "action"))

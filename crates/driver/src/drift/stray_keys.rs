@@ -96,8 +96,8 @@ pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {
         // A repair would return such slots to the shard, and their keys would stay on the replica alone.
         let remedy = if report.facts.is_replica_with_stray_keys() && report.facts.foreign_slots.iter().any(is_taken) {
             remedies::import(index)
-        } else if report.view.myself().is_some_and(|me| !me.open.is_empty()) {
-            // A move has brought the keys here, so their owner has no copies.
+        } else if index.primaries().filter_map(|(_, view)| view.myself()).any(|me| !me.open.is_empty()) {
+            // An unfinished move has probably brought the keys here, and their owner then has no copies.
             Remedy::Repair
         } else {
             Remedy::CollectKeys

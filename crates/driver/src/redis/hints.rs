@@ -40,8 +40,8 @@ pub(crate) fn abort_and_check() -> Hint {
 }
 
 pub(crate) fn big_key() -> Hint {
-    let propose = NextStep::Abort.then(NextStep::ProposeRest { plan: None });
-    Hint::fix("delete or shrink the key").or(propose.and(format!(" and approve with `--ack {}`", CheckName::BigKey)))
+    let resume = NextStep::Resume { ack: Some(CheckName::BigKey.into()) };
+    Hint::fix("delete or shrink the key").or(Advice::from(resume).and(" to migrate it"))
 }
 
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {

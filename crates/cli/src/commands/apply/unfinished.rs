@@ -1,7 +1,9 @@
 //! Deals with the rollout that an earlier run has left, before anything new is planned.
 
 use slotkeeper_client::{PlanHandle, Steer};
-use slotkeeper_core::domain::{Ack, Address, DriftKind, NodeRepair, NodeState, PlanId, RolloutState, SlotSet};
+use slotkeeper_core::domain::{
+    Ack, Address, DriftKind, NextStep, NodeRepair, NodeState, PlanId, RolloutState, SlotSet,
+};
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, SteerRequest};
 
@@ -54,7 +56,10 @@ impl Apply<'_> {
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
         let is_ending = matches!(before.state, RolloutState::Aborting | RolloutState::RollingBack);
         // The user has answered what has blocked the rollout.
-        let has_chosen = self.args.ack.iter().any(|ack| matches!(ack, Ack::DiscardValues(_) | Ack::HiddenKeys));
+        let advice = before.advice().unwrap_or_default();
+        let is_offered = |ack: &Ack| advice.steps().any(|step| *step == NextStep::Resume { ack: Some(ack.clone()) });
+        let is_answer = |ack: &Ack| matches!(ack, Ack::DiscardValues(_)) || ack.answers_action() && is_offered(ack);
+        let has_chosen = self.args.ack.iter().any(is_answer);
         let may_replace = decision == Decision::Continue && !is_ending && !has_chosen;
         let changes = if may_replace { self.find_other_changes(&handle)? } else { Vec::new() };
         if let Some(change) = changes.first() {

@@ -239,6 +239,7 @@ impl Ack {
     #[must_use]
     pub const fn answers_action(&self) -> bool {
         matches!(self, Self::LostNode(_) | Self::DiscardValues(_) | Self::HiddenKeys)
+            || matches!(self, Self::Check(CheckName::BigKey | CheckName::Memory))
     }
 }
 

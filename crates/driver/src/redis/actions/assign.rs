@@ -682,7 +682,7 @@ impl SlotAssignment<'_> {
     fn handle_detour_error(&self, error: NodeError) -> NodeError {
         match error {
             // The way back would meet the same question.
-            NodeError::Permanent(reason) if reason.hint.offers_ack() => NodeError::Permanent(reason),
+            NodeError::Permanent(reason) if reason.hint.needs_decision() => NodeError::Permanent(reason),
             error if self.job.has_ack(&Ack::HiddenKeys) => {
                 self.returns_directly.store(true, Ordering::Relaxed);
                 NodeError::Transient(error.reason().clone())

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Interval = Interval::Fixed(Duration::from_millis(500));
 const OUTAGE_DURATION: Duration = Duration::from_secs(6);
 const HOSTS_NAMED_MAX: usize = 3;
 /// A connection whose last command was one of these belongs to a controller, a monitoring agent or another server.
-const ADMINISTRATIVE_COMMANDS: [&str; 11] = [
+const ADMINISTRATIVE_COMMANDS: [&str; 12] = [
     "acl",
     "cluster",
     "config",
@@ -36,6 +36,7 @@ const ADMINISTRATIVE_COMMANDS: [&str; 11] = [
     "replconf",
     "restore-asking",
     "role",
+    "script",
     "slowlog",
 ];
 

@@ -3,13 +3,14 @@
 //! This *detour* keeps every key readable. The repair simply tries it, except for what a server would not refuse: an
 //! eviction, or a key that blocks it for long.
 
-use slotkeeper_core::domain::Slot;
+use slotkeeper_core::domain::{CheckName, Slot};
 
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::hints;
 use crate::redis::info::Info;
 use crate::redis::keys::listing::{Listing, find_big_key, key_size_limit, list_keys};
+use crate::redis::nodes::{Effort, sample_server};
 use crate::redis::probe::{NodeError, NodeProbe};
 use crate::{Job, Reason};
 
@@ -36,9 +37,13 @@ pub(super) async fn check(
     {
         return Err(NodeError::Permanent(reason.context(format_args!("slot {slot}"))));
     }
-    let listed_bytes: u64 = staying.keys.iter().map(|key| key.bytes).sum();
-    let needed_bytes = listed_bytes / staying.keys.len().max(1) as u64 * owner.slot_state(slot).keys;
-    if needed_bytes > read_room_bytes(pool, job, receiver).await? {
+    if staying.keys.is_empty() || job.has_ack(&CheckName::Memory.into()) {
+        return Ok(());
+    }
+    let slots = [slot].into_iter().collect();
+    let sample = sample_server(pool, &(&owner.node).into(), &slots, Effort::Thorough).await;
+    let needed_bytes = sample.map_err(|error| NodeError::Transient(error.to_string().into()))?.worst_bytes_in(&slots);
+    if needed_bytes.unwrap_or(u64::MAX) > read_room_bytes(pool, job, receiver).await? {
         let message = format!("{} has no room for the rest of the half-moved slot {slot}", receiver.node);
         return Err(NodeError::Permanent(Reason::new(message, hints::full_target())));
     }

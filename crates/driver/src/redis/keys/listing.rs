@@ -176,7 +176,7 @@ async fn measure(
 /// Returns the size limit for migrated keys. There is none if the operator acknowledged `big-key`, or during a
 /// rollback, which must not leave a slot split between two nodes.
 pub(crate) fn key_size_limit(pool: &ConnectionPool, job: &Job, is_rollback: bool) -> Option<u64> {
-    let is_unlimited = is_rollback || job.direction == Direction::Back || job.acks.contains(&CheckName::BigKey.into());
+    let is_unlimited = is_rollback || job.direction == Direction::Back || job.has_ack(&CheckName::BigKey.into());
     (!is_unlimited).then(|| pool.settings().big_key_bytes)
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use redis::{Cmd, Value, cmd};
 use slotkeeper_cluster_nodes::Flag;
-use slotkeeper_core::domain::{Ack, CauseCode, DriftKind, NextStep, Slot};
+use slotkeeper_core::domain::{Ack, CauseCode, DriftKind, NextStep, Remedy, Slot};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
 use super::confirmation::fill;
@@ -95,7 +95,7 @@ async fn abort_hides_no_keys_without_an_acknowledgement() {
 
 /// The source names a third node, as after an interrupted `MIGRATE`. The receiver has no slot and, after a failover, no
 /// flag.
-async fn misdirected_slot_has_no_stray_keys_and_moves_forward(flavor: Flavor) {
+async fn misdirected_slot_cannot_be_discarded_and_moves_forward(flavor: Flavor) {
     const RECEIVER: usize = 3;
     let args = ["--cluster-allow-replica-migration", "yes"];
     let cluster = Arc::new(Cluster::start_with(&flavor.binary(), (3, 1, 0), &args));
@@ -117,7 +117,11 @@ async fn misdirected_slot_has_no_stray_keys_and_moves_forward(flavor: Flavor) {
         let driver = driver(Settings { failpoints, ..Settings::default() });
         let survey = driver.nodes().unwrap().survey(&topology, Depth::Keys).await;
         let found = drift(&topology, &survey, &ExpectedChanges::default());
-        assert!(found.iter().all(|finding| finding.kind == DriftKind::OpenSlot), "{found:?}");
+        assert!(found.iter().all(|finding| finding.remedy == Remedy::Repair), "{found:?}");
+        assert!(!survey.report(&receiver.id()).unwrap().facts.foreign_slots.contains(Slot::at(SLOT.into())));
+        // Redis 8 does not tell in which closed slot the keys are.
+        let is_unplaced = !has_flag && matches!(flavor, Flavor::Redis8);
+        assert_eq!(found.iter().any(|finding| finding.kind == DriftKind::StrayKeys), is_unplaced);
 
         let job = repair(&cluster, &topology, SLOT, SOURCE);
         driver.execute(&job).await.unwrap();
@@ -127,7 +131,7 @@ async fn misdirected_slot_has_no_stray_keys_and_moves_forward(flavor: Flavor) {
         cluster.assert_owned(SLOT, SOURCE);
     }
 }
-test_on!(misdirected_slot_has_no_stray_keys_and_moves_forward: redis7, redis8; matrix: valkey);
+test_on!(misdirected_slot_cannot_be_discarded_and_moves_forward: redis7, redis8; matrix: valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_keys_whose_values_differ_are_reported_as_discarded() {

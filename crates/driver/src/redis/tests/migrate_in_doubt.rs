@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redis::{Cmd, ErrorKind, FromRedisValue, RedisError, ServerErrorKind, cmd};
 
-use super::fixture::{Cluster, TIMEOUT, driver, key_in};
+use super::fixture::{Cluster, TIMEOUT, abort_hiding_keys, driver, key_in};
 use crate::redis::{Credentials, Failpoints, Secret, Settings};
 use crate::{Driver as _, DriverError};
 
@@ -200,7 +200,7 @@ async fn migrated_keys_are_served_and_rolled_back_despite_auth_failure() {
         let value: Option<String> = query_with_redirects(&cluster, cmd("GET").arg(key));
         assert_eq!(value.as_deref(), (key != deleted).then_some("kept"));
     }
-    job.ending = true;
+    job = abort_hiding_keys(job);
     let result = driver.execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("WRONGPASS")), "{result:?}");
     cluster.assert_owned(SLOT, 0);

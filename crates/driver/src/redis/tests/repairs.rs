@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::cmd;
-use slotkeeper_core::domain::{ActionKind, Slot, SlotRange};
+use slotkeeper_core::domain::{Ack, ActionKind, Slot, SlotRange};
 use slotkeeper_test_support::{Flavor, test_on};
 use tokio::time::sleep;
 
@@ -69,7 +69,10 @@ async fn repair_returns_oversized_keys() {
     cmd("ASKING").exec(&mut importer).unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg(vec![7_u8; 3 << 20]).exec(&mut importer).unwrap();
     let job = repair(&cluster, &Arc::new(cluster.topology()), SLOT, 0);
-    driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() }).execute(&job).await.unwrap();
+    let driver = driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() });
+    assert!(matches!(driver.execute(&job).await, Err(DriverError::Pause(_))));
+    job.progress.set_acks(&[Ack::HiddenKeys].into());
+    driver.execute(&job).await.unwrap();
     cluster.assert_owned(SLOT, 0);
     assert_eq!([0, 1].map(|index: usize| cluster.servers[index].keys_in(SLOT)), [2, 0]);
 }

@@ -336,7 +336,7 @@ async fn big_key_requires_acknowledgement() {
     let result = driver().execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Incomplete(reason)) if reason.contains(&escaped)), "{result:?}");
     cluster.assert_owned(701, 1);
-    job.ending = true;
+    job = abort_hiding_keys(job);
     let result = driver().execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains(&escaped)), "{result:?}");
     for (slot, keys) in [(SLOT, 11), (701, 10)] {
@@ -406,7 +406,7 @@ async fn rollback_keeps_imported_keys_of_target_losing_its_last_slot() {
     });
     settings.big_key_bytes = 1 << 20;
     let mut job = cluster.job(&topology, 0, 2, &[(SLOT, 701)]);
-    job.ending = true;
+    job = abort_hiding_keys(job);
     let result = driver(settings).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("more than")), "{result:?}");
     for (slot, keys) in [(SLOT, 3001), (701, 3000)] {
@@ -450,7 +450,7 @@ async fn rollback_closes_only_a_few_slots_at_a_time() {
     });
     let settings = Settings { big_key_bytes: 1 << 20, failpoints, ..Settings::default() };
     let mut job = cluster.job(&topology, 0, 1, &[(slots.start, slots.end - 1)]);
-    job.ending = true;
+    job = abort_hiding_keys(job);
     let result = driver(settings).execute(&job).await;
     assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("more than")), "{result:?}");
     for slot in slots {
