@@ -1,5 +1,6 @@
 // Runs commands on ioredis or node-redis with its default options. src/applications.rs describes the protocol.
 const fs = require("node:fs");
+const net = require("node:net");
 const readline = require("node:readline");
 
 const library = process.argv[2];
@@ -8,6 +9,13 @@ const { host, port, username, password } = options;
 const readFiles = (paths) => Object.fromEntries(Object.entries(paths).map(([k, path]) => [k, fs.readFileSync(path)]));
 const tls = options.tls && readFiles(options.tls);
 const logError = (error) => console.error(new Date().toISOString(), String(error));
+
+let closed = 0;
+const emit = net.Socket.prototype.emit;
+net.Socket.prototype.emit = function (event, ...args) {
+  if (event === "close") closed += 1;
+  return emit.call(this, event, ...args);
+};
 
 const connectors = {
   async ioredis() {
@@ -24,21 +32,22 @@ const connectors = {
     });
     client.on("error", logError);
     await client.connect();
-    return (name, args) => client[name](...args);
+    return (name, args) => client.sendCommand(args[0], false, [name, ...args]);
   },
 };
 
 async function main() {
   const call = await connectors[library]();
   for await (const line of readline.createInterface({ input: process.stdin })) {
-    const [name, ...args] = JSON.parse(line);
-    let reply;
+    const [name, ...args] = line.split(" ");
+    const result = {};
+    closed = 0;
     try {
-      reply = Number(await call(name, args));
+      result.reply = await call(name, args);
     } catch (error) {
-      reply = `${error.constructor.name}: ${error.message}`;
+      result.error = `${error.constructor.name}: ${error.message}`;
     }
-    console.log(JSON.stringify(reply));
+    console.log(JSON.stringify({ ...result, closed }));
   }
   process.exit();
 }

@@ -1,27 +1,30 @@
 //! Applications that use the cluster throughout a seed, each through one long-lived client of a real library.
 //!
 //! The programs in `applications/` only hold the client. They take its options as a JSON argument, read one command per
-//! line as a JSON array, and answer with a line that is an integer reply or the error as a JSON string.
+//! line, and answer with a line of JSON. It has the `reply` or the `error`, and how many connections were `closed`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use crate::data::{FIRST_JOB, KEYS, Queue, Write};
 use crate::deployment::Deployment;
-use crate::losses::Exposure;
+use crate::draw::{Random, pick};
+use crate::focus::Focus;
+use crate::layout::SLOTS;
 use crate::network::Host;
 use crate::process::log;
+use crate::records::{Action, Call, Kind, Record};
 use crate::security::{APPLICATION_USER, CA_FILE, CERT_FILE, KEY_FILE};
 
 /// A client that does not answer for this long hangs. The first command includes the start of its program.
@@ -31,14 +34,8 @@ const PROBE_READS: usize = 250;
 /// A library may learn of a change through an error, so a client has several attempts at the same keys.
 const PROBE_ATTEMPTS: usize = 3;
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
-/// This is coprime with [`KEYS`], so that successive requests jump between the shards and reach every queue.
-const QUEUE_STRIDE: usize = 773;
-
-static QUEUES_BY_SLOT: LazyLock<Vec<Queue>> = LazyLock::new(|| {
-    let mut queues: Vec<_> = Queue::all().collect();
-    queues.sort_by_cached_key(|queue| queue.slot());
-    queues
-});
+/// The time between two uses of moving slots.
+const FOCUSED_PAUSE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Copy)]
 enum Library {
@@ -53,35 +50,55 @@ struct Profile {
     library: Library,
     /// The time between two requests.
     pause: Duration,
-    /// How many keys a request reads, evenly spread over the slots. It also completes one job.
+    /// How many keys a request reads, evenly spread over the slots. It also increments a counter and uses a record.
     reads: usize,
+    /// Whether the application turns to the slots that are moving.
+    follows_moves: bool,
 }
 
-const BUSY_PAUSE: Duration = Duration::from_millis(500);
+impl Profile {
+    const fn busy(name: &'static str, library: Library) -> Self {
+        Self { name, library, pause: Duration::from_millis(500), reads: 1, follows_moves: true }
+    }
+}
+
 const PROFILES: [Profile; 4] = [
-    Profile { name: "redis-py", library: Library::RedisPy, pause: BUSY_PAUSE, reads: 1 },
-    Profile { name: "ioredis", library: Library::Ioredis, pause: BUSY_PAUSE, reads: 1 },
-    Profile { name: "node-redis", library: Library::NodeRedis, pause: BUSY_PAUSE, reads: 1 },
-    Profile { name: "quiet-node-redis", library: Library::NodeRedis, pause: Duration::from_secs(5), reads: 12 },
+    Profile::busy("redis-py", Library::RedisPy),
+    Profile::busy("ioredis", Library::Ioredis),
+    Profile::busy("node-redis", Library::NodeRedis),
+    Profile {
+        name: "quiet-node-redis",
+        library: Library::NodeRedis,
+        pause: Duration::from_secs(5),
+        reads: 12,
+        follows_moves: false,
+    },
 ];
 
 pub struct Applications(Vec<Arc<Mutex<Application>>>);
 
 impl Applications {
-    pub fn start(deployment: &Deployment, tools: &Path) -> Result<Self> {
+    /// Starts the applications, and deals the records out to them.
+    pub fn start(
+        deployment: &Deployment,
+        tools: &Path,
+        records: Vec<Record>,
+        focus: &Arc<Focus>,
+        random: &mut Random,
+    ) -> Result<Self> {
+        let mut shares = PROFILES.map(|_| Vec::new());
+        for (index, record) in records.into_iter().enumerate() {
+            shares[index % PROFILES.len()].push(record);
+        }
         let mut applications = Vec::new();
-        for profile in PROFILES {
-            let mut application = Application::start(profile, deployment, tools)?;
+        for (profile, mut records) in PROFILES.into_iter().zip(shares) {
+            records.sort_by_key(|record| record.slot);
+            let mut application = Application::start(profile, deployment, tools, records, Random::from_rng(random))?;
             application.probe(profile.reads).with_context(|| format!("{} did not start", profile.name))?;
             let application = Arc::new(Mutex::new(application));
             applications.push(Arc::clone(&application));
-            thread::spawn(move || {
-                let mut first = 0;
-                while application.lock().unwrap().serve(first, profile.reads).is_ok() {
-                    first = (first + QUEUE_STRIDE) % KEYS;
-                    thread::sleep(profile.pause);
-                }
-            });
+            let focus = Arc::clone(focus);
+            thread::spawn(move || generate_traffic(&application, profile, &focus));
         }
         Ok(Self(applications))
     }
@@ -98,23 +115,11 @@ impl Applications {
         })
     }
 
-    /// Checks that no read since the last call has missed the initial data, except where that is `allowed`.
-    pub fn check_reads(&self, allowed: Option<&Exposure>) -> Result<()> {
-        for application in &self.0 {
-            let mut application = application.lock().unwrap();
-            for (queue, period) in mem::take(&mut application.missed_reads) {
-                let (name, slot, age) = (application.name, queue.slot(), period.end.elapsed());
-                let miss = format!("{name} missed the initial data of {queue:?} in slot {slot}, {age:.1?} ago");
-                ensure!(allowed.is_some_and(|reads| reads.covers(slot, &period)), miss);
-                log(format_args!("Allowed after the failover: {miss}"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the acknowledged writes so far.
-    pub fn writes(&self) -> Vec<Write> {
-        self.0.iter().flat_map(|application| application.lock().unwrap().writes.clone()).collect()
+    /// Calls `inspect` with all records. The applications wait meanwhile.
+    pub fn with_records<T>(&self, inspect: impl FnOnce(&mut [&mut Record]) -> T) -> T {
+        let mut applications: Vec<_> = self.0.iter().map(|application| application.lock().unwrap()).collect();
+        let mut records: Vec<_> = applications.iter_mut().flat_map(|application| &mut application.records).collect();
+        inspect(&mut records)
     }
 
     /// Logs the errors that the libraries have passed to the applications since the last call.
@@ -137,23 +142,45 @@ impl Applications {
     }
 }
 
+/// Runs until the application fails for good.
+fn generate_traffic(application: &Mutex<Application>, profile: Profile, focus: &Focus) -> Result<()> {
+    let mut served_at = Instant::now();
+    loop {
+        thread::sleep(if profile.follows_moves { FOCUSED_PAUSE } else { profile.pause });
+        let mut application = application.lock().unwrap();
+        if served_at.elapsed() >= profile.pause {
+            let first_slot = application.random.random_range(0..SLOTS);
+            application.serve(first_slot, profile.reads)?;
+            served_at = Instant::now();
+        } else {
+            application.use_slots(&focus.list_ranges())?;
+        }
+    }
+}
+
 struct Application {
     name: &'static str,
     program: BufReader<UnixStream>,
-    writes: Vec<Write>,
-    missed_reads: Vec<(Queue, Range<Instant>)>,
-    request_count: usize,
+    /// The records that only this application uses, in slot order.
+    records: Vec<Record>,
+    random: Random,
     command_count: usize,
     error_count: usize,
     max_latency: Duration,
     /// Error messages, grouped by their text without digits.
     recent_errors: BTreeMap<String, Vec<String>>,
     /// Why the application has stopped for good.
-    failure: Option<anyhow::Error>,
+    failure: Option<String>,
 }
 
 impl Application {
-    fn start(profile: Profile, deployment: &Deployment, tools: &Path) -> Result<Self> {
+    fn start(
+        profile: Profile,
+        deployment: &Deployment,
+        tools: &Path,
+        records: Vec<Record>,
+        random: Random,
+    ) -> Result<Self> {
         let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
         let mut command = Host::APPLICATIONS.enter();
         match profile.library {
@@ -177,9 +204,8 @@ impl Application {
         Ok(Self {
             name: profile.name,
             program: BufReader::new(socket),
-            writes: Vec::new(),
-            missed_reads: Vec::new(),
-            request_count: 0,
+            records,
+            random,
             command_count: 0,
             error_count: 0,
             max_latency: Duration::ZERO,
@@ -201,55 +227,75 @@ impl Application {
         bail!("{PROBE_ATTEMPTS} requests in a row had errors, such as: {}", errors[0])
     }
 
-    /// Serves one request, starting at the queue with the index `first` in slot order.
-    ///
-    /// Errors of the library are counted; any other failure is final.
-    fn serve(&mut self, first: usize, reads: usize) -> Result<()> {
-        if self.failure.is_none() {
-            self.failure = self.send_commands(first, reads).err();
+    /// Serves one request, whose reads start at `first_slot`.
+    fn serve(&mut self, first_slot: usize, reads: usize) -> Result<()> {
+        let count = self.records.len();
+        for index in 0..reads {
+            let slot = (first_slot + index * SLOTS / reads) % SLOTS;
+            self.call(self.count_records_before(slot) % count, Action::Read)?;
         }
-        self.failure.as_ref().map_or(Ok(()), |failure| bail!("{failure:#}"))
+        let first = self.count_records_before(first_slot);
+        let counter = (first..count).chain(0..first).find(|&index| self.records[index].kind == Kind::Counter);
+        self.call(counter.context("the application has no counter")?, Action::Increment { field: 0 })?;
+        let index = self.random.random_range(0..count);
+        self.use_record(index)
     }
 
-    fn send_commands(&mut self, first: usize, reads: usize) -> Result<()> {
-        self.request_count += 1;
-        for index in 0..reads {
-            let queue = QUEUES_BY_SLOT[(first + index * KEYS / reads) % KEYS];
-            let started = Instant::now();
-            if self.call(&["SISMEMBER", &queue.done_key(), FIRST_JOB])? == Some(0) {
-                self.missed_reads.push((queue, started..Instant::now()));
-            }
+    /// Uses one of the records in `ranges`, if there is one.
+    fn use_slots(&mut self, ranges: &[RangeInclusive<u16>]) -> Result<()> {
+        let list_indexes = |range: &RangeInclusive<u16>| {
+            let first = self.count_records_before(usize::from(*range.start()));
+            first..self.count_records_before(usize::from(*range.end()) + 1)
+        };
+        let indexes: Vec<_> = ranges.iter().flat_map(list_indexes).collect();
+        if indexes.is_empty() {
+            return Ok(());
         }
-        let queue = QUEUES_BY_SLOT[first];
-        let job = format!("{}:{}", self.name, self.request_count);
-        let started = Instant::now();
-        if self.call(&["SADD", &queue.open_key(), &job])?.is_some() {
-            let is_done = self.call(&["SMOVE", &queue.open_key(), &queue.done_key(), &job])?.is_some();
-            self.writes.push(Write { queue, job, is_done, period: Some(started..Instant::now()) });
+        let index = pick(&mut self.random, &indexes);
+        self.use_record(index)
+    }
+
+    fn count_records_before(&self, slot: usize) -> usize {
+        self.records.partition_point(|record| usize::from(record.slot) < slot)
+    }
+
+    fn use_record(&mut self, index: usize) -> Result<()> {
+        let actions = self.records[index].draw_actions(&mut self.random);
+        actions.into_iter().try_for_each(|action| self.call(index, action))
+    }
+
+    /// Runs a command and adds it to its record's history. Errors of the library are counted; any other failure is final.
+    fn call(&mut self, index: usize, action: Action) -> Result<()> {
+        if let Some(failure) = &self.failure {
+            bail!("{failure}");
         }
+        let command = self.records[index].format_command(action);
+        let call = self.send(action, &command).inspect_err(|error| self.failure = Some(format!("{error:#}")))?;
+        if self.command_count > 0 {
+            self.max_latency = self.max_latency.max(call.period.end - call.period.start);
+        }
+        self.command_count += 1;
+        if let Err(error) = &call.result {
+            self.error_count += 1;
+            self.recent_errors.entry(error.replace(char::is_numeric, "")).or_default().push(error.clone());
+        }
+        self.records[index].calls.push(call);
         Ok(())
     }
 
-    /// Returns a command's reply, or `None` if the library has raised an error.
-    fn call(&mut self, command: &[&str]) -> Result<Option<i64>> {
+    fn send(&mut self, action: Action, command: &str) -> Result<Call> {
         let started = Instant::now();
-        let request = format!("{}\n", json!(command));
-        self.program.get_mut().write_all(request.as_bytes()).context("the program has exited")?;
+        self.program.get_mut().write_all(format!("{command}\n").as_bytes()).context("the program has exited")?;
         let mut line = String::new();
         let result = self.program.read_line(&mut line);
-        result.with_context(|| format!("{:?} had no reply after {:.0?}", &command[..2], started.elapsed()))?;
+        result.with_context(|| format!("{command} had no reply after {:.0?}", started.elapsed()))?;
         ensure!(!line.is_empty(), "the program has exited");
-        if self.command_count > 0 {
-            self.max_latency = self.max_latency.max(started.elapsed());
-        }
-        self.command_count += 1;
-        match serde_json::from_str(&line)? {
-            Value::String(error) => {
-                self.error_count += 1;
-                self.recent_errors.entry(error.replace(char::is_numeric, "")).or_default().push(error);
-                Ok(None)
-            }
-            reply => reply.as_i64().map(Some).with_context(|| format!("{command:?} returned {reply}")),
-        }
+        let mut answer: Value = serde_json::from_str(&line)?;
+        let result = match answer["error"].take() {
+            Value::String(error) => Err(error),
+            _ => Ok(answer.get("reply").with_context(|| format!("{command} returned {line}"))?.clone()),
+        };
+        let closed_connections = serde_json::from_value(answer["closed"].take())?;
+        Ok(Call { action, result, closed_connections, period: started..Instant::now() })
     }
 }

@@ -1,5 +1,6 @@
 //! Stock servers, one per host, and the cluster that they form before slotkeeper first sees them.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -12,11 +13,12 @@ use rustls::ClientConfig;
 use slotkeeper_test_support::TIMEOUT;
 use slotkeeper_test_support::redis::resp::{Connection, Reply};
 
-use crate::data::KEYS;
 use crate::draw::{Addressing, Protection, Server, Site};
 use crate::layout::{SLOTS, Shard};
+use crate::memory::AMPLE_LIMIT_BYTES;
 use crate::network::{Host, Network, publish_port};
 use crate::process::{capture, retry, run_script};
+use crate::records::KEYS;
 use crate::security::{ADMIN_USER, issue_certificates};
 
 /// The command for `maintenance roll --exec`.
@@ -27,6 +29,8 @@ const BUS_PORT_OFFSET: u16 = 10_000;
 const PUBLISHED_PORT_BASE: u16 = 7000;
 /// How long the snapshot of an average shard takes in a seed with slow full syncs.
 const SLOW_SNAPSHOT: Duration = Duration::from_secs(65);
+/// `CONFIG GET` shows the primary of a replica under these names.
+const ROLE_SETTINGS: [&str; 2] = ["replicaof", "slaveof"];
 
 /// Returns every port that a connection of the cluster bus can have at its listening end.
 pub fn list_bus_ports() -> Vec<u16> {
@@ -40,6 +44,8 @@ pub struct Deployment {
     binary: PathBuf,
     tls: Arc<ClientConfig>,
     host_count: u8,
+    /// What each server reported when it first started.
+    initial_settings: BTreeMap<Host, BTreeMap<String, String>>,
 }
 
 impl Deployment {
@@ -54,7 +60,14 @@ impl Deployment {
         ensure!(binary.exists(), "{} is missing; `make test-field` installs it", binary.display());
         fs::write("server", include_str!("server.sh"))?;
         let network = Network::start(site.round_trip)?;
-        Ok(Self { site: site.clone(), network, binary, tls: issue_certificates()?, host_count: 0 })
+        Ok(Self {
+            site: site.clone(),
+            network,
+            binary,
+            tls: issue_certificates()?,
+            host_count: 0,
+            initial_settings: BTreeMap::new(),
+        })
     }
 
     pub fn allocate_host(&mut self) -> Host {
@@ -118,7 +131,7 @@ impl Deployment {
     }
 
     /// Creates the hosts, each with an empty server.
-    pub fn start_servers(&self, hosts: &[Host]) -> Result<()> {
+    pub fn start_servers(&mut self, hosts: &[Host]) -> Result<()> {
         for &host in hosts {
             self.network.add_host(host)?;
             if let Some(port) = self.published_port(host) {
@@ -130,7 +143,33 @@ impl Deployment {
             fs::write(format!("{host}/server.conf"), self.settings(host)?.join("\n") + "\n")?;
             run_script(&format!("sh server start {host}"))?;
         }
-        hosts.iter().try_for_each(|&host| retry(TIMEOUT, || self.call(host, "PING")).map(drop))
+        for &host in hosts {
+            retry(TIMEOUT, || self.call(host, "PING"))?;
+            self.initial_settings.insert(host, self.read_settings(host)?);
+        }
+        Ok(())
+    }
+
+    fn read_settings(&self, host: Host) -> Result<BTreeMap<String, String>> {
+        let words = self.call(host, "CONFIG GET *")?.array();
+        let pairs = words.as_chunks().0.iter().map(|[name, value]| (name.clone().text(), value.clone().text()));
+        Ok(pairs.filter(|(name, _)| !ROLE_SETTINGS.contains(&name.as_str())).collect())
+    }
+
+    /// Checks that the servers have the settings with which they first started.
+    pub fn check_settings(&self, hosts: &[Host]) -> Result<()> {
+        let mut changes = Vec::new();
+        for &host in hosts {
+            let settings = self.read_settings(host)?;
+            for (name, initial) in &self.initial_settings[&host] {
+                let value = settings.get(name).with_context(|| format!("{host} no longer reports {name}"))?;
+                if value != initial {
+                    changes.push(format!("{name} of {host} has changed from {initial:?} to {value:?}"));
+                }
+            }
+        }
+        ensure!(changes.is_empty(), "{}", changes.join(", "));
+        Ok(())
     }
 
     pub fn stop_servers(hosts: &[Host]) -> Result<()> {
@@ -144,6 +183,10 @@ impl Deployment {
         lines.extend(site.protection.settings(site.server, PORT)?);
         if site.min_replicas_to_write > 0 {
             lines.push(format!("min-replicas-to-write {}", site.min_replicas_to_write));
+        }
+        if let Some(policy) = site.memory_policy {
+            lines.push(format!("maxmemory {AMPLE_LIMIT_BYTES}"));
+            lines.push(format!("maxmemory-policy {policy}"));
         }
         if site.addressing == Addressing::HostNames && site.server != Server::Redis6 {
             lines.push(format!("cluster-announce-hostname {host}"));

@@ -8,6 +8,7 @@ pub use rand::rngs::Xoshiro256PlusPlus as Random;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::faults::draw::{Fault, draw_faults};
+use crate::memory::draw_policy;
 
 const SHARDS: RangeInclusive<usize> = 3..=6;
 pub const MAX_REPLICAS: usize = 2;
@@ -17,6 +18,8 @@ const STEPS_WITH_SLOW_SYNC: usize = 2;
 const MAX_ROLLED_NODES: usize = 10;
 /// Distinguishes the random stream of rebalances and REST styles from the other streams of a seed.
 const EXTRA_STREAM: u64 = 1 << 63;
+/// The random stream of memory limits and of the applications' commands.
+const DATA_STREAM: u64 = 1 << 62;
 
 /// Everything that a seed decides.
 pub struct Scenario {
@@ -25,6 +28,8 @@ pub struct Scenario {
     /// Whether a controller group manages the cluster. Otherwise, commands use `--seed`.
     pub has_group: bool,
     pub steps: Vec<Step>,
+    /// Chooses the applications' commands.
+    pub data_random: Random,
 }
 
 /// The servers and their network before the first request.
@@ -41,6 +46,8 @@ pub struct Site {
     pub round_trip: Duration,
     pub has_slow_sync: bool,
     pub min_replicas_to_write: usize,
+    /// The `maxmemory-policy`, if the servers have a `maxmemory`.
+    pub memory_policy: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +86,8 @@ pub struct Step {
     pub is_repeated: bool,
     pub faults: Vec<Fault>,
     pub style: RestStyle,
+    /// The free memory of a drain's targets as a share of the data that moves, if it is scarce.
+    pub room_percent: Option<usize>,
 }
 
 /// How a request is made over REST.
@@ -144,7 +153,8 @@ impl Scenario {
         let site = Site::draw(random);
         let mut replicas = vec![site.replicas; site.shares.len()];
         let length = if site.has_slow_sync { STEPS_WITH_SLOW_SYNC } else { STEPS };
-        let mut scenario = Self { seed, site, has_group: random.random_ratio(1, 3), steps: Vec::new() };
+        let data_random = Random::seed_from_u64(seed ^ DATA_STREAM);
+        let mut scenario = Self { seed, site, has_group: random.random_ratio(1, 3), steps: Vec::new(), data_random };
         let mut replicas_after = Vec::new();
         while scenario.steps.len() < length {
             let change = scenario.draw_change(random, &replicas);
@@ -167,6 +177,7 @@ impl Scenario {
                 is_split: extra_random.random_ratio(1, 2),
             };
         }
+        scenario.site.memory_policy = draw_policy(&mut scenario.data_random, &mut scenario.steps);
         scenario
     }
 
@@ -220,7 +231,7 @@ impl Scenario {
         };
         // Every request but a roll states a goal.
         let is_repeated = random.random_ratio(1, 2) && change != Change::Roll;
-        Step { change, surface, is_repeated, faults: Vec::new(), style: RestStyle::default() }
+        Step { change, surface, is_repeated, faults: Vec::new(), style: RestStyle::default(), room_percent: None }
     }
 }
 
@@ -240,6 +251,7 @@ impl Site {
             round_trip: Duration::from_micros(pick(random, &[200, 1000, 2000])),
             has_slow_sync: random.random_ratio(1, 5),
             min_replicas_to_write: usize::from(random.random_ratio(1, 5) && replicas > 0),
+            memory_policy: None,
         }
     }
 
@@ -292,6 +304,7 @@ impl fmt::Display for Scenario {
             (self.has_group, "controller group"),
         ];
         traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
+        self.site.memory_policy.iter().try_for_each(|policy| write!(f, ", maxmemory with {policy}"))?;
         self.steps.iter().try_for_each(|step| write!(f, "\n    {step}"))
     }
 }
@@ -302,6 +315,7 @@ impl fmt::Display for Step {
         let traits =
             [(self.style.is_split, "a call per change"), (self.style.starts_on_approval, "starts on approval")];
         traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
+        self.room_percent.iter().try_for_each(|percent| write!(f, ", room for {percent}%"))?;
         self.faults.iter().try_for_each(|fault| write!(f, "; {fault}"))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::deployment::Deployment;
-use crate::layout::{Layout, Shard, list_hosts};
+use crate::layout::{Layout, Shard, find_field, list_hosts};
 use crate::network::Host;
 use crate::process::{log, retry};
 use crate::request::Goal;
@@ -58,6 +58,22 @@ pub fn check_removals(deployment: &Deployment, hosts: &[Host], reported: &[Host]
         ensure!(keys == 0, "the removed {host} still has {keys} keys");
     }
     Ok(())
+}
+
+/// Checks that no server has evicted a key. The operator never acknowledges `memory`.
+pub fn check_evictions(deployment: &Deployment, hosts: &[Host]) -> Result<()> {
+    for &host in hosts {
+        let info = deployment.call(host, "INFO stats")?.text();
+        let count = find_field(&info, "evicted_keys")?;
+        ensure!(count == "0", "{host} has evicted {count} keys");
+    }
+    Ok(())
+}
+
+/// Returns how often a server has redirected a command in a half-moved slot since it started.
+pub fn count_ask_redirects(deployment: &Deployment, host: Host) -> Result<usize> {
+    let info = deployment.call(host, "INFO errorstats")?.text();
+    Ok(find_field(&info, "errorstat_ASK").unwrap_or("0").trim_start_matches("count=").parse()?)
 }
 
 /// Checks that a roll has restarted every server and changed nothing else, and that other requests restart none.

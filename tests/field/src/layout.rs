@@ -109,7 +109,7 @@ fn check_replication(info: &str, (ip, port): &(String, u16)) -> Result<()> {
     Ok(())
 }
 
-fn find_field<'a>(info: &'a str, name: &str) -> Result<&'a str> {
+pub fn find_field<'a>(info: &'a str, name: &str) -> Result<&'a str> {
     let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     value.with_context(|| format!("the server does not report {name}"))
 }

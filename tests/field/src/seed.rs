@@ -1,7 +1,9 @@
 //! The life of one seed. Its standard output is the transcript, and its files are in the current directory.
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,11 +14,14 @@ use crate::deployment::Deployment;
 use crate::draw::{Addressing, Scenario, Step};
 use crate::faults::draw::Kind;
 use crate::faults::{Effects, Injector};
-use crate::layout::{Layout, Shard};
-use crate::losses::Losses;
+use crate::focus::Focus;
+use crate::layout::{Layout, Shard, list_hosts};
+use crate::losses::{ANOMALIES_FILE, Losses};
+use crate::memory::{Shortage, count_large_values};
 use crate::network::Host;
 use crate::operator::{Operator, Submission};
 use crate::process::{log, measure_cpu_seconds};
+use crate::records::{self, LARGE_VALUE_BYTES, list_records};
 use crate::request::{Goal, Request};
 use crate::scope::Moves;
 use crate::{data, judge, scope};
@@ -42,7 +47,8 @@ pub fn run(seed: u64, binary: &Path, tools: &Path) -> Result<()> {
     let seconds = started.elapsed().as_secs();
     let cpu_seconds = measure_cpu_seconds()?;
     let cost = format!("{seconds} s, {cpu_seconds} s of CPU");
-    let mut summary = vec![cost, field.applications.summarize(), field.losses.summarize()];
+    let redirects = format!("{} ASK redirects", field.ask_redirects.values().sum::<usize>());
+    let mut summary = vec![cost, field.applications.summarize(), redirects, field.losses.summarize()];
     summary.extend(field.fault_outcomes);
     fs::write(SUMMARY_FILE, summary.join("; "))?;
     result
@@ -52,6 +58,9 @@ struct Field {
     deployment: Deployment,
     operator: Operator,
     applications: Applications,
+    focus: Arc<Focus>,
+    /// The count of each server process, by its `run_id`.
+    ask_redirects: BTreeMap<String, usize>,
     layout: Layout,
     losses: Losses,
     fault_outcomes: Vec<String>,
@@ -62,10 +71,21 @@ impl Field {
         let mut deployment = Deployment::new(&scenario.site, tools)?;
         let shards = deployment.form_cluster()?;
         let layout = judge::wait_for_shape(&deployment, &Goal::keep(shards), 2 * TIMEOUT)?;
-        data::load(&deployment, &layout)?;
-        let applications = Applications::start(&deployment, tools)?;
+        let records = list_records(count_large_values(&scenario.steps));
+        data::load(&deployment, &layout, &records)?;
+        let focus = Arc::default();
+        let applications = Applications::start(&deployment, tools, records, &focus, &mut scenario.data_random.clone())?;
         let operator = Operator::start(binary, &deployment, scenario.has_group)?;
-        Ok(Self { deployment, operator, applications, layout, losses: Losses::default(), fault_outcomes: Vec::new() })
+        Ok(Self {
+            deployment,
+            operator,
+            applications,
+            focus,
+            ask_redirects: BTreeMap::new(),
+            layout,
+            losses: Losses::default(),
+            fault_outcomes: Vec::new(),
+        })
     }
 
     fn take_step(&mut self, step: &Step) -> Result<()> {
@@ -93,9 +113,17 @@ impl Field {
     /// Makes a request under its faults. Notes their outcomes and the data loss reports even if it fails.
     fn submit(&mut self, step: &Step, request: &Request) -> Result<Effects> {
         let mut injector = Injector::new(&self.deployment, &self.operator, request, &self.layout);
-        let submission = Submission::new(injector.choose_rate(&step.faults));
-        let result = injector.run(step, &submission);
+        let submission = Submission::new(injector.choose_rate(&step.faults), self.limit_memory(step, &request.goal)?);
+        let mut primaries = Vec::new();
+        if request.goal.estimate_moves(&self.layout) > 0 {
+            let shards = if request.goal.may_regroup { &self.layout.shards } else { &request.goal.shards };
+            primaries.extend(shards.iter().map(Shard::primary));
+        }
+        let result = self.focus.follow(&self.deployment, &primaries, || injector.run(step, &submission));
+        // The judge's own reads need memory too.
+        let result = result.and_then(|()| submission.shortage.end(&self.deployment));
         let mut effects = injector.effects;
+        effects.has_discarded_values = submission.has_discarded_values();
         self.fault_outcomes.append(&mut effects.outcomes);
         for report in submission.into_reports() {
             self.losses.add_report(report);
@@ -105,6 +133,15 @@ impl Field {
             failed_over.period.end = Instant::now();
         }
         result.map(|()| effects)
+    }
+
+    fn limit_memory(&self, step: &Step, goal: &Goal) -> Result<Shortage> {
+        let Some(percent) = step.room_percent else { return Ok(Shortage::default()) };
+        let is_drained = |slot| goal.shards.iter().all(|shard| !shard.slots.contains(&slot));
+        let large_values = self.applications.with_records(|records| {
+            records.iter().filter(|record| record.kind == records::Kind::Large && is_drained(record.slot)).count()
+        });
+        Shortage::begin(&self.deployment, &goal.shards, large_values * LARGE_VALUE_BYTES * percent / 100)
     }
 
     fn judge_scope(&self, step: &Step, goal: &Goal, after: &Layout, effects: &Effects) -> Result<()> {
@@ -141,9 +178,27 @@ impl Field {
         judge::check_removals(&self.deployment, &request.removals, &reported)?;
         judge::check_restarts(&self.layout, &layout, request.goal.is_restarted, effects.crashed)?;
         self.applications.probe()?;
-        let missing = data::find_missing(&self.deployment, &layout, &self.applications.writes())?;
-        self.losses.judge(missing, effects.unreplicated.as_ref())?;
-        self.applications.check_reads(effects.failed_over.as_ref())?;
+        for (&host, run_id) in &self.layout.run_ids {
+            let run_id = layout.run_ids.get(&host).unwrap_or(run_id);
+            self.ask_redirects.insert(run_id.clone(), judge::count_ask_redirects(&self.deployment, host)?);
+        }
+        let hosts = [list_hosts(&layout.shards), request.removals.clone()].concat();
+        let results = [
+            judge::check_evictions(&self.deployment, &hosts),
+            self.judge_histories(&layout, effects),
+            self.deployment.check_settings(&hosts),
+        ];
+        let failures: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
+        ensure!(failures.is_empty(), "{}", failures.join("; "));
         Ok(layout)
+    }
+
+    fn judge_histories(&mut self, layout: &Layout, effects: &Effects) -> Result<()> {
+        let evidence = File::options().create(true).append(true).open(ANOMALIES_FILE)?;
+        self.applications.with_records(|records| {
+            data::read_all(&self.deployment, layout, records)?;
+            self.losses.judge(records, effects, evidence)?;
+            records.iter_mut().try_for_each(|record| record.restart_history())
+        })
     }
 }

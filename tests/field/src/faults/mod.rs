@@ -37,6 +37,8 @@ pub struct Effects {
     pub failure: Option<anyhow::Error>,
     /// Whether a rival has changed the weight of the shard of [`Host::ENTRY`].
     pub has_rival_run: bool,
+    /// Whether the operator had to choose between two values of a key.
+    pub has_discarded_values: bool,
     pub crashed: Option<Host>,
     /// The slots of a source that was replaced.
     pub failed_over: Option<Exposure>,

@@ -1,5 +1,5 @@
-//! Makes requests as the guides describe them. The operator retries only after a fault, and never sends a change to a
-//! server.
+//! Makes requests as the guides describe them. The operator retries only after a fault or for lack of memory. Its only
+//! change to a server is to raise a low `maxmemory` when slotkeeper asks for that.
 
 pub mod advice;
 pub mod apply;
@@ -108,10 +108,22 @@ impl Operator {
             let acks = request.acks.iter().copied().chain(loss_acks.iter().map(String::as_str));
             arguments.extend(acks.flat_map(|ack| ["--ack", ack]));
             arguments.extend(rate.iter().flat_map(|rate| ["--slots-per-second", rate]));
-            let run = Run::execute(&self.user(), &arguments, &self.connection, &submission.process_group)?;
+            let was_short = submission.shortage.is_active();
+            let mut is_running = false;
+            // A rollout may wait for memory without exiting.
+            let react = |line: &str| {
+                is_running |= line.starts_with("running, ");
+                if is_running && line.contains("maxmemory") { submission.shortage.end(deployment) } else { Ok(()) }
+            };
+            let group = &submission.process_group;
+            let run = Run::execute_within(REQUEST_TIMEOUT, &self.user(), &arguments, &self.connection, group, react)?;
             submission.reports.lock().unwrap().extend(run.list_reports()?);
             submission.rollouts.lock().unwrap().extend_from_slice(&run.rollouts);
-            loss_acks = run.find_loss_ack().into_iter().chain(advice::find_discard_ack(&run.text)).collect();
+            loss_acks = run.find_loss_ack().into_iter().chain(submission.choose_values(&run.text)).collect();
+            if was_short && run.lacks_memory() {
+                submission.shortage.end(deployment)?;
+                continue;
+            }
             let failure = format!("`slotkeeper apply` ended with {}", run.status);
             match run.status.code() {
                 Some(0) => return Ok(()),

@@ -13,11 +13,10 @@ use rustix::process::Pid;
 use serde_json::{Value, json};
 use slotkeeper_test_support::TIMEOUT;
 
-use super::advice::find_discard_ack;
 use super::{BINARY_LINK, EXIT_REFUSED, REQUEST_TIMEOUT, ROLL, Run, Submission, run_once};
 use crate::deployment::Deployment;
 use crate::draw::RestStyle;
-use crate::losses::Report;
+use crate::losses::{Claim, Report};
 use crate::network::{Host, SUBNET};
 use crate::process::{capture, log, retry};
 use crate::request::{Addition, Drain, Request};
@@ -80,10 +79,19 @@ impl Group {
         for call in &earlier {
             author.send(call)?.into_success()?;
         }
-        let plan = &author.send(&last)?.into_success()?["plan"];
+        let mut plan = author.send(&last)?.into_success()?["plan"].take();
         if plan.is_null() {
             return Ok(());
         }
+        let lacks_memory = |check: &&Value| check["name"] == "memory" && check["level"] != "ok";
+        if submission.shortage.is_active()
+            && let Some(check) = plan["checks"].as_array().into_iter().flatten().find(lacks_memory)
+        {
+            log(format_args!("The plan has the check {check}"));
+            submission.shortage.end(deployment)?;
+            plan = author.post(&(read_text(&plan, "href")? + "/refresh"), &json!({}))?["plan"].take();
+        }
+        let plan = &plan;
         let path = read_text(plan, "href")? + "/rollout";
         let member = deployment.address(request.goal.shards[0].primary());
         if !style.starts_on_approval {
@@ -103,7 +111,7 @@ impl Group {
             author.post(&format!("{path}/throttle"), &json!({"slots_per_second": rate}))?;
         }
         author.repeat(&last, plan)?;
-        author.follow(&path, submission)
+        author.follow(deployment, &path, submission)
     }
 
     /// Repeats the last call of a request that has succeeded.
@@ -255,27 +263,29 @@ impl Caller {
         Ok(())
     }
 
-    /// Waits for the end of a rollout. An outage needs no operator, so this resumes it only to acknowledge data loss.
-    fn follow(&self, path: &str, submission: &Submission) -> Result<()> {
+    /// Waits for the end of a rollout. An outage needs no operator, so this resumes it only to acknowledge data loss,
+    /// or after it has raised a memory limit.
+    fn follow(&self, deployment: &Deployment, path: &str, submission: &Submission) -> Result<()> {
         let started = Instant::now();
         let mut retries = 0;
         loop {
             let rollout = self.get(&format!("{path}?wait=30s&known_state=running"))?;
-            for report in rollout["data_loss"].as_array().into_iter().flatten() {
-                let ranges: Vec<[u16; 2]> = serde_json::from_value(report["slots"].clone())?;
-                let slots = ranges.into_iter().flat_map(|[first, last]| first..=last).collect();
-                submission.reports.lock().unwrap().push(Report { slots, text: report.to_string() });
-            }
+            submission.reports.lock().unwrap().extend(list_reports(&rollout)?);
             let status = format!("the rollout is {}: {}", rollout["state"], rollout["cause"]);
             log(&status);
+            let lacks_memory = submission.shortage.is_active() && status.contains("memory");
+            if lacks_memory {
+                submission.shortage.end(deployment)?;
+            }
             match rollout["state"].as_str() {
                 Some("succeeded") => return Ok(()),
                 Some("completed_with_data_loss") if retries > 0 => return Ok(()),
                 Some("running") if started.elapsed() < REQUEST_TIMEOUT => {}
+                Some("blocked") if lacks_memory => _ = self.post(&format!("{path}/resume"), &json!({}))?,
                 Some("blocked") => {
                     submission.wait_to_retry(&mut retries).context(status)?;
                     let blocked = self.get(path)?;
-                    let mut acks = Vec::from_iter(find_discard_ack(&blocked.to_string()));
+                    let mut acks = Vec::from_iter(submission.choose_values(&blocked.to_string()));
                     acks.extend(blocked["required_ack"].as_str().map(str::to_owned));
                     if !acks.is_empty() {
                         self.post(&format!("{path}/resume"), &json!({"acks": acks}))?;
@@ -316,6 +326,19 @@ impl Caller {
         command.args(["--oauth2-bearer", &self.token]).arg(format!("{ENDPOINT}{path}"));
         command
     }
+}
+
+fn list_reports(rollout: &Value) -> Result<Vec<Report>> {
+    let warnings = rollout["warnings"].as_array().into_iter().flatten();
+    let mut reports: Vec<_> =
+        warnings.filter_map(|warning| Report::from_warning(warning["message"].as_str()?)).collect();
+    for report in rollout["data_loss"].as_array().into_iter().flatten() {
+        let ranges: Vec<[u16; 2]> = serde_json::from_value(report["slots"].clone())?;
+        let slots = ranges.into_iter().flat_map(|[first, last]| first..=last).collect();
+        let claim = if report["evidence"]["code"] == "possible-data-loss" { Claim::PossibleLoss } else { Claim::Loss };
+        reports.push(Report { claim, slots, text: report.to_string() });
+    }
+    Ok(reports)
 }
 
 fn write_config(deployment: &Deployment) -> Result<()> {

@@ -1,6 +1,5 @@
 //! Runs slotkeeper and reads its output as a person would.
 
-use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader};
 use std::ops::Range;
 use std::os::unix::process::CommandExt as _;
@@ -12,7 +11,7 @@ use anyhow::{Context as _, Result};
 use rustix::process::Pid;
 
 use super::{BINARY_LINK, REQUEST_TIMEOUT};
-use crate::losses::Report;
+use crate::losses::{Claim, Report, parse_slots};
 use crate::process::{log, quote};
 
 pub const EXIT_REFUSED: i32 = 3;
@@ -21,6 +20,8 @@ pub const EXIT_STOPPED: i32 = 7;
 pub const EXIT_UNCONFIRMED: i32 = 8;
 /// The exit code of timeout(1).
 const EXIT_TIMED_OUT: i32 = 124;
+/// An interrupted command has about 30 s to undo its temporary changes. After this time, it gets SIGKILL.
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A command that has ended.
 pub struct Run {
@@ -37,22 +38,25 @@ impl Run {
     /// Runs slotkeeper in the account `user`, which has its own state directory and marks its lines in the transcript.
     /// `group` holds the process group meanwhile.
     pub fn execute(user: &str, arguments: &[&str], connection: &[String], group: &Mutex<Option<Pid>>) -> Result<Self> {
-        Self::execute_within(REQUEST_TIMEOUT, user, arguments, connection, group)
+        Self::execute_within(REQUEST_TIMEOUT, user, arguments, connection, group, |_| Ok(()))
     }
 
-    /// Like [`Self::execute`], but ends the command after `timeout`.
+    /// Like [`Self::execute`], but interrupts the command after `timeout`, and calls `react` with each line.
     pub fn execute_within(
         timeout: Duration,
         user: &str,
         arguments: &[&str],
         connection: &[String],
         group: &Mutex<Option<Pid>>,
+        mut react: impl FnMut(&str) -> Result<()>,
     ) -> Result<Self> {
         let home = std::env::current_dir()?.join(user);
         std::fs::create_dir_all(&home)?;
         let (reader, writer) = io::pipe()?;
         let mut command = Command::new("timeout");
-        command.args(["-vk10", &timeout.as_secs().to_string(), BINARY_LINK]).args(arguments).args(connection);
+        // Without `--foreground`, timeout(1) sends each signal twice.
+        command.args(["--foreground", "-vsINT", &format!("-k{}", INTERRUPT_TIMEOUT.as_secs())]);
+        command.args([&timeout.as_secs().to_string(), BINARY_LINK]).args(arguments).args(connection);
         command.env("HOME", home).stdout(writer.try_clone()?).stderr(writer).process_group(0);
         log(format_args!("{user}$ {}", quote(&command)));
         let mut child = command.spawn()?;
@@ -66,6 +70,7 @@ impl Run {
         for line in BufReader::new(reader).lines() {
             let line = line?;
             log(format_args!("{user}| {line}"));
+            react(&line)?;
             if line.starts_with("running, ") {
                 running_since.get_or_insert_with(Instant::now);
             } else if line.starts_with("succeeded, ") {
@@ -84,6 +89,17 @@ impl Run {
         self.status.code() == Some(EXIT_TIMED_OUT) || self.text.contains("timeout: sending signal")
     }
 
+    pub fn has_ignored_interrupt(&self) -> bool {
+        self.text.contains("timeout: sending signal KILL")
+    }
+
+    /// Returns whether the command blames a lack of memory for its end.
+    pub fn lacks_memory(&self) -> bool {
+        let has_stopped = matches!(self.status.code(), Some(EXIT_REFUSED | EXIT_STOPPED | EXIT_UNCONFIRMED));
+        let ending = self.output.rsplit("\nrunning, ").next().unwrap_or_default();
+        has_stopped && ending.contains("memory")
+    }
+
     pub fn names_holder(&self) -> bool {
         self.output.contains("another slotkeeper")
     }
@@ -91,9 +107,12 @@ impl Run {
     pub fn list_reports(&self) -> Result<Vec<Report>> {
         let mut reports = Vec::new();
         for line in self.output.lines() {
-            for rest in line.split("data loss in slots ").skip(1) {
+            if line.starts_with("warning") {
+                reports.extend(Report::from_warning(line));
+            } else if let Some((before, rest)) = line.split_once("data loss in slots ") {
                 let slots = parse_slots(rest).with_context(|| format!("cannot read the slots in: {line}"))?;
-                reports.push(Report { slots, text: line.to_owned() });
+                let claim = if before.ends_with("possible ") { Claim::PossibleLoss } else { Claim::Loss };
+                reports.push(Report { claim, slots, text: line.to_owned() });
             }
         }
         Ok(reports)
@@ -116,14 +135,4 @@ impl Run {
     pub fn asks_for_former_replicas(&self) -> bool {
         self.output.contains("former replicas")
     }
-}
-
-/// Parses the start of a text like `0-3,7: evidence`.
-fn parse_slots(text: &str) -> Option<BTreeSet<u16>> {
-    let mut slots = BTreeSet::new();
-    for range in text.split_once(':')?.0.replace(' ', "").split(',') {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        slots.extend(first.parse::<u16>().ok()?..=last.parse().ok()?);
-    }
-    Some(slots)
 }

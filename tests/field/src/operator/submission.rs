@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,9 @@ use anyhow::{Result, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::Run;
+use super::advice::find_discard_ack;
 use crate::losses::Report;
+use crate::memory::Shortage;
 
 /// The pause before each further attempt.
 const RETRY_PAUSES_SECONDS: [u64; 6] = [1, 2, 4, 8, 16, 32];
@@ -19,6 +22,8 @@ const MAX_OUTPUT_DELAY: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct Submission {
     pub(super) slots_per_second: Option<usize>,
+    pub shortage: Shortage,
+    has_discarded_values: AtomicBool,
     /// The process group of the running `apply`.
     pub(super) process_group: Mutex<Option<Pid>>,
     pub(super) reports: Mutex<Vec<Report>>,
@@ -28,8 +33,8 @@ pub struct Submission {
 }
 
 impl Submission {
-    pub fn new(slots_per_second: Option<usize>) -> Self {
-        Self { slots_per_second, ..Self::default() }
+    pub fn new(slots_per_second: Option<usize>, shortage: Shortage) -> Self {
+        Self { slots_per_second, shortage, ..Self::default() }
     }
 
     /// Runs a fault after which the operator may try again.
@@ -58,6 +63,15 @@ impl Submission {
         let overlap =
             |a: &Range<Instant>, b: &Range<Instant>| a.start.max(b.start) + MAX_OUTPUT_DELAY < a.end.min(b.end);
         self.rollouts.lock().unwrap().iter().any(|own| rival.rollouts.iter().any(|other| overlap(own, other)))
+    }
+
+    /// Takes the first choice between two values that `text` offers, and returns its acknowledgement.
+    pub(super) fn choose_values(&self, text: &str) -> Option<String> {
+        find_discard_ack(text).inspect(|_| self.has_discarded_values.store(true, Ordering::Relaxed))
+    }
+
+    pub fn has_discarded_values(&self) -> bool {
+        self.has_discarded_values.load(Ordering::Relaxed)
     }
 
     pub fn into_reports(self) -> Vec<Report> {

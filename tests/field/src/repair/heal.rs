@@ -22,6 +22,8 @@ const MAX_REPEATS: usize = 3;
 const PAUSE: Duration = Duration::from_secs(4);
 const MAX_WAIT: Duration = Duration::from_secs(90);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
+/// `apply --seed` can wait for a server that never returns. The operator presses Ctrl-C after this time.
+const PATIENCE: Duration = Duration::from_secs(120);
 const PLACEHOLDER: &str = "HOST:PORT";
 /// The acknowledgements that allow deleted keys to come back.
 const REVIVING_ACKS: [&str; 3] = ["stray-keys", "stale-replica", "new-identity"];
@@ -49,7 +51,9 @@ impl Shell {
         options.push(vec!["--yes".to_owned()]);
         options.retain(|option| !has(words, &option[0]));
         let arguments: Vec<_> = words.iter().map(String::as_str).collect();
-        Run::execute_within(timeout, user, &arguments, &options.concat(), &self.process_group)
+        let run = Run::execute_within(timeout, user, &arguments, &options.concat(), &self.process_group, |_| Ok(()))?;
+        ensure!(!run.has_ignored_interrupt(), "`slotkeeper {}` did not stop after SIGINT", words.join(" "));
+        Ok(run)
     }
 
     /// Returns a command that the operator types unprompted.
@@ -176,7 +180,9 @@ impl<'a> Healer<'a> {
     }
 
     fn run(&mut self, words: &[String]) -> Result<Run> {
-        let run = self.shell.run(words, COMMAND_TIMEOUT)?;
+        let may_wait = self.servers.has_dead_nodes && !self.shell.has_group;
+        let timeout = if may_wait { PATIENCE } else { COMMAND_TIMEOUT };
+        let run = self.shell.run(words, timeout)?;
         let command = words.join(" ");
         let is_reading = has(words, "watch") || has(words, "show");
         self.commands += usize::from(!is_reading);
@@ -186,7 +192,8 @@ impl<'a> Healer<'a> {
             self.failed.insert(words.to_vec());
         }
         self.acks.extend(list_values(words, "--ack").into_iter().map(str::to_owned));
-        ensure!(!run.has_timed_out(), "`slotkeeper {command}` did not end within {COMMAND_TIMEOUT:?}");
+        let explains_wait = may_wait && run.text.contains("hint:");
+        ensure!(!run.has_timed_out() || explains_wait, "`slotkeeper {command}` did not end within {timeout:?}");
         let error = run.text.lines().find(|line| line.starts_with("error")).unwrap_or_default();
         // Plan IDs and counts differ between attempts that are otherwise the same.
         let gist = error.split(' ').filter(|word| !word.contains(char::is_numeric)).collect();

@@ -120,5 +120,7 @@ fn follow_advice(servers: &Servers, keys: &Keys, shell: &Shell) -> Result<(Verdi
         (Err(error), true) => verdict.problems.push(format!("the servers are healthy, but {error:#}")),
         (Err(error), false) => verdict.problems.insert(0, format!("{error:#}")),
     }
+    let settings = servers.deployment.check_settings(&servers.hosts());
+    verdict.problems.extend(settings.err().map(|error| format!("{error:#}")));
     Ok((verdict, healer.commands))
 }

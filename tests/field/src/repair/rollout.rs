@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::heal::{Shell, add_acks};
 use super::servers::{History, Servers};
@@ -27,7 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the operator watches the rollout after the break, before pressing Ctrl-C.
 const PATIENCE: Duration = Duration::from_secs(60);
-const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Rollout {
     pub route: Route,
@@ -85,11 +84,12 @@ impl Rollout {
     /// Lets slotkeeper continue, and waits until the operator's command has ended.
     pub fn resume(self, shell: &Shell) -> Result<()> {
         kill_process_group(self.executor, Signal::CONT)?;
-        for (timeout, signal) in [(PATIENCE, Signal::INT), (INTERRUPT_TIMEOUT, Signal::KILL)] {
-            if retry(timeout, || self.commands.is_finished().then_some(()).context("the command runs")).is_err() {
-                log(format_args!("The operator sends {signal:?}"));
-                signal_command(shell, signal);
-            }
+        if retry(PATIENCE, || self.commands.is_finished().then_some(()).context("the command runs")).is_err()
+            && let Some(leader) = *shell.process_group.lock().unwrap()
+        {
+            log("The operator sends SIGINT");
+            // The leader is timeout(1), which passes the signal on. It may have just ended.
+            let _ = kill_process(leader, Signal::INT);
         }
         self.commands.join().unwrap()
     }
