@@ -10,10 +10,18 @@ const readFiles = (paths) => Object.fromEntries(Object.entries(paths).map(([k, p
 const tls = options.tls && readFiles(options.tls);
 const logError = (error) => console.error(new Date().toISOString(), String(error));
 
-let closed = 0;
-const emit = net.Socket.prototype.emit;
+const REFUSAL = /^-(MOVED|ASK|TRYAGAIN|CLUSTERDOWN|NOREPLICAS|OOM|LOADING) /m;
+let key;
+// The socket of each attempt at the present command that no server has refused.
+let attempts = [];
+
+const { emit, write } = net.Socket.prototype;
+net.Socket.prototype.write = function (data, ...args) {
+  if (key && data.includes(key)) attempts.push(this);
+  return write.call(this, data, ...args);
+};
 net.Socket.prototype.emit = function (event, ...args) {
-  if (event === "close") closed += 1;
+  if (event === "data" && attempts.includes(this) && REFUSAL.test(args[0])) attempts.splice(attempts.indexOf(this), 1);
   return emit.call(this, event, ...args);
 };
 
@@ -41,13 +49,14 @@ async function main() {
   for await (const line of readline.createInterface({ input: process.stdin })) {
     const [name, ...args] = line.split(" ");
     const result = {};
-    closed = 0;
+    key = args[0];
+    attempts = [];
     try {
       result.reply = await call(name, args);
     } catch (error) {
       result.error = `${error.constructor.name}: ${error.message}`;
     }
-    console.log(JSON.stringify({ ...result, closed }));
+    console.log(JSON.stringify({ ...result, attempts: attempts.length }));
   }
   process.exit();
 }

@@ -1,22 +1,38 @@
 """Runs commands on redis-py with its default options. src/applications.rs describes the protocol."""
 
 import json
+import re
 import socket
+import ssl
 import sys
 
 from redis.cluster import RedisCluster
 
-closed = 0
-close_socket = socket.socket.close
+REFUSAL = re.compile(rb"^-(MOVED|ASK|TRYAGAIN|CLUSTERDOWN|NOREPLICAS|OOM|LOADING) ", re.MULTILINE)
+key = None
+# The socket of each attempt at the present command that no server has refused.
+attempts = []
 
 
-def count_and_close(self):
-    global closed
-    closed += 1
-    close_socket(self)
+def observe(socket_class):
+    sendall, recv = socket_class.sendall, socket_class.recv
+
+    def observe_sendall(self, data, *flags):
+        if key and key in bytes(data):
+            attempts.append(self)
+        return sendall(self, data, *flags)
+
+    def observe_recv(self, *arguments):
+        data = recv(self, *arguments)
+        if self in attempts and REFUSAL.search(data):
+            attempts.remove(self)
+        return data
+
+    socket_class.sendall, socket_class.recv = observe_sendall, observe_recv
 
 
-socket.socket.close = count_and_close
+observe(socket.socket)
+observe(ssl.SSLSocket)
 
 options = json.loads(sys.argv[1])
 if tls := options.pop("tls"):
@@ -24,11 +40,11 @@ if tls := options.pop("tls"):
 client = RedisCluster(**options)
 
 for line in sys.stdin:
-    closed = 0
+    words = line.split()
+    key = words[1].encode()
+    attempts.clear()
     try:
-        result = {"reply": client.execute_command(*line.split())}
+        result = {"reply": client.execute_command(*words)}
     except Exception as error:
-        # redis-py removes the server's error code from the message.
-        code = getattr(error, "status_code", None) or ""
-        result = {"error": f"{type(error).__name__}: {code} {error}"}
-    print(json.dumps({**result, "closed": closed}, default=bytes.decode), flush=True)
+        result = {"error": f"{type(error).__name__}: {error}"}
+    print(json.dumps({**result, "attempts": len(attempts)}, default=bytes.decode), flush=True)

@@ -1,7 +1,8 @@
 //! Applications that use the cluster throughout a seed, each through one long-lived client of a real library.
 //!
 //! The programs in `applications/` only hold the client. They take its options as a JSON argument, read one command per
-//! line, and answer with a line of JSON. It has the `reply` or the `error`, and how many connections were `closed`.
+//! line, and answer with a line of JSON. It has the `reply` or the `error`, and the number of `attempts`: how often the
+//! library sent the command without getting a redirect or a refusal. The programs count that on their sockets.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -35,7 +36,7 @@ const PROBE_READS: usize = 250;
 const PROBE_ATTEMPTS: usize = 3;
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// The time between two uses of moving slots.
-const FOCUSED_PAUSE: Duration = Duration::from_millis(40);
+const FOCUSED_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy)]
 enum Library {
@@ -295,7 +296,10 @@ impl Application {
             Value::String(error) => Err(error),
             _ => Ok(answer.get("reply").with_context(|| format!("{command} returned {line}"))?.clone()),
         };
-        let closed_connections = serde_json::from_value(answer["closed"].take())?;
-        Ok(Call { action, result, closed_connections, period: started..Instant::now() })
+        let attempts: usize = serde_json::from_value(answer["attempts"].take())?;
+        let unanswered = attempts.checked_sub(usize::from(result.is_ok()));
+        let unanswered_attempts =
+            unanswered.with_context(|| format!("the program did not see {command} on a socket"))?;
+        Ok(Call { action, result, unanswered_attempts, period: started..Instant::now() })
     }
 }

@@ -42,7 +42,7 @@ pub fn read_all(deployment: &Deployment, layout: &Layout, records: &mut [&mut Re
         }
         for (record, reply) in own.into_iter().zip(replies) {
             let period = period.clone();
-            record.calls.push(Call { action: Action::Read, result: Ok(reply), closed_connections: 0, period });
+            record.calls.push(Call { action: Action::Read, result: Ok(reply), unanswered_attempts: 0, period });
         }
     }
     Ok(())

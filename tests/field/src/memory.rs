@@ -8,7 +8,7 @@ use rand::RngExt as _;
 use crate::deployment::Deployment;
 use crate::draw::{Change, Random, Step, pick};
 use crate::faults::draw::Moment;
-use crate::layout::{Shard, find_field, list_hosts};
+use crate::layout::{SLOTS, Shard, find_field, list_hosts};
 use crate::network::Host;
 use crate::process::log;
 
@@ -16,12 +16,12 @@ use crate::process::log;
 pub const AMPLE_LIMIT_BYTES: usize = 256 << 20;
 const POLICIES: [&str; 5] = ["noeviction", "noeviction", "allkeys-lru", "allkeys-lfu", "volatile-lru"];
 /// Room for connections and the applications' writes, so that only moved keys can fill a target.
-const RESERVE_BYTES: usize = 3 << 19;
+const RESERVE_BYTES: usize = 1_500_000;
 const LARGE_VALUES: usize = 8;
 /// With this many, the data of a drain outweighs the changes in a server's buffers.
 const LARGE_VALUES_WITH_SHORTAGE: usize = 64;
 /// The drain does not fit, or barely fits.
-const ROOM_PERCENTS: [usize; 2] = [30, 120];
+const ROOM_PERCENTS: [usize; 2] = [50, 120];
 
 /// Returns the `maxmemory-policy` of a seed that has a limit. May leave one of its drains little room.
 pub fn draw_policy(random: &mut Random, steps: &mut [Step]) -> Option<&'static str> {
@@ -48,10 +48,12 @@ impl Shortage {
     /// Lowers the limits of `targets`, so that together they have `room_bytes` for moved keys.
     pub fn begin(deployment: &Deployment, targets: &[Shard], room_bytes: usize) -> Result<Self> {
         let total_weight: usize = targets.iter().map(|shard| shard.weight).sum();
+        let count_gains = |shard: &Shard| (SLOTS * shard.weight / total_weight).saturating_sub(shard.slots.len());
+        let total_gains: usize = targets.iter().map(count_gains).sum();
         for shard in targets {
             let info = deployment.call(shard.primary(), "INFO memory")?.text();
             let used_bytes: usize = find_field(&info, "used_memory")?.parse()?;
-            let limit_bytes = used_bytes + RESERVE_BYTES + room_bytes * shard.weight / total_weight;
+            let limit_bytes = used_bytes + RESERVE_BYTES + room_bytes * count_gains(shard) / total_gains;
             log(format_args!("{} uses {used_bytes} bytes", shard.primary()));
             set_limit(deployment, &shard.hosts, limit_bytes)?;
         }

@@ -15,6 +15,8 @@ use crate::layout::SLOTS;
 /// Each application has a record in every 32 slots, so it has some in each move.
 const SPREAD_RECORDS: usize = 2048;
 const CROWDED_SLOTS: usize = 16;
+/// This is coprime with [`CROWDED_SLOTS`], so that successive large values jump between the shards.
+const CROWDED_SLOT_STRIDE: usize = 5;
 /// These have more than the 200 keys that may be unconfirmed, so the slot stays half-moved for several round trips.
 const RECORDS_PER_CROWDED_SLOT: usize = 200;
 const SMALL_KINDS: [Kind; 5] = [Kind::Counter, Kind::Hash, Kind::Document, Kind::Counter, Kind::Pair];
@@ -32,8 +34,6 @@ const DOCUMENT: &str = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRST
     ZYXWVUTSRQPONMLKJIHGFEDCBAzyxwvutsrqponmlkjihgfedcba9876543210";
 /// No document expires during a seed, but the `volatile-` policies can evict it.
 const DOCUMENT_TTL_SECONDS: u32 = 86_400;
-/// A server that answers with one of these errors has not run the command.
-const REFUSALS: [&str; 7] = ["TRYAGAIN", "CLUSTERDOWN", "NOREPLICAS", "OOM", "MOVED", "ASK", "LOADING"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -63,16 +63,9 @@ pub struct Call {
     pub action: Action,
     /// The reply, or the error that the library raised.
     pub result: Result<Json, String>,
-    /// How many connections the library closed meanwhile. Each can have carried an attempt.
-    pub closed_connections: usize,
+    /// How often the library sent the command without getting an answer.
+    pub unanswered_attempts: usize,
     pub period: Period,
-}
-
-impl Call {
-    fn count_unanswered_attempts(&self) -> usize {
-        let is_refusal = |error: &str| error.split(' ').any(|word| REFUSALS.contains(&word));
-        self.closed_connections + usize::from(self.result.as_ref().is_err_and(|error| !is_refusal(error)))
-    }
 }
 
 /// One or two values in one slot, with the commands on them since they were last judged.
@@ -91,7 +84,9 @@ pub fn list_records(large_values: usize) -> Vec<Record> {
     let spread = |count: usize| (0..count).map(move |index| (2 * index + 1) * SLOTS / (2 * count));
     let crowded = spread(CROWDED_SLOTS).flat_map(|slot| [slot; RECORDS_PER_CROWDED_SLOT]);
     let small = spread(SPREAD_RECORDS).chain(crowded).zip(SMALL_KINDS.into_iter().cycle());
-    let large = spread(large_values).map(|slot| (slot, Kind::Large));
+    // A sample easily misses a large value in a crowded slot.
+    let buried = spread(CROWDED_SLOTS).cycle().step_by(CROWDED_SLOT_STRIDE).take(large_values / 2);
+    let large = spread(large_values / 2).chain(buried).map(|slot| (slot, Kind::Large));
     let mut records = Vec::new();
     for (slot, kind) in small.chain(large) {
         let tag = loop {
@@ -190,7 +185,7 @@ impl Record {
             })
         };
         let observation = call.result.as_ref().ok().filter(|_| is_affected).map(observe).transpose()?;
-        let unanswered_attempts = call.count_unanswered_attempts();
+        let unanswered_attempts = call.unanswered_attempts;
         Ok(Operation { effect, observation, unanswered_attempts, period: call.period.clone() })
     }
 
@@ -213,7 +208,7 @@ impl Record {
     }
 
     pub fn has_unanswered_write(&self) -> bool {
-        self.calls.iter().any(|call| call.action != Action::Read && call.count_unanswered_attempts() > 0)
+        self.calls.iter().any(|call| call.action != Action::Read && call.unanswered_attempts > 0)
     }
 
     /// Starts a new history from the last call, which must be a successful read.
@@ -229,13 +224,14 @@ impl Record {
     /// Returns the history with one call per line, and marks the call with the index `anomaly`.
     pub fn format_history(&self, anomaly: usize) -> String {
         let mut lines = vec![format!("{self}, from {}:", Json::from(self.initial.clone()))];
-        for (index, Call { action, result, closed_connections, period }) in self.calls.iter().enumerate() {
+        for (index, Call { action, result, unanswered_attempts, period }) in self.calls.iter().enumerate() {
             let mark = if index == anomaly { "=>" } else { "  " };
             let time = humantime::format_rfc3339_millis(SystemTime::now() - period.start.elapsed());
             let command = self.format_command(*action);
-            let result = result.as_ref().map_or_else(String::clone, Json::to_string);
+            let result = result.as_ref().map_or_else(String::clone, Json::to_string).replace(DOCUMENT, "...");
             let duration = period.end - period.start;
-            lines.push(format!("{mark} [{time}] {command} -> {result} ({duration:.0?}, {closed_connections} closed)"));
+            let details = format!("{duration:.0?}, {unanswered_attempts} unanswered");
+            lines.push(format!("{mark} [{time}] {command} -> {result} ({details})"));
         }
         lines.join("\n")
     }
@@ -254,13 +250,14 @@ pub mod tests {
     use super::*;
     use crate::history::tests::span;
 
-    /// Returns a record in slot 12182. A reply that starts with `Error` is an error.
+    /// Returns a record in slot 12182. A reply that starts with `Error` is an error, and a timeout has no answer.
     pub fn replay(kind: Kind, calls: &[(Action, Json)]) -> Record {
         let mut record = Record::new(kind, "foo".to_owned());
         for ((action, reply), index) in calls.iter().zip(0..) {
             let error = reply.as_str().filter(|text| text.starts_with("Error"));
             let result = error.map_or_else(|| Ok(reply.clone()), |error| Err(error.to_owned()));
-            record.calls.push(Call { action: *action, result, closed_connections: 0, period: span(index, index) });
+            let unanswered_attempts = usize::from(error == Some("Error: timeout"));
+            record.calls.push(Call { action: *action, result, unanswered_attempts, period: span(index, index) });
         }
         record
     }

@@ -17,6 +17,7 @@ use super::{BINARY_LINK, EXIT_REFUSED, REQUEST_TIMEOUT, ROLL, Run, Submission, r
 use crate::deployment::Deployment;
 use crate::draw::RestStyle;
 use crate::losses::{Claim, Report};
+use crate::memory::Shortage;
 use crate::network::{Host, SUBNET};
 use crate::process::{capture, log, retry};
 use crate::request::{Addition, Drain, Request};
@@ -79,19 +80,10 @@ impl Group {
         for call in &earlier {
             author.send(call)?.into_success()?;
         }
-        let mut plan = author.send(&last)?.into_success()?["plan"].take();
+        let plan = &author.propose(deployment, &last, &submission.shortage)?;
         if plan.is_null() {
             return Ok(());
         }
-        let lacks_memory = |check: &&Value| check["name"] == "memory" && check["level"] != "ok";
-        if submission.shortage.is_active()
-            && let Some(check) = plan["checks"].as_array().into_iter().flatten().find(lacks_memory)
-        {
-            log(format_args!("The plan has the check {check}"));
-            submission.shortage.end(deployment)?;
-            plan = author.post(&(read_text(&plan, "href")? + "/refresh"), &json!({}))?["plan"].take();
-        }
-        let plan = &plan;
         let path = read_text(plan, "href")? + "/rollout";
         let member = deployment.address(request.goal.shards[0].primary());
         if !style.starts_on_approval {
@@ -221,6 +213,24 @@ struct Caller {
 }
 
 impl Caller {
+    /// Returns the plan that `call` proposes. If that lacks memory, first ends the shortage and refreshes the plan.
+    fn propose(&self, deployment: &Deployment, call: &Call, shortage: &Shortage) -> Result<Value> {
+        let mut response = self.send(call)?;
+        if shortage.is_active() {
+            // A call with `start` gets an error if a check fails, and that has only the plan's ID.
+            let id = read_text(&response.body["plan"], "id").or_else(|_| read_text(&response.body, "plan"))?;
+            let path = format!("{CLUSTER}/plans/{id}");
+            let lacks_memory = |check: &&Value| check["name"] == "memory" && check["level"] != "ok";
+            if let Some(check) = self.get(&path)?["checks"].as_array().into_iter().flatten().find(lacks_memory) {
+                log(format_args!("The plan has the check {check}"));
+                shortage.end(deployment)?;
+                self.post(&format!("{path}/refresh"), &json!({}))?;
+                response = self.send(call)?;
+            }
+        }
+        Ok(response.into_success()?["plan"].take())
+    }
+
     /// Makes a satisfied and a conflicting request about the primary at `member`, while another user's plan waits.
     fn interfere(&self, plan: &Value, member: &str) -> Result<()> {
         let path = read_text(plan, "href")?;
