@@ -36,7 +36,7 @@ const PROBE_READS: usize = 250;
 const PROBE_ATTEMPTS: usize = 3;
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// The time between two uses of moving slots.
-const FOCUSED_PAUSE: Duration = Duration::from_millis(50);
+const FOCUSED_PAUSE: Duration = Duration::from_millis(75);
 
 #[derive(Clone, Copy)]
 enum Library {

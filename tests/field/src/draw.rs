@@ -8,7 +8,7 @@ pub use rand::rngs::Xoshiro256PlusPlus as Random;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::faults::draw::{Fault, draw_faults};
-use crate::memory::draw_policy;
+use crate::memory::{Room, draw_policy};
 
 const SHARDS: RangeInclusive<usize> = 3..=6;
 pub const MAX_REPLICAS: usize = 2;
@@ -86,8 +86,8 @@ pub struct Step {
     pub is_repeated: bool,
     pub faults: Vec<Fault>,
     pub style: RestStyle,
-    /// The free memory of a drain's targets as a share of the data that moves, if it is scarce.
-    pub room_percent: Option<usize>,
+    /// The free memory of a drain's targets, if it is scarce.
+    pub room: Option<Room>,
 }
 
 /// How a request is made over REST.
@@ -231,7 +231,7 @@ impl Scenario {
         };
         // Every request but a roll states a goal.
         let is_repeated = random.random_ratio(1, 2) && change != Change::Roll;
-        Step { change, surface, is_repeated, faults: Vec::new(), style: RestStyle::default(), room_percent: None }
+        Step { change, surface, is_repeated, faults: Vec::new(), style: RestStyle::default(), room: None }
     }
 }
 
@@ -315,7 +315,9 @@ impl fmt::Display for Step {
         let traits =
             [(self.style.is_split, "a call per change"), (self.style.starts_on_approval, "starts on approval")];
         traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
-        self.room_percent.iter().try_for_each(|percent| write!(f, ", room for {percent}%"))?;
+        if let Some(Room { percent, is_late }) = self.room {
+            write!(f, ", room for {percent}%{}", if is_late { " once it runs" } else { "" })?;
+        }
         self.faults.iter().try_for_each(|fault| write!(f, "; {fault}"))
     }
 }

@@ -1,5 +1,6 @@
 //! Gives some seeds a `maxmemory`, and some of their drains little room.
 
+use std::mem;
 use std::sync::Mutex;
 
 use anyhow::Result;
@@ -20,8 +21,17 @@ const RESERVE_BYTES: usize = 1_500_000;
 const LARGE_VALUES: usize = 8;
 /// With this many, the data of a drain outweighs the changes in a server's buffers.
 const LARGE_VALUES_WITH_SHORTAGE: usize = 64;
-/// The drain does not fit, or barely fits.
-const ROOM_PERCENTS: [usize; 2] = [50, 120];
+const ROOMS: [Room; 3] =
+    [Room { percent: 50, is_late: true }, Room { percent: 50, is_late: false }, Room { percent: 120, is_late: false }];
+
+/// The free memory of a drain's targets.
+#[derive(Clone, Copy)]
+pub struct Room {
+    /// Its share of the data that moves.
+    pub percent: usize,
+    /// Whether the memory becomes scarce only when the rollout runs. This stands in for a wrong estimate.
+    pub is_late: bool,
+}
 
 /// Returns the `maxmemory-policy` of a seed that has a limit. May leave one of its drains little room.
 pub fn draw_policy(random: &mut Random, steps: &mut [Step]) -> Option<&'static str> {
@@ -31,42 +41,55 @@ pub fn draw_policy(random: &mut Random, steps: &mut [Step]) -> Option<&'static s
         matches!(step.change, Change::DrainShard { .. }) && step.faults.iter().all(|f| f.moment != Moment::Start)
     };
     if let Some(step) = steps.iter_mut().find(is_plain_drain) {
-        step.room_percent = random.random_ratio(3, 4).then(|| pick(random, &ROOM_PERCENTS));
+        step.room = random.random_ratio(3, 4).then(|| pick(random, &ROOMS));
     }
     Some(policy)
 }
 
 pub fn count_large_values(steps: &[Step]) -> usize {
-    if steps.iter().any(|step| step.room_percent.is_some()) { LARGE_VALUES_WITH_SHORTAGE } else { LARGE_VALUES }
+    if steps.iter().any(|step| step.room.is_some()) { LARGE_VALUES_WITH_SHORTAGE } else { LARGE_VALUES }
 }
 
-/// The servers whose `maxmemory` is low at present.
+/// Low memory limits during one request. The default has none.
 #[derive(Default)]
-pub struct Shortage(Mutex<Vec<Host>>);
+pub struct Shortage {
+    /// The shards whose limits are still to be lowered.
+    pending: Mutex<Vec<Shard>>,
+    room_bytes: usize,
+    /// The servers whose limits are low at present.
+    limited: Mutex<Vec<Host>>,
+}
 
 impl Shortage {
-    /// Lowers the limits of `targets`, so that together they have `room_bytes` for moved keys.
-    pub fn begin(deployment: &Deployment, targets: &[Shard], room_bytes: usize) -> Result<Self> {
+    /// Prepares limits with which `targets` together have `room_bytes` for moved keys.
+    pub fn new(targets: Vec<Shard>, room_bytes: usize) -> Self {
+        Self { pending: Mutex::new(targets), room_bytes, limited: Mutex::default() }
+    }
+
+    /// Lowers the limits. Only the first call has an effect.
+    pub fn begin(&self, deployment: &Deployment) -> Result<()> {
+        let targets = mem::take(&mut *self.pending.lock().unwrap());
         let total_weight: usize = targets.iter().map(|shard| shard.weight).sum();
         let count_gains = |shard: &Shard| (SLOTS * shard.weight / total_weight).saturating_sub(shard.slots.len());
         let total_gains: usize = targets.iter().map(count_gains).sum();
-        for shard in targets {
+        for shard in &targets {
             let info = deployment.call(shard.primary(), "INFO memory")?.text();
             let used_bytes: usize = find_field(&info, "used_memory")?.parse()?;
-            let limit_bytes = used_bytes + RESERVE_BYTES + room_bytes * count_gains(shard) / total_gains;
+            let limit_bytes = used_bytes + RESERVE_BYTES + self.room_bytes * count_gains(shard) / total_gains;
             log(format_args!("{} uses {used_bytes} bytes", shard.primary()));
             set_limit(deployment, &shard.hosts, limit_bytes)?;
         }
-        Ok(Self(Mutex::new(list_hosts(targets))))
+        self.limited.lock().unwrap().extend(list_hosts(&targets));
+        Ok(())
     }
 
     pub fn is_active(&self) -> bool {
-        !self.0.lock().unwrap().is_empty()
+        !self.limited.lock().unwrap().is_empty()
     }
 
     /// Raises the low limits, if there are any.
     pub fn end(&self, deployment: &Deployment) -> Result<()> {
-        let hosts = std::mem::take(&mut *self.0.lock().unwrap());
+        let hosts = mem::take(&mut *self.limited.lock().unwrap());
         if hosts.is_empty() { Ok(()) } else { set_limit(deployment, &hosts, AMPLE_LIMIT_BYTES) }
     }
 }

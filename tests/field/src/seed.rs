@@ -136,12 +136,16 @@ impl Field {
     }
 
     fn limit_memory(&self, step: &Step, goal: &Goal) -> Result<Shortage> {
-        let Some(percent) = step.room_percent else { return Ok(Shortage::default()) };
+        let Some(room) = step.room else { return Ok(Shortage::default()) };
         let is_drained = |slot| goal.shards.iter().all(|shard| !shard.slots.contains(&slot));
         let large_values = self.applications.with_records(|records| {
             records.iter().filter(|record| record.kind == records::Kind::Large && is_drained(record.slot)).count()
         });
-        Shortage::begin(&self.deployment, &goal.shards, large_values * LARGE_VALUE_BYTES * percent / 100)
+        let shortage = Shortage::new(goal.shards.clone(), large_values * LARGE_VALUE_BYTES * room.percent / 100);
+        if !room.is_late {
+            shortage.begin(&self.deployment)?;
+        }
+        Ok(shortage)
     }
 
     fn judge_scope(&self, step: &Step, goal: &Goal, after: &Layout, effects: &Effects) -> Result<()> {

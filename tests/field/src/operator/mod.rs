@@ -108,11 +108,15 @@ impl Operator {
             let acks = request.acks.iter().copied().chain(loss_acks.iter().map(String::as_str));
             arguments.extend(acks.flat_map(|ack| ["--ack", ack]));
             arguments.extend(rate.iter().flat_map(|rate| ["--slots-per-second", rate]));
-            let was_short = submission.shortage.is_active();
+            let mut was_short = submission.shortage.is_active();
             let mut is_running = false;
             // A rollout may wait for memory without exiting.
             let react = |line: &str| {
-                is_running |= line.starts_with("running, ");
+                if line.starts_with("running, ") {
+                    is_running = true;
+                    submission.shortage.begin(deployment)?;
+                    was_short |= submission.shortage.is_active();
+                }
                 if is_running && line.contains("maxmemory") { submission.shortage.end(deployment) } else { Ok(()) }
             };
             let group = &submission.process_group;

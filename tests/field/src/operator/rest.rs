@@ -102,6 +102,7 @@ impl Group {
         {
             author.post(&format!("{path}/throttle"), &json!({"slots_per_second": rate}))?;
         }
+        submission.shortage.begin(deployment)?;
         author.repeat(&last, plan)?;
         author.follow(deployment, &path, submission)
     }
