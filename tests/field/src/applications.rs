@@ -265,7 +265,7 @@ impl Application {
         actions.into_iter().try_for_each(|action| self.call(index, action))
     }
 
-    /// Runs a command and adds it to its record's history. Errors of the library are counted; any other failure is final.
+    /// Runs a command and adds it to the history. Errors of the library are counted; any other failure is final.
     fn call(&mut self, index: usize, action: Action) -> Result<()> {
         if let Some(failure) = &self.failure {
             bail!("{failure}");

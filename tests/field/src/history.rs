@@ -1,7 +1,7 @@
 //! Decides whether the replies for one value are possible. This module is pure.
 //!
-//! A value is a string or a field of a hash. Only one application uses it, with one command at a time, so its history is
-//! a sequence. The search keeps every state that explains the replies so far, and fails when none is left.
+//! A value is a string or a field of a hash. Only one application uses it, with one command at a time, so its history
+//! is a sequence. The search keeps every state that explains the replies so far, and fails when none is left.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -98,8 +98,11 @@ pub fn find_anomaly(initial: Value, operations: &[Operation], allowance: &Allowa
         previous_start = Some(period.start);
         allowance.add_anomalies(&mut states, &past, may_hide);
         for _ in 0..operation.unanswered_attempts {
-            add_successors(&mut states, |state| Some(state.apply(*effect)));
-            past.extend(states.iter().map(|state| state.visible).filter(Option::is_some));
+            let results: Vec<_> = states.iter().map(|state| state.apply(*effect)).collect();
+            if *effect != Effect::Read {
+                past.extend(results.iter().map(|state| state.visible));
+            }
+            states.extend(results);
             allowance.add_anomalies(&mut states, &past, may_hide);
         }
         let is_during = |other: &Option<Period>| other.as_ref().is_some_and(|other| overlap(other, period));

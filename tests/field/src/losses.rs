@@ -51,9 +51,9 @@ impl Report {
 
 /// Parses the start of a text like `0-3,7: evidence`.
 pub fn parse_slots(text: &str) -> Option<BTreeSet<u16>> {
-    let list = text.split(|c: char| !c.is_ascii_digit() && !" ,-".contains(c)).next()?.replace(' ', "");
+    let ranges = text.split(|c: char| !c.is_ascii_digit() && !" ,-".contains(c)).next()?.replace(' ', "");
     let mut slots = BTreeSet::new();
-    for range in list.trim_end_matches(',').split(',') {
+    for range in ranges.trim_end_matches(',').split(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         slots.extend(first.parse::<u16>().ok()?..=last.parse().ok()?);
     }
@@ -179,7 +179,7 @@ mod tests {
 
     fn fail_over(has_discarded_values: bool) -> Effects {
         let failed_over = Some(Exposure { slots: [SLOT].into(), period: span(0, 0) });
-        Effects { failed_over, has_discarded_values, ..Effects::default() }
+        Effects { has_discarded_values, failed_over, ..Effects::default() }
     }
 
     #[test]
