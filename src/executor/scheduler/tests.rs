@@ -577,6 +577,8 @@ fn abort_or_rollback_retries_incomplete_actions_immediately() {
         for _ in 0..6 {
             local.mark_incomplete(ActionId(1), failure(1, "slot 0 is open"), 0);
         }
+        // The runner has reported the stall.
+        local.has_new_stall = false;
         assert_eq!(step(&record, &mut local, 0), Step::Wait(Some(5_000)));
         set_state(&mut record, state);
         assert_eq!(step(&record, &mut local, 1), Step::Execute(ids([1])), "{state:?}");

@@ -1,5 +1,7 @@
 //! Tests the system's cause and the operator's reason that are shown for a paused, aborted or rolled back rollout.
 
+use slotkeeper_driver::{Hint, Reason};
+
 use super::failures::FencingDriver;
 use super::*;
 
@@ -46,6 +48,27 @@ async fn abort_resets_the_verification_retry_count() {
     fixture.until_rollout(RolloutState::Aborted).await;
     let reported = fixture.group.log().into_iter().any(|command| matches!(inner_op(command.op), Op::Block { .. }));
     assert!(!reported, "retries were not exhausted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_rollout_reports_each_new_obstacle_once() {
+    let has_conflict = Arc::new(AtomicBool::new(false));
+    let driver = scripted({
+        let has_conflict = Arc::clone(&has_conflict);
+        move |_, _| {
+            let is_decision = has_conflict.load(Ordering::Relaxed);
+            let hint = if is_decision { Hint::alternative("choose a value") } else { Hint::fix("start the node") };
+            ready(Err(DriverError::Incomplete(Reason::new("slot 0 is open", hint))))
+        }
+    });
+    let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
+    for (needs_decision, blocks) in [(false, 1), (true, 2)] {
+        has_conflict.store(needs_decision, Ordering::Relaxed);
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(fixture.rollout().effective_cause().unwrap().needs_decision, needs_decision);
+        let ops = fixture.group.log().into_iter().map(|command| inner_op(command.op));
+        assert_eq!(ops.filter(|op| matches!(op, Op::Block { .. })).count(), blocks);
+    }
 }
 
 /// Applies `verb` with the reason "lunch" to a rollout that has actions in flight, and then changes the leader. The new

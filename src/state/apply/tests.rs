@@ -131,7 +131,7 @@ fn lost_node_can_be_acknowledged_during_an_abort() {
     let mut fixture = Fixture::with_rollout();
     let steer = |verb, ack: &str| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [id(ack)].into() };
     fixture.accept(Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)] });
-    fixture.accept(steer(SteerVerb::Abort, "big-key"));
+    fixture.accept(steer(SteerVerb::Abort, "less-durable"));
     let summary = fixture.accept(steer(SteerVerb::Resume, "lost-node:node-b")).audit.unwrap().summary();
     assert!(summary.contains("loss of node node-b acknowledged"), "{summary}");
     assert_eq!(fixture.rollout().state, RolloutState::Aborting);

@@ -191,6 +191,10 @@ pub(crate) fn add_follow_up(job: &Job, error: DriverError) -> DriverError {
             DriverError::Incomplete(with_default_hint(reason).followed_by(if_incomplete))
         }
         DriverError::Pause(reason) => DriverError::Pause(with_default_hint(reason).followed_by(if_blocked)),
+        // The action does not run again, so no acknowledgement would change it.
+        DriverError::Failed(reason) if job.is_ending() && reason.hint.offers_ack() => {
+            DriverError::Failed(reason.message.into())
+        }
         DriverError::Failed(reason) => DriverError::Failed(reason.followed_by(if_failed)),
         error @ (DriverError::Retry(_) | DriverError::Abort(_)) => error,
     }

@@ -235,7 +235,7 @@ async fn rollout_does_not_reconnect_a_replica_to_an_emptied_primary() {
     std::fs::remove_dir_all(fixture.cluster.servers[2].dir.join("appendonlydir")).unwrap();
     move_all_servers(&mut fixture);
     std::fs::remove_file(hold).unwrap();
-    let has_refused = || async { fixture.member.log_text().contains("that replica would delete its keys") };
+    let has_refused = || async { fixture.member.log_text().contains("that replica would delete any keys") };
     eventually("the leader refuses to reconnect the nodes", has_refused).await;
     fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     // The abort waits for the cluster to come up, which leaves too little of one timeout on a slow machine.

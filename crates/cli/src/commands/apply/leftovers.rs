@@ -2,16 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use slotkeeper_core::domain::{Address, DriftKind, NodeId, Weight};
+use slotkeeper_core::domain::{Address, Advice, DriftKind, NextStep, NodeId, Weight};
 use slotkeeper_core::wire::{DesiredState, DriftItem, ImportRequest, NodeView, PlanRequest};
 
 use super::{Apply, find_node};
 use crate::api::PLANNING;
+use crate::commands::check::Health;
 use crate::error::CliError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time, the `other-migration` check refuses the plan.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(600);
+/// Twice the default node timeout.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(30);
+const GOSSIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn removes_nodes(desired: &DesiredState) -> bool {
     desired.prune || !desired.drain.is_empty() || !desired.drain_shards.is_empty()
@@ -28,6 +32,25 @@ impl Apply<'_> {
                 std::thread::sleep(POLL_INTERVAL);
             }
         });
+    }
+
+    /// Reads the health once all peers have noticed the reset of an interrupted removal. No repair forgets a node while
+    /// a peer still takes it for running.
+    pub(super) fn read_settled_health(&self, request: &PlanRequest) -> Result<Health, CliError> {
+        let may_be_retry = self.session.local.is_some() && request.desired.as_ref().is_some_and(removes_nodes);
+        let seems_to_run = |item: &DriftItem| {
+            let mut steps = item.remedy.advice.iter().flat_map(Advice::steps);
+            item.kind == DriftKind::UnknownNode && steps.any(|step| matches!(step, NextStep::Import { .. }))
+        };
+        let started = Instant::now();
+        loop {
+            let health = Health::read(self.api)?;
+            if !may_be_retry || !health.items().iter().any(seems_to_run) || started.elapsed() >= GOSSIP_TIMEOUT {
+                return Ok(health);
+            }
+            self.print_notes(vec!["waiting for the nodes to agree on a server that may have been reset".to_owned()])?;
+            std::thread::sleep(GOSSIP_POLL_INTERVAL);
+        }
     }
 
     /// Reconnects nodes, closes open slots and finishes removals, in a plan of its own. Returns whether there was one.

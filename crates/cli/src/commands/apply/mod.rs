@@ -154,7 +154,7 @@ impl Apply<'_> {
             }
         }
         self.set_local_policy()?;
-        let mut before = Health::read(api)?;
+        let mut before = self.read_settled_health(&request)?;
         if self.clean_up(&request, before.items())? {
             if args.dry_run {
                 return Ok(());

@@ -2,7 +2,7 @@
 
 use slotkeeper_client::{PlanHandle, Steer};
 use slotkeeper_core::domain::{
-    Ack, Address, DriftKind, NextStep, NodeRepair, NodeState, PlanId, RolloutState, SlotSet,
+    Ack, Address, CauseCode, DriftKind, NextStep, NodeRepair, NodeState, PlanId, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, SteerRequest};
@@ -34,7 +34,9 @@ impl Apply<'_> {
         };
         confirm(self.settings, question)?;
         let rollout = self.carry_out(decision, &handle)?;
-        if rollout.state == goal && rollout.data_loss.is_empty() { Ok(()) } else { self.require_success(&rollout) }
+        let leaves_open_slots = rollout.warnings.iter().any(|warning| warning.code == CauseCode::SlotsOpen);
+        let is_clean = rollout.data_loss.is_empty() && !leaves_open_slots;
+        if rollout.state == goal && is_clean { Ok(()) } else { self.require_success(&rollout) }
     }
 
     /// Brings the rollout to its end, so that a new plan can start from the servers' present state.

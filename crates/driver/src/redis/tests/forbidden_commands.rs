@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex};
 use redis::cmd;
 use slotkeeper_core::domain::Slot;
 
-use super::fixture::{Cluster, driver, key_in, topology_from};
+use super::fixture::{Cluster, abort_hiding_keys, driver, key_in, topology_from};
 use crate::redis::{Failpoints, Settings};
-use crate::{Driver as _, DriverError, Job};
+use crate::{Driver as _, DriverError};
 
 type Command = Vec<Vec<u8>>;
 /// Commands in order, each with its recipient: `S` (source) or `T` (target).
@@ -200,7 +200,7 @@ async fn trace_migration(keys: usize, ending: bool) -> (Trace, (String, String),
         text = text.replace(&format!("127.0.0.1:{}@", server.port), &format!("127.0.0.1:{port}@"));
     }
     let job = cluster.job(&Arc::new(topology_from(&text)), 0, 2, &[(700, 702), (900, 900)]);
-    let job = Job { ending, ..job };
+    let job = if ending { abort_hiding_keys(job) } else { job };
     let mut settings = Settings::default();
     if ending {
         // Add oversized keys after the first listing, so that the migration blocks after sending some keys.

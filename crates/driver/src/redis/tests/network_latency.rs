@@ -14,7 +14,7 @@ use redis::cmd;
 use slotkeeper_core::domain::{ActionKind, DriftKind, Slot, Topology};
 use slotkeeper_test_support::{Flavor, test_on};
 
-use super::fixture::{Cluster, driver, key_in};
+use super::fixture::{Cluster, abort_hiding_keys, driver, key_in};
 use crate::drift::{ExpectedChanges, drift, repairs};
 use crate::nodes::Depth;
 use crate::redis::{Failpoints, MethodSetting, Settings};
@@ -363,7 +363,7 @@ async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     let mut target_client = target.connect().unwrap();
     cmd("ASKING").exec(&mut target_client).unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut target_client).unwrap();
-    let job = Job { ending: true, ..cluster.job(&topology, 0, 1, &[(SLOT, LAST)]) };
+    let job = abort_hiding_keys(cluster.job(&topology, 0, 1, &[(SLOT, LAST)]));
     let result = driver(Settings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.assert_owned(LAST, 0);

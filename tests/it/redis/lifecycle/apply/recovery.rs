@@ -64,6 +64,19 @@ fn target_that_dies_with_open_slots_is_given_up() {
     assert_eq!(user.layout(0).len(), 3);
 }
 
+#[test]
+fn abort_that_leaves_open_slots_fails() {
+    let mut user = User::with_cluster(3, 0, &quick_failures(Flavor::Redis7));
+    let (seed, new) = (user.address(0), user.add_server());
+    user.run_until_killed(&format!("apply --seed {seed} --add {new} --yes"), "after-drain:5");
+    user.kill_and_wait_for_failure(3);
+    user.run(&format!("apply --seed {seed} --abort --yes"), 7);
+    assert_ne!(user.cluster.open_slots(), Vec::<String>::new());
+    let surviving = user.list_stored_keys();
+    user.run(&format!("apply --seed {seed} --lost --drain {new} --yes --ack data-loss"), 0);
+    user.assert_serves(&surviving);
+}
+
 async fn keys_that_have_left_a_dead_source_are_kept(flavor: Flavor) {
     let mut user = User::with_cluster(3, 0, &quick_failures(flavor));
     user.begin_moves(2, 1, 20);
@@ -196,8 +209,7 @@ fn repair_warns_of_the_copies_that_an_interrupted_migrate_may_have_left() {
     // This is how the source marks a slot after a `MIGRATE` with an unknown outcome.
     user.cluster.servers[0].query(&["CLUSTER", "SETSLOT", slot, "MIGRATING", &user.cluster.servers[2].id()]);
     let repair = format!("apply --seed {} --repair --yes", user.address(0));
-    user.run(&repair, 8);
-    let output = user.run(&format!("{repair} --ack stray-keys"), 0);
+    let output = user.run(&repair, 0);
     assert_contains(&output, &format!("slots {slot}: a MIGRATE to {} was interrupted", user.address(1)));
     user.assert_intact();
 }

@@ -63,6 +63,25 @@ async fn replacement_is_finished_after_a_kill_in_the_join_and_the_removal(flavor
 test_on!(replacement_is_finished_after_a_kill_in_the_join_and_the_removal: redis7, valkey; matrix: redis8);
 
 #[test]
+fn removal_is_finished_although_a_peer_is_late_to_notice_the_reset() {
+    let mut options = Options { node_timeout_ms: 15_000, ..options(Flavor::Redis7) };
+    options.extra_args.extend(["--enable-debug-command", "yes"].map(str::to_owned));
+    let user = User::with_cluster(3, 1, &options);
+    let drain = format!("apply --seed {} --yes --drain {} --ack single-node-shard", user.address(0), user.address(5));
+    let drop_packets = |kind| user.cluster.servers[4].query(&["DEBUG", "DROP-CLUSTER-PACKET-FILTER", kind]);
+    // A node learns of a new ID from a `PONG`, whose type is 1.
+    drop_packets("1");
+    user.kill_and_lose_state(&drain, "before-forget");
+    let has_noticed = |index| user.cluster.view(index).iter().any(|line| line.flags.contains(&"noaddr".to_owned()));
+    until("the primaries notice the reset", || (0..3).all(has_noticed));
+    let run = user.start(&drain);
+    run.wait_for("note: ");
+    drop_packets("-1");
+    run.finish(0);
+    assert!((0..5).all(|index| user.cluster.view(index).len() == 5));
+}
+
+#[test]
 fn retry_does_not_forget_a_failed_node_that_nobody_named() {
     let mut user = User::with_cluster(3, 1, &Options { node_timeout_ms: 2000, ..options(Flavor::Redis7) });
     let (apply, spare) = (format!("apply --seed {} --yes", user.address(0)), user.add_server());

@@ -220,10 +220,7 @@ async fn hint_matches_the_rollout_state() {
     let hint = |error: DriverError| hints::add_follow_up(&job, error).reason().hint.to_string();
     let down = || Reason::new("node is down", Hint::fix("start it"));
     let big = || Reason::new("key is too large", hints::big_key());
-    let (fix, alternative) = (
-        "delete or shrink the key",
-        "run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`",
-    );
+    let (fix, alternative) = ("delete or shrink the key", "run `rollout resume --ack big-key` to migrate it");
     assert_eq!(hint(DriverError::Incomplete(down())), "start it; the rollout then continues automatically");
     assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then run `rollout resume`; or {alternative}"));
     let later = "then run `rollout resume` after the other actions have finished";
@@ -234,9 +231,11 @@ async fn hint_matches_the_rollout_state() {
     job.progress.mark_ending();
     assert_eq!(hint(DriverError::Incomplete(down())), "start it; the rollout then ends automatically");
     assert_eq!(hints::add_follow_up(&job, DriverError::Failed(down())), DriverError::Failed(down()));
-    for error in [DriverError::Incomplete(big()), DriverError::Failed(big())] {
-        assert!(!hint(error).contains("rollout resume"));
-    }
+    assert_eq!(
+        hint(DriverError::Incomplete(big())),
+        format!("{fix}; the rollout then ends automatically; or {alternative}")
+    );
+    assert!(!hint(DriverError::Failed(big())).contains("rollout resume"));
 }
 
 /// The source has resumed writes after its task failed, and the target takes the slots all the same.
