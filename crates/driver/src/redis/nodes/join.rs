@@ -103,12 +103,13 @@ fn check_candidate(
     if members.contains(&me.id) {
         return refuse(format!("it is already in the cluster as node {}", me.id));
     }
-    let others: Vec<&NodeId> = view.nodes.iter().filter(|node| !node.myself).map(|node| &node.id).collect();
+    // A server that has met the cluster greets its other members, and lists each under a random ID until it replies.
+    let knows_cluster = view.nodes.iter().any(|node| members.contains(&node.id));
+    let peers = view.nodes.iter().filter(|node| !(node.myself || knows_cluster && node.role == Role::Handshake));
+    let others: Vec<&NodeId> = peers.map(|node| &node.id).collect();
     let expected = |node: &NodeId| members.contains(node) || newcomers.contains(node);
     let unknown_nodes: Vec<&NodeId> = others.iter().filter(|node| !expected(node)).copied().collect();
-    if let Some(unknown) = unknown_nodes.first()
-        && others.iter().any(|node| members.contains(*node))
-    {
+    if let Some(unknown) = unknown_nodes.first().filter(|_| knows_cluster) {
         return refuse(format!("it knows this cluster and also node {unknown}, which is not a member; {RESET}"));
     }
     let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
@@ -563,6 +564,7 @@ mod tests {
         assert_eq!(check(&alone, &facts(), &[OTHER]), Ok(false));
         assert_eq!(check(&other, &facts(), &[OTHER]), Ok(true), "interrupted earlier attempt");
         let removed = format!("{other}{} 10.0.0.3:7@10007 master,fail - 0 0 0 disconnected\n", "c".repeat(40));
+        assert_eq!(check(&removed.replace("master,fail", "handshake"), &facts(), &[OTHER]), Ok(true));
         let owns = alone.replace("connected", "connected 0-9");
         for (text, facts, members, expected) in [
             (&alone, NodeFacts { cluster: false, ..facts() }, vec![], "not in cluster mode"),
