@@ -33,7 +33,11 @@ pub(crate) async fn check_shards(pool: &ConnectionPool, query: &ShardQuery<'_>) 
                     report.checkpoints.push((shard.id.clone(), checkpoint));
                 }
                 let unserved: Vec<Slot> = finished.filter(|slot| !primary.owns(*slot)).collect();
-                report_taken(query, shard, &primary, &unserved);
+                // A later holder may have moved the slots with their keys. The executor reports that change.
+                let address = primary.node.to_string();
+                if !unserved.is_empty() && !pool.holds.is_lost(&query.topology.cluster_id, &address).await {
+                    report_taken(query, shard, &primary, &unserved);
+                }
                 let Some(reason) = describe_unserved(query, &primary, &unserved) else { continue };
                 (unserved, reason)
             }

@@ -96,6 +96,16 @@ impl Holds {
         Hold::new(receiver)
     }
 
+    /// Returns whether this process has asked for the hold of `cluster` and does not have it, even if it has not
+    /// noticed that yet. Asks the server at `address` first.
+    pub(crate) async fn is_lost(&self, cluster: &ClusterId, address: &str) -> bool {
+        let keeper = lock(&self.keepers).values().find(|keeper| keeper.request.borrow().cluster == *cluster).cloned();
+        match keeper {
+            Some(keeper) => !keeper.is_unbroken(address).await,
+            None => false,
+        }
+    }
+
     /// Checks that the hold of `cluster`, if one is requested, covers a new connection. `clients` is what the server
     /// listed after the connection was named.
     pub(super) async fn admit(
