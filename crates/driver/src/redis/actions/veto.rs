@@ -84,7 +84,9 @@ impl<'a> Veto<'a> {
         if !source.owns(slot) || veto.replicas().next().is_none() {
             return Ok(veto);
         }
-        let (own, voters) = futures::join!(veto.read_voter(&source.node), veto.choose_voters());
+        let (ready, own, voters) =
+            futures::join!(veto.wait_for_target(), veto.read_voter(&source.node), veto.choose_voters());
+        ready.map_err(Unready::Node)?;
         let known_epoch = own?.epoch_of(&target.id);
         veto.voters = voters?;
         // A voter that knows a newer epoch would pass the veto on to the source, which would let go of the slot.
@@ -92,6 +94,14 @@ impl<'a> Veto<'a> {
             return Err(veto.describe_old_epoch(&source.node));
         }
         Ok(veto)
+    }
+
+    /// Runs an empty script on the target. Whatever would hold the claim back, such as a write pause, holds this script
+    /// back first, while no veto is in place. An error reply is as good as any other.
+    async fn wait_for_target(&self) -> Result<(), NodeError> {
+        let conn = self.pool.shared(&self.job.cluster, &self.target.node).await?;
+        drop(conn.request(&command(&["EVAL", "return 0", "0"]), REPLY_TIMEOUT).await?);
+        Ok(())
     }
 
     /// Places the veto on the primaries on which it expires by itself.

@@ -190,6 +190,24 @@ async fn veto_is_lifted_while_the_target_holds_the_claim_back() {
     assert_eq!((target.keys_in(SLOT), job.progress.pending_data_loss()), (KEYS, None));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn target_that_has_paused_writes_gets_no_veto() {
+    let (cluster, job) = start(Flavor::Redis7, &["--cluster-node-timeout", "15000"]);
+    let [target, voter] = [TARGET, VOTER].map(|index| &cluster.servers[index]);
+    run_until(&job, "before-veto").await;
+    target.call(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+    let unpausing = async {
+        let is_blocked = || target.text(&["INFO", "clients"]).contains("blocked_clients:1");
+        eventually("the driver waits for the target", || async { is_blocked().then_some(()) }).await;
+        assert!(!voter.text(&["INFO", "commandstats"]).contains("cluster|setslot"));
+        target.call(&["CLIENT", "UNPAUSE"]);
+    };
+    let driver = driver(classic());
+    let job = Job { resumed: true, ..job };
+    tokio::join!(execute_with_retries(&driver, &job), unpausing).0.unwrap();
+    assert_eq!(target.keys_in(SLOT), KEYS);
+}
+
 /// Makes the source the owner again with a higher epoch, as a replica that is promoted without votes would be.
 fn win_back(cluster: &Cluster) {
     let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
