@@ -33,7 +33,7 @@ pub(super) use self::members::{has_expected_id, has_no_peers, live_shards, membe
 pub(crate) use self::repairs::is_taken_for_primary;
 pub use self::repairs::{find_new_identities, find_replaced_nodes, find_unmet, node_repairs};
 pub use self::stray_keys::COVERED_MAX;
-pub(crate) use self::stray_keys::list_foreign_slots;
+pub(crate) use self::stray_keys::{has_lost_redirect, list_foreign_slots};
 use super::nodes::{NodesError, Survey};
 
 /// Changes made by the controller, which drift detection takes into account.

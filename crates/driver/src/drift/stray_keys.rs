@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_cluster_nodes::{Flag, Role};
+use slotkeeper_cluster_nodes::{Flag, Health, Role, View};
 use slotkeeper_core::domain::{Drift, DriftKind, Node, NodeId, Remedy, Slot, SlotSet, Topology, plural};
 
 use super::index::SurveyIndex;
@@ -73,7 +73,8 @@ pub(crate) fn list_foreign_slots(topology: &Topology, survey: &Survey) -> BTreeM
 }
 
 /// Returns whether the keys that `node` has in `slot` are the moved part of it. An owner that is down or redirects
-/// clients, even to the wrong node, has deleted and replaced none of them.
+/// clients, even to the wrong node, has deleted and replaced none of them. An owner that was promoted during the move
+/// has lost the redirect, and has no copies of them.
 fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slot) -> bool {
     let imports = |id: &NodeId| index.view(id).is_some_and(|view| matches!(view.flag(slot), Some(Flag::Importing(_))));
     let Some(view) = index.view(owner) else { return imports(node) };
@@ -81,8 +82,16 @@ fn is_receiver(index: &SurveyIndex<'_>, owner: &NodeId, node: &NodeId, slot: Slo
         Some(Flag::Migrating(named)) if imports(named) => named == node,
         // After an interrupted `MIGRATE`, the owner names a third node. After a failover, the receiver has no flag.
         Some(Flag::Migrating(_)) => imports(node) || !index.primaries().any(|(other, _)| imports(other)),
-        _ => false,
+        _ => index.view(node).is_some_and(|importer| has_lost_redirect(view, importer, slot)),
     }
+}
+
+/// Returns whether `importer` imports `slot` from a primary that `owner` has replaced in a failover.
+pub(crate) fn has_lost_redirect(owner: &View, importer: &View, slot: Slot) -> bool {
+    let Some(Flag::Importing(source)) = importer.flag(slot) else { return false };
+    let Some((source, me)) = owner.node(source).zip(owner.myself()) else { return false };
+    let has_failed = source.health >= Health::Failed && source.ranges.is_empty();
+    owner.flag(slot).is_none() && (has_failed || source.role == Role::ReplicaOf(me.id.clone()))
 }
 
 pub(super) fn find(index: &SurveyIndex<'_>) -> Vec<Drift> {

@@ -18,6 +18,7 @@ use super::loss_check::LossCheck;
 use super::replica_migration::Suspensions;
 use super::stray_keys::{discard, list_discarded_slots};
 use super::{detour, redirects};
+use crate::drift::has_lost_redirect;
 use crate::redis::conn::error::ConnectionError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, number, text};
@@ -621,6 +622,7 @@ impl SlotAssignment<'_> {
         let survey = self.survey_slot(slot).await?;
         self.update_importers(&survey).await?;
         self.discard_stray_keys(&survey).await?;
+        self.restore_redirect(&survey).await?;
         let is_involved = |probe: &&NodeProbe| {
             let has_keys = probe.slot_state(slot).keys > 0 && !self.discards(probe, slot);
             probe.id == survey.target.id || has_keys || probe.redirects(slot)
@@ -721,6 +723,18 @@ impl SlotAssignment<'_> {
         discard(self.pool, self.job, holder, &[slot]).await?;
         self.sent.fetch_add(1, Ordering::Relaxed);
         Err(NodeError::Transient(format!("{} has stray keys in slot {slot}", holder.node).into()))
+    }
+
+    /// Reopens a half-moved slot whose source has failed over. Returns a transient error if it did.
+    async fn restore_redirect(&self, survey: &SlotSurvey) -> Result<(), NodeError> {
+        let SlotSurvey { slot, target: owner, .. } = survey;
+        let mut holders = survey.others.iter().filter(|other| owner.owns(*slot) && other.slot_state(*slot).keys > 0);
+        let Some(receiver) = holders.find(|other| has_lost_redirect(&owner.view, &other.view, *slot)) else {
+            return Ok(());
+        };
+        redirects::warn_of_hidden_keys(self.job, &owner.node, &receiver.node, &[*slot].into_iter().collect());
+        self.open(*slot, owner, receiver).await?;
+        Err(NodeError::Transient(format!("waiting to confirm that slot {slot} is open").into()))
     }
 
     /// Tells each node the new owner of the slots that it imports from a failed primary. It has missed the failover, and

@@ -11,7 +11,8 @@ use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers};
 use crate::drift::list_foreign_slots;
 use crate::nodes::{Depth, NodeReport, Survey};
-use crate::redis::conn::reply::{command, field, number, text};
+use crate::redis::conn::connection::Connection;
+use crate::redis::conn::reply::{command, field, list, number, text};
 use crate::redis::tasks::list_running_tasks;
 use crate::redis::wait::delay;
 
@@ -41,6 +42,17 @@ fn list_slots_lost_on_promotion(survey: &Survey) -> BTreeMap<NodeId, SlotSet> {
         Some(foreign.filter(|slot| report.view.flag(*slot).is_none()).collect())
     };
     survey.reports().filter_map(|(node, report)| Some((node.clone(), list(report)?))).collect()
+}
+
+/// Does what [`SCRIPT`] does, for a user that may not run scripts.
+async fn count_in_transaction(conn: &Connection, foreign: &SlotSet) -> Option<u64> {
+    let own = Slot::all().filter(|slot| !foreign.contains(*slot));
+    let mut commands = vec![command(&["MULTI"]), command(&["DBSIZE"])];
+    commands.extend(own.map(|slot| command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()])));
+    commands.push(command(&["EXEC"]));
+    let reply = conn.pipeline(commands, QUERY_TIMEOUT).await.ok()?.pop()?.ok()?;
+    let (total, counts) = list(&reply)?.split_first()?;
+    counts.iter().try_fold(number(total)?, |rest, count| rest.checked_sub(number(count)?))
 }
 
 impl Servers {
@@ -111,15 +123,19 @@ impl Servers {
         // A server that has paused writes holds a script back, which must not stall the shared connection.
         let link = self.links.dial_unfenced(&address.host, address.port).await.ok()?;
         let replies = server.pipeline_on(&link, vec![command(&["CLUSTER", "INFO"]), script]).await.ok()?;
+        let info = replies[0].as_ref().ok().and_then(text).unwrap_or_default();
+        // Only the servers that hide foreign keys have this field.
+        let running_trims = field(info, "cluster_slot_migration_active_trim_running");
         let keys = if let Ok(keys) = &replies[1] {
             number(keys)?
+        } else if running_trims.is_some() {
+            count_in_transaction(&link, foreign).await?
         } else {
             let stats = slot_stats(&server, &foreign.iter().collect::<Vec<_>>()).await.ok()?;
             (stats.len() == foreign.len()).then(|| stats.values().map(|slot| slot.keys).sum())?
         };
         // An atomic migration keeps keys in foreign slots: on its target before the hand-over, and on its source after.
-        let info = replies[0].as_ref().ok().and_then(text).unwrap_or_default();
-        let is_trimming = field(info, "cluster_slot_migration_active_trim_running").is_some_and(|count| count != "0");
+        let is_trimming = running_trims.is_some_and(|count| count != "0");
         let is_migrating =
             keys > 0 && (is_trimming || !list_running_tasks(&link, QUERY_TIMEOUT).await.ok()?.is_empty());
         Some(if is_migrating { 0 } else { keys })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redis::{Cmd, Value, cmd};
-use slotkeeper_cluster_nodes::Flag;
+use slotkeeper_cluster_nodes::{Flag, Role};
 use slotkeeper_core::domain::{Ack, CauseCode, DriftKind, NextStep, Remedy, Slot};
 use slotkeeper_test_support::{Flavor, eventually, test_on};
 
@@ -132,6 +132,30 @@ async fn misdirected_slot_cannot_be_discarded_and_moves_forward(flavor: Flavor) 
     }
 }
 test_on!(misdirected_slot_cannot_be_discarded_and_moves_forward: redis7, redis8; matrix: valkey);
+
+/// No slotkeeper ran during the failover, and the next one has no record of the move.
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_keys_are_no_stray_keys_after_a_failover_of_their_source() {
+    const HEIR: usize = 3;
+    let cluster = Cluster::start(3, 0, 1, &[]);
+    let [source, target, heir] = [SOURCE, TARGET, HEIR].map(|index| &cluster.servers[index]);
+    let mut topology = cluster.topology();
+    half_move(source, target);
+    heir.call(&["CLUSTER", "FAILOVER"]);
+    let role = Role::ReplicaOf(heir.id());
+    let has_heard = |server: &Server| server.view().node(&source.id()).unwrap().role == role;
+    cluster.wait("the failover has ended", || cluster.servers.iter().all(has_heard));
+    let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == source.id()).unwrap();
+    std::mem::swap(&mut shard.primary, &mut shard.replicas[0]);
+
+    let driver = driver(Settings::default());
+    let survey = driver.nodes().unwrap().survey(&topology, Depth::Keys).await;
+    assert_eq!(survey.report(&target.id()).unwrap().facts.stray_keys, 0);
+    let job = repair(&cluster, &Arc::new(topology), SLOT, SOURCE);
+    driver.execute(&job).await.unwrap();
+    assert_eq!((heir.keys_in(SLOT), job.progress.total().keys), (KEYS, 2990 + 3000));
+    assert!(job.progress.pending_warning().is_some());
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_keys_whose_values_differ_are_reported_as_discarded() {

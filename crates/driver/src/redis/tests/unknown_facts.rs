@@ -2,7 +2,7 @@
 
 use slotkeeper_test_support::{Flavor, test_on};
 
-use super::fixture::{Cluster, driver};
+use super::fixture::{Cluster, driver, key_in};
 use crate::Driver as _;
 use crate::nodes::Depth;
 use crate::redis::Settings;
@@ -19,3 +19,17 @@ async fn server_that_does_not_list_its_migrations_may_have_one(flavor: Flavor) {
     assert_eq!(nodes.find_other_migrations(&topology).await.into_obstacles(&survey).len(), 1);
 }
 test_on!(server_that_does_not_list_its_migrations_may_have_one: redis8, valkey);
+
+async fn stray_keys_are_counted_without_scripts(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    let [owner, holder] = [0, 1].map(|index| &cluster.servers[index]);
+    holder.call(&["CLUSTER", "SETSLOT", "100", "IMPORTING", owner.id().as_str()]);
+    let mut writes = redis::pipe();
+    writes.cmd("ASKING").set(key_in(100, 0), 1).set(key_in(16_000, 0), 1);
+    writes.exec(&mut holder.connect().unwrap()).unwrap();
+    holder.call(&["CLUSTER", "SETSLOT", "100", "STABLE"]);
+    holder.call(&["ACL", "SETUSER", "default", "-@scripting"]);
+    let survey = driver(Settings::default()).nodes().unwrap().survey(&cluster.topology(), Depth::Keys).await;
+    assert_eq!(survey.report(&holder.id()).unwrap().facts.stray_keys, 1);
+}
+test_on!(stray_keys_are_counted_without_scripts: redis7, redis8; matrix: valkey);
