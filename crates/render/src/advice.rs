@@ -13,7 +13,8 @@ pub(crate) const GIVE_UP_LABEL: &str = "Propose giving up lost nodes";
 #[derive(Clone, Copy, Debug)]
 pub enum Shell<'a> {
     /// Through a controller in the command's own process.
-    Seed(&'a str),
+    /// The second flags state the request, which a run that continues the rollout must repeat.
+    Seed(&'a str, &'a str),
     /// Through a controller group.
     Group(&'a str),
 }
@@ -23,24 +24,23 @@ impl Shell<'_> {
     #[must_use]
     pub fn render(self, advice: &Advice) -> String {
         let parts = advice.parts().iter().map(|part| match (part, self) {
-            (AdvicePart::GroupText(_), Self::Seed(_)) => String::new(),
+            (AdvicePart::GroupText(_), Self::Seed(..)) => String::new(),
             (AdvicePart::Text(text) | AdvicePart::GroupText(text), _) => text.clone(),
-            (AdvicePart::Step(step), Self::Seed(flags)) => render_for_seed(step, flags),
+            (AdvicePart::Step(step), Self::Seed(flags, request)) => render_for_seed(step, flags, request),
             (AdvicePart::Step(step), Self::Group(flags)) => format!("run `slotkeeper{flags} {}`", step.arguments()),
         });
         parts.collect()
     }
 }
 
-fn render_for_seed(step: &NextStep, flags: &str) -> String {
+fn render_for_seed(step: &NextStep, flags: &str, request: &str) -> String {
     let apply = |options: &str| format!("run `slotkeeper apply{flags}{options}`");
     match step {
         NextStep::Check => format!("run `slotkeeper check{flags}`"),
-        NextStep::Repair
-        | NextStep::DiscardStrayKeys
-        | NextStep::GiveUp { .. }
-        | NextStep::TakeBack { .. }
-        | NextStep::Resume { .. } => apply(&step.flags()),
+        NextStep::Repair | NextStep::DiscardStrayKeys | NextStep::GiveUp { .. } | NextStep::TakeBack { .. } => {
+            apply(&step.flags())
+        }
+        NextStep::Resume { .. } => apply(&format!("{request}{}", step.flags())),
         // Every run reads the servers anew.
         NextStep::Import { .. } => apply(" --repair"),
         NextStep::Remove { node } => apply(&format!(" --drain {node}")),
@@ -93,7 +93,7 @@ mod tests {
     fn each_surface_has_its_own_words() {
         let advice = NextStep::Abort.then(NextStep::Repair).and_for_group("; or set x");
         assert_eq!(
-            Shell::Seed(" --seed h:1").render(&advice),
+            Shell::Seed(" --seed h:1", "").render(&advice),
             "run `slotkeeper apply --seed h:1 --abort`, then run `slotkeeper apply --seed h:1 --repair`"
         );
         assert_eq!(
@@ -108,6 +108,6 @@ mod tests {
     fn prose_is_escaped_and_never_rewritten() {
         let advice = Advice::from("<i> run `rollout abort <b>`");
         assert_eq!(hint(&advice).0, "&#60;i&#62; run <code>rollout abort &#60;b&#62;</code>");
-        assert_eq!(Shell::Seed(" --seed h:1").render(&advice), "<i> run `rollout abort <b>`");
+        assert_eq!(Shell::Seed(" --seed h:1", "").render(&advice), "<i> run `rollout abort <b>`");
     }
 }

@@ -123,6 +123,8 @@ pub struct Settings {
     pub given_tls: TlsFiles,
     /// The flags with which `apply` and `check` reach the same servers, if the controller runs in this process.
     pub seed_flags: Option<String>,
+    /// The flags that state the request of the running `apply`.
+    pub request_flags: String,
     pub timeout: Duration,
     /// Whether the user set `timeout`. If not, API requests that make the controller query the cluster's nodes get a
     /// longer timeout than `timeout`.
@@ -275,6 +277,7 @@ impl Settings {
             tls,
             given_tls,
             seed_flags: None,
+            request_flags: String::new(),
             timeout,
             timeout_given,
             output,

@@ -27,7 +27,8 @@ pub fn line(hint: Option<Advice>, settings: &Settings) -> String {
 /// Words advice for the way in which this command reaches the cluster.
 pub fn render(advice: impl Into<Advice>, settings: &Settings) -> String {
     let global_flags = settings.global_flags();
-    settings.seed_flags.as_deref().map_or(Shell::Group(&global_flags), Shell::Seed).render(&advice.into())
+    let for_seed = |flags| Shell::Seed(flags, &settings.request_flags);
+    settings.seed_flags.as_deref().map_or(Shell::Group(&global_flags), for_seed).render(&advice.into())
 }
 
 /// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
@@ -139,7 +140,7 @@ mod tests {
         let remedies = remedies().into_iter().map(|(remedy, _)| remedy.advice(Some(RolloutState::Blocked)));
         let advice = Advice::join(remedies.chain(steps.map(Advice::from)), "; ").unwrap();
         let (seed, group) = (" --seed h:1", " --cluster b");
-        for (shell, flags) in [(Shell::Seed(seed), seed), (Shell::Group(group), group)] {
+        for (shell, flags) in [(Shell::Seed(seed, " --drain h:2"), seed), (Shell::Group(group), group)] {
             let text = shell.render(&advice).replace("HOST", "h").replace("PORT", "9");
             let commands: Vec<&str> = text.split('`').skip(1).step_by(2).collect();
             assert!(commands.len() > 20, "{text}");

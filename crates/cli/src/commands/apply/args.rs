@@ -1,6 +1,6 @@
 //! Arguments of `slotkeeper apply`, and the request that they state.
 
-use clap::Args;
+use clap::{Args, ValueEnum as _};
 use slotkeeper_core::domain::{Ack, Address, DriverKind};
 use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeRef, PlanRequest, ShardRef};
 
@@ -110,6 +110,28 @@ impl ApplyArgs {
             reason: self.reason.text()?,
             ..PlanRequest::default()
         })
+    }
+
+    /// Returns the flags that ask for the same change again, each after a space.
+    pub fn request_flags(&self) -> String {
+        let mut flags: Vec<String> = self.add.iter().map(|spec| format!(" --add {spec}")).collect();
+        flags.extend(self.drain.iter().map(|address| format!(" --drain {address}")));
+        flags.extend(self.drain_shard.iter().map(|address| format!(" --drain-shard {address}")));
+        flags.extend(self.file.iter().flat_map(|path| shlex::try_quote(path)).map(|path| format!(" -f {path}")));
+        let measure = self.rebalance.and_then(|measure| measure.to_possible_value());
+        flags.extend(measure.map(|measure| format!(" --rebalance={}", measure.get_name())));
+        let switches = [
+            ("keep", self.keep),
+            ("lost", self.lost),
+            ("prune", self.prune),
+            ("repair", self.repair),
+            ("discard-stray-keys", self.discard_stray_keys),
+            ("balance-primaries", self.balance_primaries),
+            ("abort", self.abort),
+            ("rollback", self.rollback),
+        ];
+        flags.extend(switches.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| format!(" --{name}")));
+        flags.concat()
     }
 
     /// Returns the value of `--moves-per-target`, or else that of the pace.

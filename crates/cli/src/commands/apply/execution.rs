@@ -45,7 +45,9 @@ impl Apply<'_> {
         handle: &PlanHandle,
         begin: impl FnOnce() -> Result<(), CliError>,
     ) -> Result<RolloutView, CliError> {
-        let settings = &self.api.name_servers(self.settings);
+        let mut settings = self.api.name_servers(self.settings);
+        settings.request_flags = self.args.request_flags();
+        let settings = &settings;
         let deferral = self.interrupts.defer();
         begin()?;
         self.outcome.borrow_mut().changed = true;

@@ -9,6 +9,7 @@ use super::{Apply, find_node};
 use crate::api::PLANNING;
 use crate::commands::check::Health;
 use crate::error::CliError;
+use crate::term::output::warn_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time, the `other-migration` check refuses the plan.
@@ -80,6 +81,14 @@ impl Apply<'_> {
         let cause = if is_apart { "the nodes are not connected" } else { "an earlier change was interrupted" };
         self.print_notes(vec![format!("{cause}: a repair comes first, and the request is planned after it")])?;
         Ok(self.apply(&repair)?.is_none())
+    }
+
+    /// Shows the way to a repair if the request has failed without a plan, and an interrupted run has left slots open.
+    pub(super) fn show_open_slots(&self, health: &Health) {
+        let has_open_slots = health.items().iter().any(|item| item.kind == DriftKind::OpenSlot);
+        if has_open_slots && self.outcome.borrow().plan.is_none() {
+            warn_line(health.problems(&health.name_servers(self.settings)).trim_end());
+        }
     }
 
     /// Takes the listed servers that have only met the cluster out of the topology, so that the plan joins them.

@@ -175,7 +175,7 @@ impl Apply<'_> {
                 }
                 self.apply(&request)?
             }
-            result => result?,
+            result => result.inspect_err(|_| self.show_open_slots(&before))?,
         };
         if !args.dry_run && !self.outcome.borrow().rejoining.is_empty() {
             no_plan_reason = self.apply(&request)?;
