@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use slotkeeper_core::domain::{
-    Ack, ActionId, Advice, Cause, CauseCode, CheckName, NextStep, RolloutState, Route, ShardId, SlotSet, format_size,
-    plural,
+    Ack, ActionId, Advice, Cause, CauseCode, CheckName, NextStep, PlanBody, RolloutState, ShardId, SlotSet, SlotTable,
+    format_size, plural,
 };
-use slotkeeper_driver::nodes::{Memory, NodesError};
+use slotkeeper_driver::memory::{Memory, SlotCounts};
+use slotkeeper_driver::nodes::NodesError;
 
 use super::scheduler::{Step, route_of};
 use super::shards::RolloutShards;
@@ -16,12 +17,6 @@ use super::shards::RolloutShards;
 const MEMORY_ACK: Ack = Ack::Check(CheckName::Memory);
 /// A move leaves this much free, for its connections and for the writes of clients.
 const MARGIN_BYTES: u64 = 1 << 20;
-/// A move also leaves one part in this many of its size free, because the target may allocate differently.
-const MARGIN_DIVISOR: u64 = 8;
-/// While a key arrives, the target can hold it twice more: in its query buffer and as a command argument.
-const TRANSIENT_COPIES: u64 = 2;
-/// A cache that has evicted keys is full if it uses this much of its `maxmemory`.
-const FULL_PERCENT: u128 = 90;
 
 /// The memory that this leader has set aside for the moves in flight.
 #[derive(Debug, Default)]
@@ -41,6 +36,8 @@ enum Verdict {
     Full(Cause),
 }
 
+const UNRESTRICTED: Verdict = Verdict::Fits { reserved_bytes: 0 };
+
 impl Reservations {
     pub const fn new() -> Self {
         Self { bytes: BTreeMap::new(), crowded: None }
@@ -52,8 +49,7 @@ impl Reservations {
     /// # Errors
     /// Fails if a server cannot be queried.
     pub async fn admit(&mut self, step: Step, shards: &RolloutShards<'_>) -> Result<Option<Step>, NodesError> {
-        // A rollback must be able to end, and returns the keys to where they were.
-        if shards.rollout.state != RolloutState::Running || shards.record.acks.contains(&MEMORY_ACK) {
+        if shards.record.acks.contains(&MEMORY_ACK) {
             return Ok(Some(step));
         }
         let jobs: Vec<&[ActionId]> = match &step {
@@ -64,7 +60,12 @@ impl Reservations {
         let mut running: Vec<ActionId> = shards.rollout.jobs().collect();
         self.bytes.retain(|id, _| running.contains(id));
         for (index, job) in jobs.iter().enumerate() {
-            match self.check_room(job, &running, shards).await? {
+            let verdict = match self.check_room(job, &running, shards).await {
+                // A rollback returns the slots of the shards that are up. The driver checks the memory of the others.
+                Err(_) if shards.rollout.is_ending() => UNRESTRICTED,
+                verdict => verdict?,
+            };
+            match verdict {
                 Verdict::Fits { reserved_bytes } => self.bytes.insert(job[0], reserved_bytes),
                 _ if index > 0 => return Ok(Some(Step::Begin(jobs[..index].concat()))),
                 Verdict::Undecided => return Ok(None),
@@ -81,9 +82,9 @@ impl Reservations {
         running: &[ActionId],
         shards: &RolloutShards<'_>,
     ) -> Result<Verdict, NodesError> {
-        const UNRESTRICTED: Verdict = Verdict::Fits { reserved_bytes: 0 };
         let plan = &shards.record.plan;
-        let find_route = |id: &ActionId| route_of(plan.body.action(*id)?, false);
+        let is_reverting = shards.rollout.state == RolloutState::RollingBack;
+        let find_route = |id: &ActionId| route_of(plan.body.action(*id)?, is_reverting);
         let Some(route) = find_route(&job[0]) else { return Ok(UNRESTRICTED) };
         let (from, to) = &route;
         let others: Vec<_> = running.iter().filter(|id| find_route(id).is_some_and(|other| other.1 == *to)).collect();
@@ -91,13 +92,14 @@ impl Reservations {
             return Ok(Verdict::Undecided);
         }
         self.crowded = None;
-        let Some(target) = read_memory(shards, to).await? else { return Ok(UNRESTRICTED) };
-        let Some(limit_bytes) = target.eviction_limit_bytes else { return Ok(UNRESTRICTED) };
+        let target = read_memory(shards, to).await?.filter(|target| target.eviction_limit_bytes.is_some());
+        let Some(target) = target else { return Ok(UNRESTRICTED) };
         let Some(source) = read_memory(shards, from).await? else { return Ok(UNRESTRICTED) };
-        if relieves_full_cache(shards, &route, &source, limit_bytes) {
+        let counts = count_slots(&plan.body, &shards.topology.table, job[0], is_reverting);
+        if counts.is_some_and(|counts| source.is_relieved_by(&target, counts)) {
             return Ok(UNRESTRICTED);
         }
-        let free_bytes = limit_bytes.saturating_sub(target.used_bytes);
+        let free_bytes = target.free_bytes();
         // The size of a move that a former leader began is unknown.
         let reserved = others.iter().map(|id| self.bytes.get(id).copied().unwrap_or(u64::MAX));
         let available_bytes = reserved.fold(free_bytes, u64::saturating_sub);
@@ -131,44 +133,31 @@ impl Reservations {
         if let Some(evictions) = describe_evictions(shards).await {
             message = format!("{message}; {}", evictions.message);
         }
-        Ok(Verdict::Full(Cause::new(CauseCode::TargetFull, message).with_hint(advise_on_full_target())))
+        Ok(Verdict::Full(Cause::new(CauseCode::TargetFull, message).with_hint(advise_on_full_target(is_reverting))))
     }
 }
 
 /// Returns the memory that `target` needs to receive `bytes`.
 fn add_margins(bytes: u64, largest_key_bytes: u64, target: &Memory) -> u64 {
-    let margins = [
-        MARGIN_BYTES,
-        bytes / MARGIN_DIVISOR,
-        largest_key_bytes.saturating_mul(TRANSIENT_COPIES),
-        bytes.min(target.backlog_growth_bytes),
-    ];
-    margins.into_iter().fold(bytes, u64::saturating_add)
+    target.needed_bytes(bytes, largest_key_bytes).saturating_add(MARGIN_BYTES)
 }
 
-/// Returns whether the source is a full cache, and its slots get at least as much memory on the target. Clients fill
-/// any server of such a cache, so its evictions are not the rollout's doing.
-fn relieves_full_cache(
-    shards: &RolloutShards<'_>,
-    (from, to): &Route,
-    source: &Memory,
-    target_limit_bytes: u64,
-) -> bool {
-    let find_change = |id: &ShardId| shards.record.plan.body.shards.iter().find(|change| change.id == *id);
-    let (Some(giver), Some(taker)) = (find_change(from), find_change(to)) else { return false };
-    let Some(limit_bytes) = source.eviction_limit_bytes.map(u128::from) else { return false };
-    let slots_before = u128::from(giver.before);
-    // The rollout itself frees memory on the source, so the usage is scaled to the slots that it had.
-    let slots_now = u128::from(shards.topology.table.count_of(from));
-    let overhead_bytes = u128::from(source.used_bytes.saturating_sub(source.data_bytes));
-    let original_bytes = overhead_bytes + u128::from(source.data_bytes) * slots_before / slots_now.max(1);
-    let is_full = source.evicted_keys > 0 && original_bytes * 100 >= limit_bytes * FULL_PERCENT;
-    is_full && u128::from(target_limit_bytes) * slots_before >= limit_bytes * u128::from(taker.after)
+/// Returns the sizes of the shards between which action `id` moves slots, if it is a move.
+pub fn count_slots(body: &PlanBody, table: &SlotTable, id: ActionId, is_reverting: bool) -> Option<SlotCounts> {
+    let (from, to) = route_of(body.action(id)?, is_reverting)?;
+    let find_change = |id: &ShardId| body.shards.iter().find(|change| change.id == *id);
+    let source_now = table.count_of(&from);
+    Some(if is_reverting {
+        SlotCounts { source_before: source_now, source_now, target_after: find_change(&to)?.before }
+    } else {
+        SlotCounts { source_before: find_change(&from)?.before, source_now, target_after: find_change(&to)?.after }
+    })
 }
 
-fn advise_on_full_target() -> Advice {
+fn advise_on_full_target(is_reverting: bool) -> Advice {
+    let follow_up = if is_reverting { Advice::from("the rollback continues") } else { NextStep::RESUME.into() };
     Advice::from("raise its maxmemory, then ")
-        .and(NextStep::RESUME)
+        .and(follow_up)
         .and("; or, to accept evictions, ")
         .and(NextStep::Resume { ack: Some(MEMORY_ACK) })
         .and("; or ")

@@ -396,6 +396,13 @@ impl RolloutRunner {
         let admission = if load.is_empty() { admit(ids, cluster, record, driver, local).await } else { Err(load) };
         match (admission, outage) {
             (Ok(step), None) => match local.reservations.admit(step, &self.shards(cluster, record, driver)).await {
+                // A rollback has no blocked state, so it waits.
+                Ok(Some(Step::Block(cause))) if is_ending(record) => {
+                    let since_ms = self.now_ms();
+                    local.outage =
+                        Some(OutageWait { since_ms, next_check_ms: since_ms + IDLE_CHECK_MS, cause: Some(cause) });
+                    None
+                }
                 Ok(Some(step)) => Some(step),
                 Ok(None) => {
                     let since_ms = self.now_ms();
@@ -503,6 +510,7 @@ impl RolloutRunner {
                     .map(|at| Duration::from_millis(self.controller.now().since_ms(at))),
                 resumed: !local.undispatched.contains(id),
                 checkpoint: checkpoint_at_start(record, *id),
+                slot_counts: memory::count_slots(&record.plan.body, &topology.table, *id, direction == Direction::Back),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
                 checks: record.plan.checks.as_slice().into(),

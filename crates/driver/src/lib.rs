@@ -11,6 +11,7 @@ mod lease;
 #[cfg(any(test, feature = "test-util"))]
 pub mod observe_only;
 mod manual;
+pub mod memory;
 pub mod nodes;
 pub mod redis;
 #[cfg(any(test, feature = "test-util"))]
@@ -33,8 +34,9 @@ pub use self::cache::Cache;
 use self::hold::{Hold, HoldRequest};
 pub use self::lease::Lease;
 pub use self::manual::Manual;
+use self::memory::{Memory, SlotCounts};
+use self::nodes::NodesError;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
-use self::nodes::{Memory, NodesError};
 pub use self::progress::{ClaimLog, Loss, MigrationCounters, ProgressReporter, Transfer};
 pub use self::reason::{Hint, Reason};
 #[cfg(any(test, feature = "test-util"))]
@@ -65,6 +67,8 @@ pub struct Job {
     pub resumed: bool,
     /// The committed checkpoint of the receiving shard from when the action began.
     pub checkpoint: Option<Checkpoint>,
+    /// For a move, the sizes of its source and its target.
+    pub slot_counts: Option<SlotCounts>,
     /// The plan's rate and concurrency limits.
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.

@@ -162,25 +162,6 @@ impl OtherMigrations {
     }
 }
 
-/// The memory of a shard's primary.
-#[derive(Clone, Debug)]
-pub struct Memory {
-    /// The primary.
-    pub address: Address,
-    /// The server process. It changes on restart.
-    pub run_id: String,
-    /// The memory that counts against `maxmemory`.
-    pub used_bytes: u64,
-    /// The part of it that belongs to keys.
-    pub data_bytes: u64,
-    /// How much the replication backlog can still grow.
-    pub backlog_growth_bytes: u64,
-    /// `maxmemory`, if it is set and the server evicts keys to stay within it.
-    pub eviction_limit_bytes: Option<u64>,
-    /// The keys that the process has evicted.
-    pub evicted_keys: u64,
-}
-
 /// The direction in which an unfinished rollout changes a shard's slot count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resize {

@@ -32,10 +32,10 @@ impl Scheduler<'_> {
     /// Returns the step that records what the rollout is waiting for, or that clears this cause when the wait is over.
     /// Returns `None` if the recorded cause needs no change.
     fn report_wait(&self, local: &LocalProgress) -> Option<Step> {
+        let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
         match self.rollout.state {
             RolloutState::Running | RolloutState::Paused => {
                 let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
-                let outage = local.outage.as_ref().and_then(|wait| wait.cause.as_ref());
                 // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They
                 // still affect clients, so report them as something that the rollout is waiting for.
                 let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff).chain(outage);
@@ -45,13 +45,15 @@ impl Scheduler<'_> {
                     None => candidates.next().map(|cause| Step::SetCause(Some(cause.clone()))),
                 }
             }
-            RolloutState::Aborting | RolloutState::RollingBack => match (&local.waiting, &local.reported) {
-                (Some(cause), Some(reported)) if cause.action == reported.action => None,
-                (Some(cause), _) => Some(Step::Block(cause.clone())),
-                // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
-                (None, Some(reported)) if reported.code != CauseCode::SlotsOpen => Some(Step::SetCause(None)),
-                (None, _) => None,
-            },
+            RolloutState::Aborting | RolloutState::RollingBack => {
+                match (local.waiting.as_ref().or(outage), &local.reported) {
+                    (Some(cause), Some(reported)) if cause.action == reported.action => None,
+                    (Some(cause), _) => Some(Step::Block(cause.clone())),
+                    // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
+                    (None, Some(reported)) if reported.code != CauseCode::SlotsOpen => Some(Step::SetCause(None)),
+                    (None, _) => None,
+                }
+            }
             _ => None,
         }
     }

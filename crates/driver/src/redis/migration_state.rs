@@ -7,6 +7,7 @@ use std::time::Duration;
 use slotkeeper_core::domain::{ClusterName, NodeId, ShardId, Slot};
 use tokio::time::Instant;
 
+use super::keys::headroom::Headroom;
 use super::throttle::BatchSizer;
 use super::window::Window;
 use crate::Job;
@@ -19,6 +20,7 @@ pub(crate) struct MigrationState {
     pub(crate) repair_locks: RepairLocks,
     repair_batch_locks: Mutex<BTreeMap<ClusterName, Arc<tokio::sync::Mutex<()>>>>,
     windows: Mutex<BTreeMap<NodeId, Arc<Window>>>,
+    headrooms: Mutex<BTreeMap<NodeId, Arc<Headroom>>>,
     claim_locks: Mutex<BTreeMap<NodeId, Arc<ClaimLock>>>,
     exports: Mutex<BTreeMap<(ClusterName, ShardId), Weak<Export>>>,
 }
@@ -52,6 +54,7 @@ impl MigrationState {
         locked(&self.repair_locks.0).clear();
         locked(&self.repair_batch_locks).clear();
         locked(&self.windows).clear();
+        locked(&self.headrooms).clear();
         locked(&self.claim_locks).clear();
     }
 
@@ -61,6 +64,10 @@ impl MigrationState {
 
     pub(crate) fn claim_lock(&self, target: &NodeId) -> Arc<ClaimLock> {
         Arc::clone(locked(&self.claim_locks).entry(target.clone()).or_default())
+    }
+
+    pub(crate) fn headroom(&self, target: &NodeId) -> Arc<Headroom> {
+        Arc::clone(locked(&self.headrooms).entry(target.clone()).or_default())
     }
 
     /// Returns the window of unconfirmed keys of `target`.

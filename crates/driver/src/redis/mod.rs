@@ -68,7 +68,8 @@ pub use self::probe::{NodeError, NodeProbe, Scope, member_ids, members, probe_pr
 use self::throttle::ByteRateLimiter;
 use self::wait::{Interval, PollTimer};
 use crate::hold::{Hold, HoldRequest};
-use crate::nodes::{Depth, Memory, NodesError};
+use crate::memory::Memory;
+use crate::nodes::{Depth, NodesError};
 use crate::{
     Direction, Driver, DriverError, Hint, Job, Lease, Loss, NodeAdmin, Reason, ShardQuery, ShardReport, Vitals,
 };

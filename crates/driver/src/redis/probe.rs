@@ -29,7 +29,7 @@ pub(crate) const LOST_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_OVERDUE_MS: u64 = 1000;
 
 /// The commands of a probe, before its key counts. Before Redis 7, `INFO` accepts only one section.
-const QUERIES: [&[&str]; 7] = [
+const QUERIES: [&[&str]; 8] = [
     &["CLUSTER", "NODES"],
     &["ROLE"],
     &["INFO", "server"],
@@ -37,6 +37,7 @@ const QUERIES: [&[&str]; 7] = [
     &["INFO", "persistence"],
     &["CONFIG", "GET", "appendfsync"],
     &["CONFIG", "GET", "tls-cluster"],
+    &["INFO", "memory"],
 ];
 
 /// A failed operation on a node.
@@ -93,6 +94,8 @@ pub struct NodeProbe {
     pub broadcasts_claims: bool,
     /// Whether the server connects to other nodes with TLS, if it reports `tls-cluster`.
     pub has_tls_bus: Option<bool>,
+    /// Whether the server evicts keys at its `maxmemory`, or does not tell.
+    pub(crate) may_evict: bool,
     /// The components of `redis_version`.
     version: Vec<u32>,
     /// The parsed `CLUSTER NODES` reply.
@@ -161,6 +164,9 @@ impl NodeProbe {
         let durability = info::durability(field(persistence, "aof_enabled") == Some("1"), appendfsync, None);
         let checkpoint = parse_checkpoint(&id, info, replication, durability);
         let checkpoint = checkpoint.ok_or_else(|| malformed("a replication ID and offset"))?;
+        let memory = value(7, "INFO").ok().and_then(text).unwrap_or_default();
+        let may_evict =
+            field(memory, "maxmemory") != Some("0") && field(memory, "maxmemory_policy") != Some("noeviction");
         let mut keys = BTreeMap::new();
         for (index, slot) in (QUERIES.len()..).zip(slots) {
             let count = number(value(index, "COUNTKEYSINSLOT")?).ok_or_else(|| malformed("a key count"))?;
@@ -176,6 +182,7 @@ impl NodeProbe {
             is_valkey,
             broadcasts_claims,
             has_tls_bus: setting(6).map(|value| value == "yes"),
+            may_evict,
             version: numbers,
             view,
             probed_at,

@@ -9,6 +9,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::hints;
 use crate::redis::info::Info;
+use crate::redis::keys::headroom;
 use crate::redis::keys::listing::{Listing, find_big_key, key_size_limit, list_keys};
 use crate::redis::nodes::{Effort, sample_server};
 use crate::redis::probe::{NodeError, NodeProbe};
@@ -41,6 +42,11 @@ pub(super) async fn check(
         return Ok(());
     }
     let slots = [slot].into_iter().collect();
+    if receiver.may_evict {
+        let shortage = headroom::check_transfer(pool, job, (&owner.node, receiver), &slots, &mut None).await?;
+        return shortage
+            .map_or(Ok(()), |reason| Err(NodeError::Permanent(reason.context(format_args!("slot {slot}")))));
+    }
     let sample = sample_server(pool, &(&owner.node).into(), &slots, Effort::Thorough).await;
     let needed_bytes = sample.map_err(|error| NodeError::Transient(error.to_string().into()))?.worst_bytes_in(&slots);
     if needed_bytes.unwrap_or(u64::MAX) > read_room_bytes(pool, job, receiver).await? {

@@ -272,6 +272,8 @@ impl KeyMigrator<'_> {
         let bytes = group.iter().map(KeyBatch::bytes).sum();
         let wait_ms: u64 = group.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
         self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
+        let headroom = self.migrations.headroom(&self.target.id);
+        let memory = headroom.reserve(self.pool, self.job, self.target, group).await?;
         let reservation = self.reserve(group).await?;
         let exclusive = self.exclude_other_repairs().await;
         self.job.lease.held().await;
@@ -279,7 +281,7 @@ impl KeyMigrator<'_> {
         let started = Instant::now();
         let rtt = conn.rtt();
         let replies = self.transfer(conn, group, commands, conn.timeout() + Duration::from_millis(4 * wait_ms)).await;
-        drop((reservation, exclusive));
+        drop((memory, reservation, exclusive));
         let replies = replies.inspect_err(|_| {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;

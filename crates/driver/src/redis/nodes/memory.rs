@@ -3,7 +3,8 @@
 use slotkeeper_core::domain::{Address, TopologyShard};
 
 use super::client::NodeClient;
-use crate::nodes::{Memory, NodesError};
+use crate::memory::Memory;
+use crate::nodes::NodesError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::info::Info;
@@ -50,6 +51,15 @@ pub(in crate::redis) async fn read_memory(
         }
     }
     Err(first_error.unwrap_or_else(|| NodesError::Unavailable(format!("shard {} has no primary", shard.id))))
+}
+
+/// Like [`read_memory`], for one server.
+pub(in crate::redis) async fn read_server_memory(
+    pool: &ConnectionPool,
+    address: Address,
+) -> Result<Option<Memory>, NodesError> {
+    let reply = read_info(&NodeClient::new(pool, &address)).await?;
+    Ok(parse_memory(address, &Info::parse(&reply)))
 }
 
 pub(super) async fn read_info(server: &NodeClient<'_>) -> Result<String, NodesError> {

@@ -174,6 +174,38 @@ async fn acknowledged_evictions_are_named_in_the_result(flavor: Flavor) {
 }
 test_on!(acknowledged_evictions_are_named_in_the_result: redis7, valkey; matrix: redis8);
 
+/// Runs `line` until it waits for memory and offers the flags in `hint`. Then makes room, and checks that no key is lost.
+fn finish_without_evictions(user: &User, line: &str, hint: &str) {
+    let servers = &user.cluster.servers;
+    let keys = count_keys(servers);
+    let run = user.start(line);
+    run.wait_for(&format!("{hint} --ack memory`"));
+    for server in servers {
+        leave_room(server, 100 * MB);
+    }
+    run.finish(0);
+    assert_eq!(count_keys(servers), keys);
+}
+
+async fn continued_move_waits_for_a_target_that_has_filled_up(flavor: Flavor) {
+    let user = start_cache(flavor);
+    // Slot 10923 moves first.
+    write(&user.cluster.servers[2], (0..2000).map(|number| format!("{{18948}}{number}")), 4000);
+    let failpoint = if matches!(flavor, Flavor::Redis7) { "before-drain" } else { "before-ask" };
+    user.run_until_killed(&format!("{} --moves-per-source 1", drain(&user)), failpoint);
+    user.cluster.servers[..2].iter().for_each(|target| leave_room(target, 3 * MB));
+    finish_without_evictions(&user, &drain(&user), &format!("--drain {}", user.address(2)));
+}
+test_on!(continued_move_waits_for_a_target_that_has_filled_up: redis7, valkey; matrix: redis8);
+
+async fn rollback_waits_for_a_source_that_has_filled_up(flavor: Flavor) {
+    let mut user = start_cache(flavor);
+    drain_until_full(&mut user, flavor, |user| write(&user.cluster.servers[2], name_keys("page", 5000), 4000));
+    leave_room(&user.cluster.servers[2], 2 * MB);
+    finish_without_evictions(&user, &format!("apply --seed {} --rollback --yes", user.address(0)), "--rollback");
+}
+test_on!(rollback_waits_for_a_source_that_has_filled_up: redis7; matrix: valkey, redis8);
+
 async fn full_cache_scales_out_under_writes(flavor: Flavor) {
     let mut user = start_cache(flavor);
     let line = format!("apply --seed {} --add {} --yes --moves-per-target 1", user.address(0), user.add_server());

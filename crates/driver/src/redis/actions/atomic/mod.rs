@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, MethodChoice, MigrationMethod, Node, NodeId, ShardId, Slot, SlotSet, TopologyShard,
+    ClusterName, MethodChoice, MigrationMethod, Node, NodeId, Sample, ShardId, Slot, SlotSet, TopologyShard,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -32,6 +32,7 @@ use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
+use crate::redis::keys::headroom;
 use crate::redis::keys::listing::list_keys;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
@@ -139,6 +140,10 @@ struct PollState {
     lag: Option<Reason>,
     lags_since: Option<Instant>,
     lag_checked_at: Instant,
+    /// The sizes of the slots, if the target is short of memory.
+    sample: Option<Sample>,
+    /// When the target last announced a claim that the source has missed.
+    announced_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,6 +193,8 @@ impl AtomicMigration<'_> {
             task_holder: task_holder.clone(),
             lag: None,
             lags_since: None,
+            sample: None,
+            announced_at: None,
             lag_checked_at: Instant::now(),
         };
         let started = Instant::now();
@@ -203,6 +210,7 @@ impl AtomicMigration<'_> {
             let result = match observed {
                 Ok(Some(observed)) => {
                     last_contact = Instant::now();
+                    self.repeat_claim(&observed, &mut state).await;
                     let result = self.advance(&observed, &slots, &mut state).await;
                     if matches!(result, Err(Interrupt::Finished(Outcome::Classic))) {
                         self.prepare_fallback(&observed, &slots).await;
@@ -491,20 +499,40 @@ impl AtomicMigration<'_> {
     }
 
     /// Like [`Self::check_replicas`], but also waits for a target that is out of memory. An import ignores `maxmemory`,
-    /// so it would put more slots on a server that rejects writes.
+    /// so it would put more slots on a server that rejects writes or evicts keys.
     async fn check_target(&self, observed: &Observation, state: &mut PollState) -> Result<(), NodeError> {
         let target = &observed.target.node;
         if self.loss_check.key_counts().any(|(_, keys)| keys > 0) {
             let conn = self.pool.shared(&self.job.cluster, target).await?;
             let info = conn.call(&command(&["INFO"])).await?;
-            if let Some(diagnosis) = text(&info).and_then(nodes::diagnose_memory) {
-                state.lag = Some(Reason::new(format!("{target}: {}", diagnosis.detail), hints::full_target()));
+            let nodes = (&observed.source.node, &observed.target);
+            state.lag = match text(&info).and_then(nodes::diagnose_memory) {
+                Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), hints::full_target())),
+                None => {
+                    headroom::check_transfer(self.pool, self.job, nodes, &observed.pending.remaining, &mut state.sample)
+                        .await?
+                }
+            };
+            if state.lag.is_some() {
                 state.lags_since.get_or_insert_with(Instant::now);
                 return Ok(());
             }
         }
         self.check_replicas(observed, state).await;
         Ok(())
+    }
+
+    /// Makes the target announce its slots on new links while the source has missed the hand-over. After an outage of
+    /// the bus, TCP can delay the first announcement until the source has stopped pausing writes.
+    async fn repeat_claim(&self, observed: &Observation, state: &mut PollState) {
+        const INTERVAL: Duration = Duration::from_secs(1);
+        if !observed.pending.unconfirmed.iter().any(|slot| observed.target.owns(slot)) {
+            state.announced_at = None;
+        } else if state.announced_at.get_or_insert_with(Instant::now).elapsed() >= INTERVAL {
+            let servers = nodes::Servers::new(Arc::clone(self.pool));
+            servers.announce_config(&super::membership::guard(self.job), &self.job.topology, &observed.target.id).await;
+            state.announced_at = Some(Instant::now());
+        }
     }
 
     async fn check_hand_over(&self, observed: &Observation, slots: &SlotSet) -> Result<(), NodeError> {

@@ -291,6 +291,7 @@ fn job(fake: &Shared) -> Job {
         came_from: None,
         resumed: false,
         checkpoint: None,
+        slot_counts: None,
         failed_over: BTreeSet::new(),
         primary_replaced_ago: None,
         ending: false,
