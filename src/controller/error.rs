@@ -43,8 +43,8 @@ impl ControlError {
     pub fn plan_of_other(open: &PlanRecord) -> Self {
         let (id, author, state) = (&open.plan.id, &open.plan.author.name, open.state.as_str());
         let reason = format!(
-            "plan {id} of {author} is {state} (see `plan show {id}`): wait until it has run, discard it with `plan \
-             withdraw {id}`, or take it over with `plan refresh {id}`"
+            "plan {id} of {author} is {state} (see `plan show {id}`): wait until it has run, or discard it with `plan \
+             withdraw {id}`"
         );
         Self::PlanOpen { plan: Some(id.clone()), reason }
     }

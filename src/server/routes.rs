@@ -138,6 +138,7 @@ pub const ROUTES: &[Route] = &[
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/approvals", Review),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/rejection", Review),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/withdrawal", Operate),
+    route("POST", "/v1/clusters/{cluster}/plans/{plan}/schedule", Operate),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/refresh", Operate),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}/rollout", Read),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/rollout", Operate),

@@ -270,7 +270,7 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
         slots: plan.body.summary.slots,
         minimal: plan.body.is_minimal(),
         base_epoch: plan.base.version.epoch.0,
-        approvals: count(record.approvals.len()),
+        approvals: record.approvals.iter().map(approval).collect(),
         approvals_required: plan.approvals_required,
         independent: plan.intent.independent,
         author: plan.author.name.clone(),

@@ -279,6 +279,14 @@ impl Cluster {
         self.plans.values().filter(|record| matches!(record.state, PlanState::Proposed | PlanState::Approved))
     }
 
+    /// Returns the author of `plan` if it is open and a user has proposed it. A refresh keeps that author, so that a
+    /// reviewer can refresh a plan and still approve it.
+    #[must_use]
+    pub fn find_open_author(&self, plan: Option<&PlanId>) -> Option<&Principal> {
+        let record = self.open_plans().find(|record| Some(&record.plan.id) == plan)?;
+        Some(&record.plan.author).filter(|author| author.role != Role::System)
+    }
+
     /// The shard a node belongs to.
     #[must_use]
     pub fn shard_of(&self, node: &NodeId) -> Option<&Versioned<Shard>> {

@@ -489,6 +489,18 @@ class OneMember(Case):
             self.assertIn(text, browser.text("#result"))
             self.assertEqual(self.api("/clusters/shop")["nodes"], nodes)
 
+    def test_form_adds_shards_with_their_replicas(self):
+        self.api(f"{self.plan}/withdrawal", {})
+        browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
+        primaries = "10.0.1.1:6379\n10.0.2.1:6379"
+        browser.submit("#propose", add=primaries, replicas="10.0.1.2:6379")
+        self.assertTrue(browser.text("#group-replicas .error"))
+        browser.submit("#propose", add=primaries, replicas="10.0.1.2:6379 10.0.1.3:6379 10.0.2.2:6379 10.0.2.3:6379")
+        shards = {node["host"]: node["shard"] for node in self.api("/clusters/shop/nodes")["items"]}
+        for net in 1, 2:
+            hosts = sorted(host for host, shard in shards.items() if shard == shards[f"10.0.{net}.1"])
+            self.assertEqual(hosts, [f"10.0.{net}.{number}" for number in (1, 2, 3)])
+
     def test_long_reason_and_host_names_leave_the_facts_visible(self):
         add = [{"host": f"sessions-redis-cluster-{n}.redis.production.svc.cluster.local", "port": 6379} for n in (1, 2)]
         plan = self.api("/clusters/shop/plans", {"add": add, "reason": "line\n" * 100})["plan"]["href"]

@@ -2,7 +2,7 @@
 
 use slotkeeper_core::domain::SlotRange;
 use slotkeeper_core::domain::{DriverKind, NodeId};
-use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView};
+use slotkeeper_core::wire::plan::{ActionKindView, ActionView, IntentView, PlanView};
 
 /// Formats a duration with at most two units: `52s`, `12m`, `23h41m`, `6d3h`.
 #[must_use]
@@ -122,4 +122,13 @@ pub(crate) fn membership_changes<'a>(
         }
     }
     [("add", "node", primaries), ("add", "replica", replicas), ("remove", "node", removed)]
+}
+
+/// Returns whether the plan drains primaries by promoting their replicas, and does nothing else. Its author may have
+/// meant to remove their shards.
+pub(crate) fn only_replaces_primaries(plan: &PlanView) -> bool {
+    let kinds = plan.actions.iter().map(|action| &action.kind);
+    let mut kinds = kinds.filter(|kind| !matches!(kind, ActionKindView::Remove { .. })).peekable();
+    let is_drain = !plan.intent.switchover && plan.intent.placement.is_none() && plan.reverts.is_none();
+    is_drain && kinds.peek().is_some() && kinds.all(|kind| matches!(kind, ActionKindView::Promote { .. }))
 }

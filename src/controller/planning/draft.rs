@@ -126,7 +126,7 @@ pub fn draft(
         limits,
         approvals_required: if auto_approved { 0 } else { cluster.policy.approvals },
         author_may_approve: cluster.policy.author_may_approve,
-        author: caller.principal.clone(),
+        author: cluster.find_open_author(propose.supersedes.as_ref()).unwrap_or(&caller.principal).clone(),
         created_at: now,
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };

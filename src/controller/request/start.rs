@@ -14,7 +14,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Controller {
     /// Starts an approved plan, or has the leader start it after its approval. Returns the updated record.
-    pub(super) async fn start_once_approved(
+    ///
+    /// # Errors
+    /// Fails if the plan was closed or a check fails, and with the errors of [`Self::start`].
+    pub async fn start_once_approved(
         &self,
         caller: &Caller,
         name: &ClusterName,
@@ -23,14 +26,14 @@ impl Controller {
         let id = &record.plan.id;
         let result = match record.state {
             PlanState::Approved => self.start(caller, name, id).await.map(drop),
-            PlanState::Proposed if record.plan.list_failures().is_empty() => {
+            PlanState::Proposed if !record.plan.list_failures().is_empty() => {
+                Err(Rejection::ChecksFailed { plan: id.to_string(), failed: record.plan.list_failures() }.into())
+            }
+            _ if record.rollout.is_some() => Ok(()),
+            _ => {
                 let op = Op::ScheduleStart { cluster: name.clone(), plan: id.clone(), failure: None };
                 self.submit(caller, op).await.map(drop)
             }
-            PlanState::Proposed => {
-                Err(Rejection::ChecksFailed { plan: id.to_string(), failed: record.plan.list_failures() }.into())
-            }
-            _ => Ok(()),
         };
         let current = Arc::clone(self.cluster(name)?.plans.get(id).unwrap_or(record));
         // A repetition of the request, or the leader, may have started the plan first.

@@ -99,3 +99,26 @@ async fn flood_of_sign_ins_is_bounded_and_affects_no_other_account() {
     sign_in(&fixture, flood()).await.unwrap();
     assert_eq!(fixture.controller.read(|state| state.tokens.len()), 1, "expired sessions are removed");
 }
+
+#[tokio::test]
+async fn scheduled_start_outlasts_a_sign_out_but_not_a_revocation() {
+    for is_revoked in [false, true] {
+        let fixture = Fixture::of(DriverKind::Manual, &[("a", "0-16383")]).await;
+        let record = fixture.change(vec![add("b", 7100)], balance()).await.unwrap().plan.unwrap();
+        let plan = record.plan.id.clone();
+        let (session, _) = sign_in(&fixture, person("https://a", "1", "olga")).await.unwrap();
+        let principal = Principal { name: session.name, role: session.role, token: Some(session.id.clone()) };
+        let caller = Caller { principal, ..admin() };
+        let schedule = Op::ScheduleStart { cluster: main(), plan: plan.clone(), failure: None };
+        fixture.controller.submit(&caller, schedule).await.unwrap();
+        fixture.controller.submit(&Caller::system("sessions"), Op::SignOut { id: session.id }).await.unwrap();
+        if is_revoked {
+            let (later, _) = sign_in(&fixture, person("https://a", "1", "olga")).await.unwrap();
+            fixture.submit(Op::RevokeToken { id: later.id, may_be_last: false }).await.unwrap();
+        }
+        let approval = Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks: [].into() };
+        fixture.submit(approval).await.unwrap();
+        assert_eq!(fixture.cluster().plans[&plan].start_failure.is_some(), is_revoked);
+        assert_eq!(fixture.controller.start(&caller, &main(), &plan).await.is_err(), is_revoked);
+    }
+}

@@ -95,6 +95,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(review::approve_plan))
         .routes(routes!(review::reject_plan))
         .routes(routes!(review::withdraw_plan))
+        .routes(routes!(review::schedule_plan))
         .routes(routes!(review::refresh_plan))
         .routes(routes!(rollouts::show_rollout, rollouts::start_rollout))
         .routes(routes!(rollouts::pause_rollout))

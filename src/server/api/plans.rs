@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, Slot, Statistics};
+use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, PlanState, Rejection, Slot, Statistics};
 use slotkeeper_core::wire::{
     DesiredState, FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView,
     ShardRef, SwitchoverRequest, schema,
@@ -294,20 +294,48 @@ async fn try_proposal(
     Ok(respond(app, &changed, input.query.dry_run, reconciled))
 }
 
+/// Query parameters for listing plans.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct PlansQuery {
+    /// List only the plans in this state.
+    #[param(value_type = Option<String>, example = "proposed")]
+    state: Option<PlanState>,
+    /// Maximum entries per page. Defaults to 100.
+    #[serde(default, deserialize_with = "number")]
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u16>,
+    /// The `next` value of the previous page.
+    cursor: Option<String>,
+    /// Read consistency. Defaults to `linearizable`.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+}
+
+impl HasConsistency for PlansQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
 /// List plans.
-#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans", tag = "plans", params(ClusterPath, ListQuery),
+#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans", tag = "plans", params(ClusterPath, PlansQuery),
     responses((status = 200, description = "Plans, newest first.", body = Page<PlanItem>)))]
 pub async fn list_plans(
     State(app): State<Shared>,
     PathParams(path): PathParams<ClusterPath>,
-    Read(query): Read<ListQuery>,
+    Read(PlansQuery { state, limit, cursor, consistency }): Read<PlansQuery>,
 ) -> Result<Json<Page<PlanItem>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     // Pagination sorts by ascending string keys. Subtract the sequence number from `u64::MAX` to list the newest plan
     // first.
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
+    records.retain(|(_, record)| state.is_none_or(|state| record.state == state));
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    let query = ListQuery { limit, cursor, consistency };
     page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(record)).map(Json)
 }
 

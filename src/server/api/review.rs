@@ -1,15 +1,16 @@
-//! Handlers that approve, reject, withdraw and refresh plans.
+//! Handlers that approve, reject, withdraw, schedule and refresh plans.
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use slotkeeper_core::domain::{ClusterName, Plan, PlanId};
+use slotkeeper_core::domain::{ClusterName, Plan, PlanId, PlanState, Rejection};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::respond;
 use super::{ConditionalHeaders, PlanPath, with_etag};
 use crate::controller::{
-    Caller, Choice, Cluster, NodeActions, Op, Propose, Reconciliation, RepairOptions, Resource, Switchover,
+    Caller, Choice, Cluster, ControlError, NodeActions, Op, PlanRecord, Propose, Receipt, Reconciliation,
+    RepairOptions, Resource, Switchover,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
@@ -19,10 +20,32 @@ use crate::server::{App, Shared, views};
 impl App {
     /// Commits `op`, which approves, rejects or withdraws a plan, and responds with the updated plan.
     async fn review(&self, caller: &Caller, path: &PlanPath, op: Op) -> Result<Response, ApiError> {
-        let receipt = self.controller.submit(caller, op).await;
-        let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
+        let result = self.controller.submit(caller, op.clone()).await;
+        let receipt = self.accept_repetition(caller, path, &op, result)?;
+        self.respond_with_plan(path, receipt.as_ref())
+    }
+
+    /// Returns the receipt of `op`, or `None` if it was refused only because the plan already has its effect.
+    pub(super) fn accept_repetition(
+        &self,
+        caller: &Caller,
+        path: &PlanPath,
+        op: &Op,
+        result: Result<Receipt, ControlError>,
+    ) -> Result<Option<Receipt>, ApiError> {
+        use Rejection::{ApprovalRefused, ChecksFailed, PlanState, RolloutActive};
+        match result {
+            // The checks of a start can fail because a concurrent one has begun to move slots.
+            Err(ControlError::Rejected(
+                PlanState { .. } | ApprovalRefused { .. } | RolloutActive { .. } | ChecksFailed { .. },
+            )) if self.plan(path).is_ok_and(|(_, record)| is_in_effect(&record, caller, op)) => Ok(None),
+            result => result.map(Some).map_err(|error| self.cluster_error(&path.cluster, error)),
+        }
+    }
+
+    fn respond_with_plan(&self, path: &PlanPath, receipt: Option<&Receipt>) -> Result<Response, ApiError> {
         let (cluster, record) = self.plan(path)?;
-        let version = views::version_after(Some(&receipt), &cluster);
+        let version = views::version_after(receipt, &cluster);
         let response = PlanResponse {
             acts_at_once: false,
             generation: version.generation.0,
@@ -47,6 +70,22 @@ impl App {
         let MaybeJson(end) = &input.body;
         let op = op(path.cluster.clone(), path.plan.clone());
         self.review(&input.caller_for(Resource::Plan(path.plan.clone()), end.reason.as_ref()), path, op).await
+    }
+}
+
+/// Returns whether `op` has succeeded before, and no later decision has voided it.
+fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
+    let has_started = matches!(record.state, PlanState::Running | PlanState::Succeeded);
+    match op {
+        Op::Approve { digest, acks, .. } => {
+            let mut own = record.approvals.iter().filter(|approval| approval.by.name == caller.principal.name);
+            let is_open = matches!(record.state, PlanState::Proposed | PlanState::Approved);
+            (is_open || has_started) && own.any(|approval| approval.digest == *digest) && acks.is_subset(&record.acks)
+        }
+        Op::Reject { .. } => record.state == PlanState::Rejected,
+        Op::Withdraw { .. } => record.state == PlanState::Withdrawn,
+        Op::Start { .. } => has_started,
+        _ => false,
     }
 }
 
@@ -94,10 +133,31 @@ pub async fn withdraw_plan(
     app.end(&path, &input, |cluster, plan| Op::Withdraw { cluster, plan }).await
 }
 
+/// Start a plan as soon as it is approved.
+///
+/// This has the effect of `start` in the request that proposed the plan. An approved plan starts before the response.
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/schedule", tag = "review",
+    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
+    responses((status = 200, description = "The plan has started, or will.", body = PlanResponse,
+        headers(("ETag" = String)))))]
+pub async fn schedule_plan(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<PlanPath>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
+) -> Result<Response, ApiError> {
+    let MaybeJson(request) = &input.body;
+    app.controller.linearize().await?;
+    let (_, record) = app.plan(&path)?;
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
+    let result = Box::pin(app.controller.start_once_approved(&caller, &path.cluster, &record)).await;
+    result.map_err(|error| app.cluster_error(&path.cluster, error))?;
+    app.respond_with_plan(&path, None)
+}
+
 /// Refresh a plan.
 ///
 /// Computes a new plan from the cluster's current state to replace this one. If this plan was aborted, the new plan
-/// covers its unfinished changes. The new plan belongs to the caller, and needs its own approvals and start.
+/// covers its unfinished changes. An open plan keeps its author. The new plan needs its own approvals and start.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(

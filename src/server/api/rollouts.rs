@@ -15,7 +15,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::waiting::{STALE_MAX, WAIT_MAX};
 use super::{ConditionalHeaders, PlanPath};
-use crate::controller::{Caller, Controller, Op, PlanRecord, Resource, SteerVerb};
+use crate::controller::{Caller, Controller, Op, PlanRecord, Receipt, Resource, SteerVerb};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
@@ -96,7 +96,7 @@ fn view(
 }
 
 impl App {
-    /// Commits an operation on a rollout, such as a start or pause. Returns the updated rollout with the actions that
+    /// Commits an operation on a rollout, such as a pause. Returns the updated rollout with the actions that
     /// match `filter`.
     pub async fn steer(
         &self,
@@ -105,14 +105,19 @@ impl App {
         op: Op,
         filter: impl Fn(&RolloutAction) -> bool,
     ) -> Result<RolloutResponse, ApiError> {
-        let receipt = match op {
-            // Starting also runs preflight checks against the nodes.
-            Op::Start { cluster, plan } => self.controller.start(caller, &cluster, &plan).await,
-            op => self.controller.steer(caller, op).await,
-        };
+        let receipt = self.controller.steer(caller, op).await;
         let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
+        self.respond_with_rollout(path, Some(&receipt), filter)
+    }
+
+    fn respond_with_rollout(
+        &self,
+        path: &PlanPath,
+        receipt: Option<&Receipt>,
+        filter: impl Fn(&RolloutAction) -> bool,
+    ) -> Result<RolloutResponse, ApiError> {
         let (cluster, record) = self.plan(path)?;
-        let version = views::version_after(Some(&receipt), &cluster);
+        let version = views::version_after(receipt, &cluster);
         let rollout = view(&record, &self.controller, filter)?;
         Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
@@ -195,7 +200,10 @@ pub async fn show_rollout(
 /// Start an approved plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 201, description = "Started.", body = RolloutResponse)))]
+    responses(
+        (status = 201, description = "Started.", body = RolloutResponse),
+        (status = 200, description = "The plan is already running, or has succeeded.", body = RolloutResponse),
+    ))]
 pub async fn start_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
@@ -204,8 +212,11 @@ pub async fn start_rollout(
     let MaybeJson(request) = &input.body;
     let op = Op::Start { cluster: path.cluster.clone(), plan: path.plan.clone() };
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-    let response = app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await?;
-    Ok((StatusCode::CREATED, Json(response)).into_response())
+    let result = app.controller.start(&caller, &path.cluster, &path.plan).await;
+    let receipt = app.accept_repetition(&caller, &path, &op, result)?;
+    let response = app.respond_with_rollout(&path, receipt.as_ref(), |action| ActionFilter::Open.matches(action))?;
+    let status = if receipt.is_some() { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, Json(response)).into_response())
 }
 
 /// Pause a rollout.

@@ -46,6 +46,39 @@ async fn propose(request: &PageRequest<'_>, cluster: &str, dry_run: bool) -> Res
     })
 }
 
+/// Returns the nodes to add. The new shards get equal numbers of the replicas, in the order of the two fields.
+fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
+    let form = &request.form;
+    let describe = |field, text: &str, mut node: Value| -> Result<Value> {
+        let Address { host, port } = text.parse().map_err(|_| invalid(field, text, "host:port"))?;
+        node["host"] = json!(host);
+        node["port"] = json!(port);
+        Ok(node)
+    };
+    let weight: Option<u32> = request.parse("weight", "an integer")?;
+    // The API resolves this, because the topology does not list a primary that has not joined yet.
+    let replica_of = form.text("replica_of");
+    let added = form.list("add");
+    let replicas = form.list("replicas");
+    let shard_count = if replica_of.is_some() { 0 } else { added.len() };
+    if !replicas.len().is_multiple_of(shard_count) {
+        return Err(invalid("replicas", &replicas.join(" "), "the same number of replicas for each new shard"));
+    }
+    let mut nodes = Vec::new();
+    for text in &added {
+        nodes.push(describe(
+            "add",
+            text,
+            json!({"zone": form.text("zone"), "weight": weight, "replica_of": replica_of}),
+        )?);
+    }
+    for (index, text) in replicas.iter().enumerate() {
+        let primary = added[index * shard_count / replicas.len()];
+        nodes.push(describe("replicas", text, json!({"zone": form.text("replica_zone"), "replica_of": primary}))?);
+    }
+    Ok(nodes)
+}
+
 /// Converts the form to a `PlanRequest`.
 fn body(request: &PageRequest<'_>) -> Result<Value> {
     let form = &request.form;
@@ -55,16 +88,7 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
         "give-up" => return Ok(json!({"repair": true, "lost": true, "drain": form.all("lost")})),
         _ => {}
     }
-    let weight: Option<u32> = request.parse("weight", "an integer")?;
-    // The API resolves this, because the topology does not list a primary that has not joined yet.
-    let replica_of = form.text("replica_of");
-    let mut add = Vec::new();
-    for text in form.list("add") {
-        let Address { host, port } = text.parse().map_err(|_| invalid("add", text, "host:port"))?;
-        add.push(json!({
-            "host": host, "port": port, "zone": form.text("zone"), "weight": weight, "replica_of": replica_of,
-        }));
-    }
+    let add = list_new_nodes(request)?;
     let mut reweight = Map::new();
     for text in form.list("reweight") {
         let pair = text.split_once('=').and_then(|(shard, weight)| Some((shard, weight.parse::<u32>().ok()?)));

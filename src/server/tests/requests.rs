@@ -81,7 +81,8 @@ async fn plan_of_a_colleague_stays_unless_it_is_named() {
     assert_eq!(team.show(&plan).await, plan);
 
     team.ask(Admin, &path_of(&plan, "/refresh"), json!({})).await;
-    let both = team.ask(Admin, "shards/10.0.0.2:7000/drain", json!({})).await;
+    assert_eq!(team.post(Admin, "shards/10.0.0.2:7000/drain", json!({})).await.problem(409), "plan-open");
+    let both = team.ask(Operator, "shards/10.0.0.2:7000/drain", json!({})).await;
     assert_eq!(both["intent"]["remove"], list_ids(&[1, 2]));
 }
 
@@ -144,10 +145,55 @@ async fn plan_does_not_start_in_the_name_of_a_revoked_token() {
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
     let token = team.0.token(Operator).split('_').nth(1).unwrap();
     assert!(team.0.as_role(Admin, "DELETE", &format!("/v1/tokens/{token}"), "").await.status < 300);
+    let shown = team.show(&plan).await;
+    assert!(shown["starts_on_approval"].is_null() && shown["start_failure"].is_string(), "{shown}");
     team.approve(&plan).await;
     team.0.get(&format!("{CLUSTER}/{}", path_of(&plan, "/rollout?wait=15s"))).await.problem(409);
     let plan = team.show(&plan).await;
     assert!(plan["state"] == "approved" && plan["start_failure"].is_string(), "{plan}");
+}
+
+#[tokio::test]
+async fn open_plan_can_be_scheduled() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    assert_eq!(team.ask(Operator, &path_of(&plan, "/schedule"), json!({})).await["starts_on_approval"], true);
+    team.ask(Operator, &path_of(&plan, "/withdrawal"), json!({})).await;
+    team.post(Operator, &path_of(&plan, "/schedule"), json!({})).await.problem(409);
+}
+
+#[tokio::test]
+async fn repeated_decisions_change_nothing() {
+    let team = Team::start().await;
+    let rejected = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    let approval = json!({"digest": rejected["digest"]});
+    for (path, body) in [("/approvals", approval.clone()), ("/rejection", json!({}))] {
+        let first = team.ask(Approver, &path_of(&rejected, path), body.clone()).await;
+        assert_eq!(team.ask(Approver, &path_of(&rejected, path), body).await, first);
+    }
+    team.post(Approver, &path_of(&rejected, "/approvals"), approval).await.problem(409);
+
+    let plan = team.ask(Operator, "nodes/10.0.0.2:7000/drain", json!({})).await;
+    team.approve(&plan).await;
+    team.post(Admin, &path_of(&plan, "/approvals"), json!({"digest": plan["digest"]})).await.problem(409);
+    for status in [201, 200] {
+        assert_eq!(team.post(Operator, &path_of(&plan, "/rollout"), json!({})).await.status, status);
+    }
+    team.post(Operator, &path_of(&rejected, "/rollout"), json!({})).await.problem(409);
+
+    let listed = &team.0.get(&format!("{CLUSTER}/plans?state=running")).await.json()["items"];
+    assert_eq!((&listed[0]["id"], &listed[1]), (&plan["id"], &Value::Null));
+    assert_eq!(listed[0]["approvals"], team.show(&plan).await["approvals"]);
+}
+
+#[tokio::test]
+async fn reviewer_can_approve_the_plan_that_they_have_refreshed() {
+    let team = Team::start().await;
+    let old = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    let new = team.ask(Admin, &path_of(&old, "/refresh"), json!({})).await;
+    assert_eq!((&new["supersedes"], &new["author"]), (&old["id"], &old["author"]));
+    let approved = team.ask(Admin, &path_of(&new, "/approvals"), json!({"digest": new["digest"]})).await;
+    assert_eq!(approved["state"], "approved");
 }
 
 #[tokio::test]

@@ -269,7 +269,7 @@ impl State {
             Op::CreateToken { id, name, role, clusters, secret_sha256, expires_at } => {
                 self.create_token(id, name, *role, clusters, secret_sha256, *expires_at)
             }
-            Op::RevokeToken { id, may_be_last } => self.revoke_token(id, *may_be_last),
+            Op::RevokeToken { id, may_be_last } => self.revoke_token(context, id, *may_be_last),
         }
     }
 
@@ -316,11 +316,18 @@ impl State {
         if !granted {
             return forbidden(op.name().to_owned());
         }
-        let Some(id) = &by.token else { return Ok(()) };
+        let Some(id) = by.token.as_ref().filter(|_| !self.is_scheduled_start(by, op)) else { return Ok(()) };
         match self.tokens.get(id) {
             Some(token) if token.role == by.role && token.is_valid(self.now) => self.check_scope(token, op),
             _ => forbidden(format!("{}: token {id} is revoked or expired", op.name())),
         }
+    }
+
+    /// Returns whether `op` is a start that was authorized when `by` asked for it. A revocation would have cancelled it.
+    fn is_scheduled_start(&self, by: &Principal, op: &Op) -> bool {
+        let Op::Start { cluster, plan } = op else { return false };
+        let record = self.clusters.get(cluster).and_then(|cluster| cluster.plans.get(plan));
+        record.is_some_and(|record| record.start_by.as_ref() == Some(by))
     }
 
     /// Returns the receipt of an earlier request with the same idempotency key.

@@ -34,7 +34,7 @@ pub(super) fn propose(
     if !changes.is_empty() {
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    check_author(context, plan, cluster.policy.ttl_ms)?;
+    check_author(cluster, context, plan)?;
     let approved = check_policy(cluster, plan)?;
     if let Some(reverts) = &plan.reverts {
         let state = cluster.record(reverts)?.state;
@@ -164,14 +164,14 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that the plan's expiry time is valid and that the plan names its submitter as the author. A submitter who
-/// named someone else could approve their own plan.
-fn check_author(context: &Context<'_>, plan: &Plan, ttl_ms: u64) -> Result<(), Rejection> {
-    if plan.author.name != context.by.name {
+/// Checks that the plan's expiry time is valid, and that its author is its submitter or the author of the plan that it
+/// refreshes. A submitter who named someone else could approve their own plan.
+fn check_author(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(), Rejection> {
+    if plan.author.name != context.by.name && cluster.find_open_author(plan.supersedes.as_ref()) != Some(&plan.author) {
         let reason = format!("must be the submitter {}, not {}", context.by.name, plan.author.name);
         return Err(Rejection::invalid("plan.author", &reason));
     }
-    if plan.expires_at <= context.now || plan.expires_at > plan.created_at.plus_ms(ttl_ms) {
+    if plan.expires_at <= context.now || plan.expires_at > plan.created_at.plus_ms(cluster.policy.ttl_ms) {
         return Err(Rejection::invalid("plan.expires_at", &"must be in the future and within the policy's TTL"));
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! Creating and revoking tokens. Only the hash of a secret is stored.
 
-use slotkeeper_core::domain::{ClusterScope, Instant, PrincipalName, Rejection, Role, TokenId};
+use slotkeeper_core::domain::{ClusterScope, Instant, Principal, PrincipalName, Rejection, Role, TokenId};
 
-use super::Outcome;
+use super::{Context, Outcome, review};
 use crate::state::cluster::{CLUSTERS_MAX, TOKENS_MAX};
-use crate::state::{AccountId, AuditEvent, Receipt, State, Token};
+use crate::state::{AccountId, AuditEvent, Event, Receipt, State, Token};
 
 impl State {
     pub(super) fn create_token(
@@ -63,7 +63,12 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn revoke_token(&mut self, id: &TokenId, may_be_last: bool) -> Result<Outcome, Rejection> {
+    pub(super) fn revoke_token(
+        &mut self,
+        context: &Context<'_>,
+        id: &TokenId,
+        may_be_last: bool,
+    ) -> Result<Outcome, Rejection> {
         let token = self.tokens.get(id).cloned().ok_or_else(|| Rejection::not_found("token", id))?;
         // Only admin tokens for all clusters count when checking for the last admin token. An admin token that is
         // limited to some clusters cannot create replacement tokens.
@@ -82,12 +87,34 @@ impl State {
         if !may_be_last && is_last {
             return Err(Rejection::LastAdminToken { token: id.to_string() });
         }
+        let is_purge = context.by.role == Role::System && !token.is_valid(self.now);
         self.tokens.remove(id);
         // Revoking one session signs its account out everywhere.
         let account = token.session_of.unwrap_or_else(|| id.into());
         self.tokens.retain(|_, token| token.session_of.as_ref() != Some(&account));
         self.accounts.remove(&AccountId::from(id));
-        Ok(outcome(id, AuditEvent::TokenRevoked { name: token.name, role: token.role }))
+        let events = if is_purge { Vec::new() } else { self.cancel_starts(context, &token.name) };
+        Ok(Outcome { events, ..outcome(id, AuditEvent::TokenRevoked { name: token.name, role: token.role }) })
+    }
+
+    /// Cancels the starts that `name` has scheduled with a token or a session that is no longer valid.
+    fn cancel_starts(&mut self, context: &Context<'_>, name: &PrincipalName) -> Vec<Event> {
+        let is_valid = |id: &TokenId| self.tokens.get(id).is_some_and(|token| token.is_valid(self.now));
+        let is_revoked = |by: &Principal| by.name == *name && !by.token.as_ref().is_none_or(is_valid);
+        let mut cancelled = Vec::new();
+        for cluster in self.clusters.values() {
+            let records = cluster.open_plans().filter(|record| record.start_by.as_ref().is_some_and(is_revoked));
+            cancelled.extend(records.map(|record| (cluster.name.clone(), record.plan.id.clone())));
+        }
+        let failure = format!("the access of {name} was revoked");
+        let mut events = Vec::new();
+        for (name, plan) in cancelled {
+            let outcome = self.update_cluster(context, &name, |cluster| {
+                review::schedule_start(cluster, context, &plan, Some(&failure))
+            });
+            events.extend(outcome.expect("the plan is open").events);
+        }
+        events
     }
 }
 

@@ -111,6 +111,14 @@ impl PlanHandle {
         self.cluster.client.call(Request::post(self.path("/refresh"), body).with_nodes_timeout()).await
     }
 
+    /// Has the controller start the rollout as soon as the plan is approved.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn schedule(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
+        self.cluster.client.call(Request::post(self.path("/schedule"), body).with_nodes_timeout()).await
+    }
+
     /// Starts the rollout.
     ///
     /// # Errors

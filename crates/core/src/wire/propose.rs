@@ -181,8 +181,8 @@ pub struct PlanItem {
     pub minimal: bool,
     /// Epoch that the plan was computed from.
     pub base_epoch: u64,
-    /// Number of approvals received.
-    pub approvals: u32,
+    /// Approvals received.
+    pub approvals: Vec<super::plan::ApprovalView>,
     /// Number of approvals required.
     pub approvals_required: u8,
     /// Whether this repair or switchover waits and runs beside the cluster's other open plans.

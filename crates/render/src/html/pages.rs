@@ -99,7 +99,9 @@ impl NewPlan<'_> {
     }
 
     fn has_options(&self) -> bool {
-        ["replica_of", "drain", "tolerance", "slots_per_second"].iter().any(|name| self.form.text(name).is_some())
+        ["replica_zone", "replica_of", "drain", "tolerance", "slots_per_second"]
+            .iter()
+            .any(|name| self.form.text(name).is_some())
             || self.form.text("metric").is_some_and(|metric| metric != "no")
             || self.form.text("drained") == Some("keep")
     }

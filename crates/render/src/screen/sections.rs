@@ -15,7 +15,8 @@ use slotkeeper_core::wire::timestamp::Timestamp;
 use super::labels::{Labels, fit_name};
 use super::{Screen, WIDTH, fit};
 use crate::format::{
-    describe_keys, duration, first_ranges, iec, join_ranges, membership_changes, percent, si, signed, span, used_memory,
+    describe_keys, duration, first_ranges, iec, join_ranges, membership_changes, only_replaces_primaries, percent, si,
+    signed, span, used_memory,
 };
 use crate::short_ids::{ShortIds, has_redis_id};
 use crate::text::{Style, escape, plural};
@@ -39,6 +40,10 @@ impl Screen<'_> {
             return super::wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
         }
         let mut text = String::new();
+        if only_replaces_primaries(self.plan) {
+            text += "  A replica takes over from each drained primary, so its shard stays and no slot moves.\n  \
+                     To remove a whole shard, use --drain-shard.\n";
+        }
         if summary.slots > 0 || summary.assigned == 0 || self.is_detailed() {
             let (slots, share) = (summary.slots, percent(summary.slots));
             let _ = writeln!(text, "  {slots} of 16384 slots move ({share}){}", self.minimality());

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use slotkeeper_client::{ClientError, PlanHandle};
 use slotkeeper_core::domain::{Ack, Address, Advice, CheckName, NextStep, PlanState};
-use slotkeeper_core::wire::{ApprovalRequest, DriftItem, PlanRequest, PlanResponse, PlanView};
+use slotkeeper_core::wire::{ApprovalRequest, DriftItem, PlanRequest, PlanResponse, PlanView, ReasonRequest};
 use slotkeeper_render::screen::{Screen, fails_node_check, plan_title};
 
 use super::Apply;
@@ -64,6 +64,10 @@ impl Apply<'_> {
         if self.session.local.is_some() {
             self.approve(&handle, &plan)?;
         } else {
+            // Reviewers must see that their approval starts the rollout.
+            if plan.state == PlanState::Proposed {
+                api.call(handle.schedule(&ReasonRequest { reason: args.reason.text()? }))?;
+            }
             let link = review_url(summary, settings);
             if settings.output.is_human_readable() {
                 settings.output.text(&format!("Review: {link}"))?;
@@ -225,9 +229,9 @@ impl Apply<'_> {
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 
-    /// Waits until the plan is approved or has started.
+    /// Waits until the plan has started, or is approved and does not start by itself.
     fn wait_for_approval(&self, handle: &PlanHandle) -> Result<(), CliError> {
-        let activity = format!("waiting for the approval of {} (Ctrl-C leaves the plan open)", handle.id());
+        let activity = format!("waiting for the approval of {} (it starts then, even after Ctrl-C)", handle.id());
         let plan = self.api.call_while(&activity, wait_for_decision(handle))?;
         let id = &plan.id;
         match plan.state {
@@ -252,12 +256,13 @@ fn format_addresses(addresses: &[Address]) -> String {
     names.join(", ")
 }
 
-/// Returns the plan once it no longer awaits approval, or can no longer get one.
+/// Returns the plan once it awaits neither an approval nor the start that follows it.
 async fn wait_for_decision(handle: &PlanHandle) -> Result<PlanView, ClientError> {
     let mut last_response = Instant::now();
     loop {
         match handle.show().await {
             Ok(plan) if plan.state == PlanState::Proposed && plan.freshness.fresh => last_response = Instant::now(),
+            Ok(plan) if plan.state == PlanState::Approved && plan.starts_on_approval => last_response = Instant::now(),
             Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => {}
             result => return result,
         }

@@ -198,7 +198,7 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
                 .map_or(plan.state.as_str(), |state| state.as_str())
                 .to_owned(),
             plan.slots.to_string(),
-            format!("{}/{}", plan.approvals, plan.approvals_required),
+            format!("{}/{}", plan.approvals.len(), plan.approvals_required),
             plan.author.to_string(),
             plan.created_at.to_string(),
             fit(&plan.title, max_width),
