@@ -7,7 +7,7 @@ use std::time::Duration;
 use slotkeeper_core::domain::{ClusterName, NodeId, ShardId, Slot};
 use tokio::time::Instant;
 
-use super::keys::headroom::Headroom;
+use super::headroom::Headroom;
 use super::throttle::BatchSizer;
 use super::window::Window;
 use crate::Job;

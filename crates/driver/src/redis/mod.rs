@@ -15,6 +15,8 @@ mod hints;
 mod info;
 mod keys;
 mod method;
+mod headroom;
+mod memory;
 mod migration_state;
 mod nodes;
 mod ownership;

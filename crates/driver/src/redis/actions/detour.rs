@@ -5,11 +5,11 @@
 
 use slotkeeper_core::domain::{CheckName, Slot};
 
+use super::transfer_size;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::hints;
 use crate::redis::info::Info;
-use crate::redis::keys::headroom;
 use crate::redis::keys::listing::{Listing, find_big_key, key_size_limit, list_keys};
 use crate::redis::nodes::{Effort, sample_server};
 use crate::redis::probe::{NodeError, NodeProbe};
@@ -43,7 +43,7 @@ pub(super) async fn check(
     }
     let slots = [slot].into_iter().collect();
     if receiver.may_evict {
-        let shortage = headroom::check_transfer(pool, job, (&owner.node, receiver), &slots, &mut None).await?;
+        let shortage = transfer_size::check(pool, job, (&owner.node, receiver), &slots, &mut None).await?;
         return shortage
             .map_or(Ok(()), |reason| Err(NodeError::Permanent(reason.context(format_args!("slot {slot}")))));
     }

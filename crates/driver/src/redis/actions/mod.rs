@@ -20,3 +20,4 @@ mod step_history;
 mod turns;
 pub(super) mod stray_keys;
 pub(super) mod veto;
+mod transfer_size;

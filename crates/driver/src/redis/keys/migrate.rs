@@ -273,7 +273,8 @@ impl KeyMigrator<'_> {
         let wait_ms: u64 = group.iter().map(|batch| migrate_timeout_ms(batch.bytes(), node_timeout_ms)).sum();
         self.limiter.take(bytes, self.job.limits.bytes_per_second).await;
         let headroom = self.migrations.headroom(&self.target.id);
-        let memory = headroom.reserve(self.pool, self.job, self.target, group).await?;
+        let key_bytes: Vec<u64> = group.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).collect();
+        let memory = headroom.reserve(self.pool, self.job, self.target, group[0].slot, &key_bytes).await?;
         let reservation = self.reserve(group).await?;
         let exclusive = self.exclude_other_repairs().await;
         self.job.lease.held().await;

@@ -2,7 +2,6 @@
 
 mod compare;
 mod destination;
-pub(super) mod headroom;
 pub(super) mod in_doubt;
 pub(super) mod listing;
 pub(super) mod migrate;

@@ -8,29 +8,8 @@ use crate::nodes::NodesError;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::info::Info;
+use crate::redis::memory::parse_memory;
 use crate::redis::probe::members;
-
-/// The parts of `used_memory` that do not move with the keys. Fragmentation is no part of `used_memory`.
-const OVERHEAD_FIELDS: [&str; 11] = [
-    "used_memory_startup",
-    "used_memory_scripts",
-    "mem_replication_backlog",
-    "mem_clients_slaves",
-    "mem_clients_normal",
-    "mem_cluster_links",
-    "mem_aof_buffer",
-    "mem_cluster_slot_import",
-    "mem_cluster_slot_export",
-    "mem_cluster_slot_migration_input_buffer",
-    "mem_cluster_slot_migration_output_buffer",
-];
-
-/// Returns the memory of the keys, their values and their hash tables. `used_memory_dataset` omits a part of each key,
-/// which is half of the memory if the values are small.
-pub(super) fn parse_data_bytes(info: &Info<'_>) -> Option<u64> {
-    let overheads = OVERHEAD_FIELDS.iter().filter_map(|name| info.number(name));
-    Some(overheads.fold(info.number("used_memory")?, u64::saturating_sub))
-}
 
 /// Reads the memory of the shard's primary, also after a failover that the topology does not show yet. Returns `None`
 /// if the server does not report it.
@@ -53,32 +32,7 @@ pub(in crate::redis) async fn read_memory(
     Err(first_error.unwrap_or_else(|| NodesError::Unavailable(format!("shard {} has no primary", shard.id))))
 }
 
-/// Like [`read_memory`], for one server.
-pub(in crate::redis) async fn read_server_memory(
-    pool: &ConnectionPool,
-    address: Address,
-) -> Result<Option<Memory>, NodesError> {
-    let reply = read_info(&NodeClient::new(pool, &address)).await?;
-    Ok(parse_memory(address, &Info::parse(&reply)))
-}
-
 pub(super) async fn read_info(server: &NodeClient<'_>) -> Result<String, NodesError> {
     let reply = server.pipeline(vec![command(&["INFO"])]).await?.remove(0);
     Ok(text(&server.check_reply(Ok(reply), &["INFO"])?).unwrap_or_default().to_owned())
-}
-
-fn parse_memory(address: Address, info: &Info<'_>) -> Option<Memory> {
-    let number = |name| info.number(name).unwrap_or(0);
-    let max_bytes = info.number("maxmemory")?;
-    let evicts = max_bytes > 0 && info.get("maxmemory_policy") != Some("noeviction");
-    let backlog_max_bytes = if number("repl_backlog_active") > 0 { number("repl_backlog_size") } else { 0 };
-    Some(Memory {
-        address,
-        run_id: info.get("run_id").unwrap_or_default().to_owned(),
-        used_bytes: info.number("used_memory")?.saturating_sub(number("mem_not_counted_for_evict")),
-        data_bytes: parse_data_bytes(info)?,
-        backlog_growth_bytes: backlog_max_bytes.saturating_sub(number("mem_replication_backlog")),
-        eviction_limit_bytes: evicts.then_some(max_bytes),
-        evicted_keys: number("evicted_keys"),
-    })
 }

@@ -10,7 +10,7 @@ use slotkeeper_core::domain::{Address, LargeKey, Sample, Slot, SlotSet, Topology
 use tokio::time::timeout;
 
 use super::client::NodeClient;
-use super::memory::{parse_data_bytes, read_info};
+use super::memory::read_info;
 use super::sizes::{Tally, Totals, estimate};
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, Servers};
@@ -20,6 +20,7 @@ use crate::redis::conn::error::Reply;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{bytes, command, field, list, number};
 use crate::redis::info::{Info, databases};
+use crate::redis::memory::parse_data_bytes;
 
 /// The time limit for counting and sampling the keys of one server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);

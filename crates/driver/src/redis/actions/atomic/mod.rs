@@ -26,13 +26,13 @@ use self::capability::DialectCache;
 use self::fallback::FailedRoutes;
 use super::claims;
 use super::loss_check::LossCheck;
+use super::transfer_size;
 use crate::redis::config::MethodSetting;
 use crate::redis::confirm::Replicas;
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, text};
 use crate::redis::deadline::{self, deadline_ms};
 use crate::redis::hints::{self, REPORT_AFTER};
-use crate::redis::keys::headroom;
 use crate::redis::keys::listing::list_keys;
 use crate::redis::ownership::authorize_claim;
 use crate::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
@@ -509,7 +509,7 @@ impl AtomicMigration<'_> {
             state.lag = match text(&info).and_then(nodes::diagnose_memory) {
                 Some(diagnosis) => Some(Reason::new(format!("{target}: {}", diagnosis.detail), hints::full_target())),
                 None => {
-                    headroom::check_transfer(self.pool, self.job, nodes, &observed.pending.remaining, &mut state.sample)
+                    transfer_size::check(self.pool, self.job, nodes, &observed.pending.remaining, &mut state.sample)
                         .await?
                 }
             };

@@ -1,0 +1,112 @@
+//! Keeps a batch or an atomic transfer from making its target evict keys.
+//!
+//! The executor checks a move before it begins. This check sees what has changed since, and covers every key that the
+//! driver sends, also in an abort or a repair. See decision 0069.
+
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ActionId, Advice, CheckName, NextStep, Node, Slot};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::Instant;
+
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::{command, text};
+use super::hints;
+use super::info::Info;
+use super::memory::parse_memory;
+use super::probe::{NodeError, NodeProbe, probe_primary};
+use crate::memory::Memory;
+use crate::{Job, Reason};
+
+/// This is less than the executor's margin, so that a move which has begun usually ends.
+const MARGIN_BYTES: u64 = 512 << 10;
+/// Batches may use one part in this many of the free memory before it is read again. The rest is for clients.
+const ALLOWANCE_DIVISOR: u64 = 4;
+const ALLOWANCE_LIFETIME: Duration = Duration::from_millis(200);
+
+/// The memory that the batches of all actions may use on one target.
+#[derive(Debug, Default)]
+pub(crate) struct Headroom(Mutex<Allowance>);
+
+#[derive(Debug, Default)]
+pub(super) struct Allowance {
+    bytes: u64,
+    /// The actions that spread a full cache, and need no allowance.
+    exempt_actions: Vec<ActionId>,
+    expires_at: Option<Instant>,
+}
+
+impl Headroom {
+    /// Checks that `target` can take keys of these sizes. `slot` is that of any of them. If memory is short,
+    /// returns a guard that holds back other batches.
+    ///
+    /// # Errors
+    /// Fails if the target could evict keys, or cannot be queried.
+    pub(super) async fn reserve(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        target: &NodeProbe,
+        slot: Slot,
+        key_bytes: &[u64],
+    ) -> Result<Option<MutexGuard<'_, Allowance>>, NodeError> {
+        if !needs_check(job, target) {
+            return Ok(None);
+        }
+        let bytes = key_bytes.iter().sum();
+        let mut allowance = self.0.lock().await;
+        if allowance.expires_at <= Some(Instant::now()) {
+            *allowance = Allowance { expires_at: Some(Instant::now() + ALLOWANCE_LIFETIME), ..Allowance::default() };
+        } else if bytes <= allowance.bytes || allowance.exempt_actions.contains(&job.action.id) {
+            allowance.bytes = allowance.bytes.saturating_sub(bytes);
+            return Ok(None);
+        }
+        let Some(memory) = read_memory(pool, job, &target.node).await? else { return Ok(None) };
+        let share_bytes = memory.free_bytes().saturating_sub(MARGIN_BYTES) / ALLOWANCE_DIVISOR;
+        allowance.bytes = share_bytes.saturating_sub(bytes);
+        if bytes <= share_bytes {
+            return Ok(None);
+        }
+        if is_exempt(pool, job, slot, &memory).await {
+            allowance.exempt_actions.push(job.action.id);
+            return Ok(None);
+        }
+        let largest_key_bytes = key_bytes.iter().copied().max();
+        match find_shortage(&memory, bytes, largest_key_bytes.unwrap_or(0)) {
+            Some(reason) => Err(NodeError::Permanent(reason)),
+            None => Ok(Some(allowance)),
+        }
+    }
+}
+
+pub(super) fn needs_check(job: &Job, target: &NodeProbe) -> bool {
+    target.may_evict && !job.has_ack(&CheckName::Memory.into())
+}
+
+/// Returns whether `slot` belongs to a full cache, and loses no memory by the action.
+pub(super) async fn is_exempt(pool: &ConnectionPool, job: &Job, slot: Slot, target: &Memory) -> bool {
+    let owner = job.topology.table.owner(slot);
+    let Some(shard) = job.topology.shards.iter().find(|shard| Some(&shard.id) == owner) else { return false };
+    let Ok(primary) = probe_primary(pool, job.into(), shard, &shard.primary.id, &[]).await else { return false };
+    let Ok(Some(owner)) = read_memory(pool, job, &primary.node).await else { return false };
+    match job.slot_counts.filter(|_| owner.run_id != target.run_id) {
+        Some(counts) => owner.is_relieved_by(target, counts),
+        // The slot ends where it began.
+        None => owner.is_full_cache(),
+    }
+}
+
+pub(super) fn find_shortage(target: &Memory, bytes: u64, largest_key_bytes: u64) -> Option<Reason> {
+    if target.needed_bytes(bytes, largest_key_bytes).saturating_add(MARGIN_BYTES) <= target.free_bytes() {
+        return None;
+    }
+    let accept = Advice::from("to accept evictions, ").and(NextStep::Resume { ack: Some(CheckName::Memory.into()) });
+    let message = format!("{} is so close to its maxmemory that more keys could make it evict", target.address);
+    Some(Reason::new(message, hints::full_target().or(accept)))
+}
+
+/// Returns `None` if the server does not report its memory, of which the plan has warned.
+pub(super) async fn read_memory(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Option<Memory>, NodeError> {
+    let reply = pool.shared(&job.cluster, node).await?.call(&command(&["INFO"])).await?;
+    Ok(parse_memory(node.into(), &Info::parse(text(&reply).unwrap_or_default())))
+}
