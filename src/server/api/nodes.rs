@@ -12,7 +12,7 @@ use slotkeeper_core::wire::{
 };
 use utoipa::IntoParams;
 
-use super::clusters::RemovalQuery;
+use super::plans::ProposeQuery;
 use super::review::refresh_proposal;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
 use crate::controller::{Caller, Change, ChangeResult, ControlError, Op, Propose, Request, Resource};
@@ -29,6 +29,24 @@ use crate::server::{App, Shared, views};
 pub struct UndrainQuery {
     /// Whether to also propose a plan. Defaults to `true`.
     pub propose: Option<bool>,
+    /// Compute the plan without storing it or changing the cluster.
+    #[serde(default)]
+    #[param(required = false)]
+    pub dry_run: bool,
+    /// Reason to record in the plan and the audit log.
+    #[param(value_type = Option<String>, max_length = 1024)]
+    pub reason: Option<Text>,
+}
+
+/// Query parameters for removing a node.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RemovalQuery {
+    /// Compute the plan without storing it or changing the cluster.
+    #[serde(default)]
+    #[param(required = false)]
+    pub dry_run: bool,
     /// Reason to record in the plan and the audit log.
     #[param(value_type = Option<String>, max_length = 1024)]
     pub reason: Option<Text>,
@@ -93,16 +111,17 @@ pub async fn list_nodes(
 /// The node becomes the primary of a new shard or a replica of an existing one. By default, a plan is proposed, which
 /// includes the caller's open plan. With the `redis` driver, the request only reads from the servers, and the node
 /// joins when the plan runs.
-#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, ConditionalHeaders),
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes",
+    params(ClusterPath, ProposeQuery, ConditionalHeaders),
     request_body = NodeAdd,
     responses((status = 201, description = "Recorded; no server has changed yet.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String))),
-        (status = 200, description = "An earlier request has added the node.", body = NodeResponse,
+        (status = 200, description = "A dry run, or an earlier request has added the node.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String)))))]
 pub async fn add_node(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
-    input: ConditionalWrite<Body<NodeAdd>>,
+    input: ConditionalWrite<Body<NodeAdd>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     app.retry_if_overtaken(&name, || Box::pin(try_addition(&app, &name, &input))).await
 }
@@ -110,14 +129,18 @@ pub async fn add_node(
 async fn try_addition(
     app: &App,
     name: &ClusterName,
-    input: &ConditionalWrite<Body<NodeAdd>>,
+    input: &ConditionalWrite<Body<NodeAdd>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     let caller = input.caller_for(Resource::Cluster, add.reason.as_ref());
     let mut edits = app.edit(name).await?;
     edits.add(&caller, vec![(&NodeSpec::from(add.clone()), String::new())]).await?;
     let id = if let [Change::AddNode { node, .. }] = &edits.changes[..] { &node.id } else { &edits.done[0] };
-    let request = Request { start: add.start, ..edits.to_request(default_proposal(add.propose, add.reason.as_ref())) };
+    let request = Request {
+        start: add.start,
+        dry_run: input.query.dry_run,
+        ..edits.to_request(default_proposal(add.propose, add.reason.as_ref()))
+    };
     let (changed, found) = app.request(&caller, name, &request).await?;
     let response = NodeResponse { notes: [edits.notes, found.notes].concat(), ..node_response(app, &changed, id)? };
     let is_created = changed.receipt.is_some_and(|receipt| receipt.node.is_some());
@@ -190,7 +213,7 @@ pub async fn change_node(
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
-        (status = 200, description = "Removed.", body = NodeRemoval),
+        (status = 200, description = "Removed, or a dry run.", body = NodeRemoval),
         (status = 202, description = "A plan that removes the node was proposed.", body = NodeRemoval),
     ))]
 pub async fn remove_node(
@@ -200,6 +223,7 @@ pub async fn remove_node(
 ) -> Result<(StatusCode, Json<NodeRemoval>), ApiError> {
     let node = app.edit(&cluster).await?.resolve_node(&input.caller(None), &node).await?;
     let reason = input.query.reason.as_ref();
+    let dry_run = input.query.dry_run;
     let before = app.controller.cluster(&cluster)?;
     let caller = input.caller(reason);
     let changed = if before.list_departed().any(|(_, departed)| departed.id == node) {
@@ -209,19 +233,20 @@ pub async fn remove_node(
     } else if before.needs_plan_to_remove(&node) {
         let propose = default_proposal(None, reason).map(|propose| Propose { remove: vec![node.clone()], ..propose });
         let caller = input.caller_for(Resource::Node(node.clone()), reason);
-        app.request(&caller, &cluster, &Request::new(Vec::new(), propose)).await?.0
+        app.request(&caller, &cluster, &Request { dry_run, ..Request::new(Vec::new(), propose) }).await?.0
     } else {
         let open = before.open_plan().filter(|open| open.changes_node(&node));
         if let Some(open) = open.filter(|open| open.plan.author.name != caller.principal.name) {
             return Err(app.cluster_error(&cluster, ControlError::plan_of_other(open)));
         }
         let change = Change::RemoveNode { node: node.clone(), if_match: input.if_match };
-        let changed = app.controller.change(&caller, &cluster, vec![change], None, false).await;
+        let changed = app.controller.change(&caller, &cluster, vec![change], None, dry_run).await;
         changed.map_err(|error| app.cluster_error(&cluster, error))?
     };
     let mut notes = Vec::new();
     let after = &changed.cluster;
-    if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
+    let is_removed = !dry_run && !after.nodes.contains_key(&node);
+    if let Some(open) = after.open_plan().filter(|open| is_removed && open.changes_node(&node)) {
         // Update the open plan in a separate commit. A planning error must not undo the removal.
         let old = &open.plan.id;
         let caller = Caller { idempotency: None, ..caller };
@@ -240,7 +265,7 @@ pub async fn remove_node(
     }
     let version = changed.version;
     let plan = changed.plan.as_ref().map(|record| views::plan_summary(&app.config, after, record));
-    let status = if plan.is_some() { StatusCode::ACCEPTED } else { StatusCode::OK };
+    let status = if plan.is_some() && !dry_run { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok((status, Json(NodeRemoval { generation: version.generation.0, epoch: version.epoch.0, node, plan, notes })))
 }
 
@@ -249,18 +274,19 @@ pub async fn remove_node(
 /// By default, proposes a plan that moves the node's slots or promotes a replica, and then removes the node. If a plan
 /// has already removed it, the response describes the former node.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
-    params(NodePath, ConditionalHeaders), request_body = Option<DrainRequest>,
+    params(NodePath, ProposeQuery, ConditionalHeaders), request_body = Option<DrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = NodeResponse)))]
 pub async fn drain_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
-    input: ConditionalWrite<MaybeJson<DrainRequest>>,
+    input: ConditionalWrite<MaybeJson<DrainRequest>, ProposeQuery>,
 ) -> Result<Json<NodeResponse>, ApiError> {
     let MaybeJson(drain) = &input.body;
     let mut edits = app.edit(&cluster).await?;
     let node = edits.drain(&input.caller(drain.reason.as_ref()), &node, drain.lost).await?;
     let propose = default_proposal(drain.propose, drain.reason.as_ref());
-    let request = Request { keep: drain.keep, start: drain.start, ..edits.to_request(propose) };
+    let request =
+        Request { keep: drain.keep, start: drain.start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
     let caller = input.caller_for(Resource::Node(node.clone()), drain.reason.as_ref());
     app.change_node(&caller, &cluster, &node, &request).await.map(Json)
 }
@@ -281,5 +307,6 @@ pub async fn undrain_node(
     let change = Change::UndrainNode { node: node.clone() };
     let propose = default_proposal(query.propose, query.reason.as_ref());
     let caller = input.caller_for(Resource::Node(node.clone()), query.reason.as_ref());
-    app.change_node(&caller, &cluster, &node, &Request::new(vec![change], propose)).await.map(Json)
+    let request = Request { dry_run: query.dry_run, ..Request::new(vec![change], propose) };
+    app.change_node(&caller, &cluster, &node, &request).await.map(Json)
 }

@@ -6,7 +6,7 @@ use axum::response::Response;
 use slotkeeper_core::domain::{ClusterName, Plan, PlanId, PlanState, Rejection};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
-use super::plans::respond;
+use super::plans::{ProposeQuery, respond};
 use super::{ConditionalHeaders, PlanPath, with_etag};
 use crate::controller::{
     Caller, Choice, Cluster, ControlError, NodeActions, Op, PlanRecord, Propose, Receipt, Reconciliation,
@@ -159,25 +159,25 @@ pub async fn schedule_plan(
 /// Computes a new plan from the cluster's current state to replace this one. If this plan was aborted, the new plan
 /// covers its unfinished changes. An open plan keeps its author. The new plan needs its own approvals and start.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
-    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
+    params(PlanPath, ProposeQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
         (status = 201, description = "The replacement plan.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
-        (status = 200, description = "No action is needed any more.", body = PlanResponse),
+        (status = 200, description = "A dry run, or no action is needed any more.", body = PlanResponse),
     ))]
 pub async fn refresh_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
     app.controller.linearize().await?;
     let (cluster, record) = app.plan(&path)?;
     let propose = refresh_proposal(&cluster, &record.plan);
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-    let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
+    let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), input.query.dry_run).await;
     let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(respond(&app, &changed, false, Reconciliation::default()))
+    Ok(respond(&app, &changed, input.query.dry_run, Reconciliation::default()))
 }
 
 /// Returns the proposal that replaces `plan` and keeps its options.

@@ -8,6 +8,7 @@ use slotkeeper_core::domain::{ClusterName, Rejection, ShardId};
 use slotkeeper_core::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 use super::nodes::{UndrainQuery, default_proposal};
+use super::plans::ProposeQuery;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, shard_id, with_etag};
 use crate::controller::{Caller, Change, Request, Resource};
 use crate::server::error::ApiError;
@@ -75,7 +76,7 @@ pub async fn show_shard(
 ///
 /// By default, a plan is proposed.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards",
-    params(ShardPath, ConditionalHeaders), request_body = ShardPatch,
+    params(ShardPath, ProposeQuery, ConditionalHeaders), request_body = ShardPatch,
     responses(
         (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse,
             headers(("ETag" = String))),
@@ -83,7 +84,7 @@ pub async fn show_shard(
 pub async fn change_shard(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
-    input: ConditionalWrite<Body<ShardPatch>>,
+    input: ConditionalWrite<Body<ShardPatch>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let Body(update) = &input.body;
     let if_match = input.if_match;
@@ -98,7 +99,7 @@ pub async fn change_shard(
         pinned: update.pinned.clone(),
     };
     let propose = default_proposal(update.propose, update.reason.as_ref());
-    let request = Request { start: update.start, ..Request::new(vec![change], propose) };
+    let request = Request { start: update.start, dry_run: input.query.dry_run, ..Request::new(vec![change], propose) };
     let response = app.change_shard(&input.caller(update.reason.as_ref()), &path.cluster, &shard, &request).await?;
     Ok(with_etag(StatusCode::OK, response.shard.revision.0, response))
 }
@@ -108,18 +109,19 @@ pub async fn change_shard(
 /// By default, proposes a plan that moves all of the shard's slots and then removes its nodes. If a plan has already
 /// removed them, the response describes the former shard.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
-    params(ShardPath, ConditionalHeaders), request_body = Option<ShardDrainRequest>,
+    params(ShardPath, ProposeQuery, ConditionalHeaders), request_body = Option<ShardDrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = ShardResponse)))]
 pub async fn drain_shard(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
-    input: ConditionalWrite<MaybeJson<ShardDrainRequest>>,
+    input: ConditionalWrite<MaybeJson<ShardDrainRequest>, ProposeQuery>,
 ) -> Result<Json<ShardResponse>, ApiError> {
     let MaybeJson(drain) = &input.body;
     let mut edits = app.edit(&path.cluster).await?;
     let shard = edits.drain_shard(&input.caller(drain.reason.as_ref()), &path.shard).await?;
     let propose = default_proposal(drain.propose, drain.reason.as_ref());
-    let request = Request { keep: drain.keep, start: drain.start, ..edits.to_request(propose) };
+    let request =
+        Request { keep: drain.keep, start: drain.start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
     let caller = input.caller_for(Resource::Shard(shard.clone()), drain.reason.as_ref());
     app.change_shard(&caller, &path.cluster, &shard, &request).await.map(Json)
 }
@@ -140,5 +142,6 @@ pub async fn undrain_shard(
     let change = Change::UndrainShard { shard: shard.clone() };
     let propose = default_proposal(query.propose, query.reason.as_ref());
     let caller = input.caller_for(Resource::Shard(shard.clone()), query.reason.as_ref());
-    app.change_shard(&caller, &path.cluster, &shard, &Request::new(vec![change], propose)).await.map(Json)
+    let request = Request { dry_run: query.dry_run, ..Request::new(vec![change], propose) };
+    app.change_shard(&caller, &path.cluster, &shard, &request).await.map(Json)
 }

@@ -154,6 +154,28 @@ async fn plan_does_not_start_in_the_name_of_a_revoked_token() {
 }
 
 #[tokio::test]
+async fn dry_run_changes_nothing_on_any_route() {
+    let team = Team::start().await;
+    let body = json!({"add": [{"host": "10.0.0.5", "port": 7000}], "drain": ["10.0.0.1:7000"]});
+    let plan = team.ask(Operator, "plans", body).await;
+    let audit = team.0.get("/v1/audit").await.json();
+    for (method, path, body, has_plan) in [
+        ("POST", "nodes", r#"{"host": "10.0.0.6", "port": 7000, "start": true}"#, true),
+        ("POST", "nodes/10.0.0.2:7000/drain", "", true),
+        ("POST", "shards/10.0.0.2:7000/drain", "", true),
+        ("PATCH", "shards/10.0.0.2:7000", r#"{"weight": 3}"#, true),
+        ("DELETE", "nodes/10.0.0.1:7000/drain", "", true),
+        ("DELETE", "shards/10.0.0.1:7000/drain", "", true),
+        ("DELETE", "nodes/10.0.0.5:7000", "", false),
+        ("POST", &path_of(&plan, "/refresh"), "", true),
+    ] {
+        let response = team.0.as_role(Operator, method, &format!("{CLUSTER}/{path}?dry_run=true"), body).await;
+        assert_eq!((response.status, response.json()["plan"].is_object()), (200, has_plan), "{method} {path}");
+    }
+    assert_eq!((team.show(&plan).await, team.0.get("/v1/audit").await.json()), (plan, audit));
+}
+
+#[tokio::test]
 async fn open_plan_can_be_scheduled() {
     let team = Team::start().await;
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;

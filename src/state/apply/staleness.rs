@@ -83,6 +83,11 @@ impl Cluster {
             match self.shards.get(id).map(|shard| &shard.value) {
                 None => changes.push(format!("shard {id} was removed")),
                 Some(now) => {
+                    let primary = plan.nodes.get(id).and_then(|nodes| nodes.first());
+                    if let Some(old) = primary.filter(|old| old.id != now.primary) {
+                        let new = &self.nodes[&now.primary].value;
+                        changes.push(format!("{new} has replaced {} as the primary of its shard", old.address));
+                    }
                     if now.weight != planned.weight {
                         let planned = planned.weight.get();
                         let now = now.weight.get();

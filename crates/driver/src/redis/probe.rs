@@ -72,6 +72,7 @@ impl From<ConnectionError> for NodeError {
 
 /// A snapshot of a node's role, cluster view and key counts, read in one pipeline.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct NodeProbe {
     /// The node as registered in the topology.
     pub node: Node,

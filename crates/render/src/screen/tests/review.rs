@@ -96,6 +96,9 @@ fn shards_and_nodes_are_shown_with_addresses() {
     ] {
         assert!(text.contains(line), "{line}{text}");
     }
+    let mut promotion = view.clone();
+    promotion.actions.truncate(1);
+    assert!(render(&promotion, Format::Table, false).contains("--drain-shard") && !text.contains("--drain-shard"));
 }
 
 #[test]
