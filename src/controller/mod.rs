@@ -185,7 +185,7 @@ impl Switchover {
 /// The actions on nodes that follow from a desired state, but not from the cluster's pending changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeActions {
-    /// The shards that an unrecorded attempt was resizing. The plan continues with those that lack their share.
+    /// The shards that an unrecorded attempt was resizing. The plan continues with those that are unfinished.
     pub resumed: BTreeMap<ShardId, Resize>,
     /// The nodes that the request is about. Empty if it is about the whole cluster.
     pub named: BTreeSet<NodeId>,

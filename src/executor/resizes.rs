@@ -2,31 +2,41 @@
 
 use std::collections::BTreeMap;
 
-use slotkeeper_core::domain::{Plan, ShardId};
+use slotkeeper_core::domain::{Plan, Resize, Resizes, ShardId};
 use slotkeeper_driver::Driver;
-use slotkeeper_driver::nodes::Resize;
 use tracing::info;
 
 use crate::controller::Cluster;
 
 /// Marks the shards whose change is the plan's purpose. A retry names a drain or a rebalance again by itself.
 pub(super) async fn mark(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
-    if plan.intent.scope.is_some() {
-        write(cluster, driver, list_resizes(plan).map(|(shard, resize)| (shard, Some(resize))).collect()).await;
+    let resizes = list_resizes(plan);
+    let mut marks = BTreeMap::new();
+    // A run that was killed after its last move has left its marks. They must not claim the slots of this plan.
+    if resizes.values().any(|resize| *resize == Resize::Shrinking) {
+        marks.extend(plan.body.shards.iter().map(|shard| (shard.id.clone(), None)));
     }
+    marks.extend(resizes.into_iter().map(|(shard, resize)| (shard, Some(resize))));
+    write(cluster, driver, marks).await;
 }
 
 /// Clears the plan's marks. A rebalance also clears those of an earlier, interrupted plan.
 pub(super) async fn clear(cluster: &Cluster, plan: &Plan, driver: &dyn Driver) {
-    write(cluster, driver, list_resizes(plan).map(|(shard, _)| (shard, None)).collect()).await;
+    let rebalanced = plan.body.shards.iter().filter(|shard| plan.intent.scope.is_none() && shard.after != shard.before);
+    let shards = list_resizes(plan).into_keys().chain(rebalanced.map(|shard| shard.id.clone()));
+    write(cluster, driver, shards.map(|shard| (shard, None)).collect()).await;
 }
 
-fn list_resizes(plan: &Plan) -> impl Iterator<Item = (ShardId, Resize)> {
-    let is_in_scope = |id: &ShardId| plan.intent.scope.as_ref().is_none_or(|scope| scope.contains(id));
-    let resized = plan.body.shards.iter().filter(|shard| shard.after != shard.before && shard.after > 0);
-    resized
-        .filter(move |shard| shard.before == 0 || is_in_scope(&shard.id))
-        .map(|shard| (shard.id.clone(), if shard.after > shard.before { Resize::Growing } else { Resize::Shrinking }))
+/// Returns the plan's scope, with the draining shards if their slots are meant for particular shards.
+fn list_resizes(plan: &Plan) -> Resizes {
+    let mut resizes = plan.intent.scope.clone().unwrap_or_default();
+    for unchanged in plan.body.shards.iter().filter(|shard| shard.after == shard.before) {
+        resizes.remove(&unchanged.id);
+    }
+    if resizes.values().any(|resize| resize.needs_release()) {
+        resizes.extend(plan.intent.drain.iter().map(|shard| (shard.clone(), Resize::Shrinking)));
+    }
+    resizes
 }
 
 async fn write(cluster: &Cluster, driver: &dyn Driver, marks: BTreeMap<ShardId, Option<Resize>>) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slotkeeper_cluster_nodes::{ImportedCluster, View};
+pub use slotkeeper_core::domain::Resize;
 use slotkeeper_core::domain::{
     ActionKind, Address, ClusterId, ClusterName, Condition, Diagnosis, NodeFacts, NodeId, Route, RouteMethods, Sample,
     ShardId, SlotSet, Timing, Topology,
@@ -160,15 +161,6 @@ impl OtherMigrations {
         let running = self.running.iter().map(|found| format!("{found}; wait until that migration ends, or stop it"));
         running.chain(unknown).collect()
     }
-}
-
-/// The direction in which an unfinished rollout changes a shard's slot count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resize {
-    /// The shard receives slots.
-    Growing,
-    /// The shard gives up slots.
-    Shrinking,
 }
 
 /// The leader's authority to change a cluster's nodes during one term.

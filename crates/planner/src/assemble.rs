@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, Node, NodeId, Objective, PlacementGoal, PlanBody, ShardId, ShardState,
+    ActionKind, Goal, Limits, Node, NodeId, Objective, PlacementGoal, PlanBody, Resizes, ShardId, ShardState,
 };
 
 use crate::{
@@ -20,8 +20,8 @@ pub struct AssemblyInput<'a> {
     pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
     /// The goal for the slots, or `None` to move only what the changes need.
     pub goal: Option<Goal>,
-    /// The changed shards, for a plan without a goal. See [`plan_scoped`].
-    pub changed: &'a [ShardId],
+    /// The resized shards, for a plan without a goal. See [`plan_scoped`].
+    pub scope: &'a Resizes,
     /// Decides which slots move.
     pub objective: Objective,
     /// The goal for primaries and replicas, if any.
@@ -50,10 +50,10 @@ pub enum AssemblyError {
 /// # Errors
 /// Returns the errors of [`plan_with_history`] and [`place`], and the violations that the verifier finds.
 pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError> {
-    let AssemblyInput { input, nodes, goal, changed, objective, placement, limits, history, promotions } = *assembly;
+    let AssemblyInput { input, nodes, goal, scope, objective, placement, limits, history, promotions } = *assembly;
     let mut body = match goal {
         Some(goal) => plan_with_history(&input, goal, objective, limits, history)?,
-        None => plan_scoped(&input, changed, objective, limits, history)?,
+        None => plan_scoped(&input, scope, objective, limits, history)?,
     };
     let mut waves = vec![promotions.to_vec()];
     let members = PlacementInput { shards: input.shards, nodes };
@@ -71,7 +71,7 @@ pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError>
     let body = with_leading_waves(body, waves);
     let verdict = match goal {
         Some(goal) => check(&input, goal, limits, &body),
-        None => check_scoped(&input, changed, limits, &body),
+        None => check_scoped(&input, scope, limits, &body),
     };
     verdict.map_err(AssemblyError::Defect)?;
     if let Some(placement) = placement {

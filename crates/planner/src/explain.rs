@@ -425,7 +425,7 @@ impl<'a> Explainer<'a> {
             return format!("the plan repairs {} and {changes}, regardless of balance", plural(self.repairs(), "slot"));
         }
         let goal = if self.plan.intent.scope.is_some() && summary.worst_after != 0 {
-            "these counts (the most even without moves between unchanged shards)".to_owned()
+            "these counts (the most even that the fewest moves for the request reach)".to_owned()
         } else {
             goal(self.plan.intent.goal)
         };

@@ -20,8 +20,8 @@ use model::scope;
 use model::targets::Bands;
 use select::{affinity, objective};
 use slotkeeper_core::domain::{
-    Action, Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance,
-    plural,
+    Goal, Limits, LoadMetric, Objective, PlanBody, Resize, Resizes, Shard, ShardId, Slot, SlotTable, Statistics,
+    Tolerance, plural,
 };
 
 mod assemble;
@@ -44,6 +44,7 @@ mod verify;
 pub use assemble::{AssemblyError, AssemblyInput, assemble};
 pub use error::{Change, PlacementError, PlanError, Remedy, Setting};
 pub use explain::{SlotHistory, explain_shard, explain_slot};
+pub use model::scope::find_resizes;
 pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use repair::{repair, with_repairs};
 pub use revert::{revert, with_leading_waves, with_removals, with_trailing_waves};
@@ -132,31 +133,25 @@ pub fn plan_with_history(
     Ok(body)
 }
 
-/// Plans only what a change needs. Slots move to or from the `changed` shards and those that are empty, draining or
-/// outside their bounds, each in the direction of its share. Unassigned slots get an owner. Within that rule, the result
-/// is as even as possible and takes the fewest moves.
+/// Plans the fewest moves that resize the shards in `scope`, empty the draining shards and bring every shard within its
+/// bounds. Unassigned slots get an owner. Among such plans, the result is the most even. See [`find_resizes`].
 ///
 /// # Errors
 /// As for [`plan_for`].
 pub fn plan_scoped(
     input: &Input<'_>,
-    changed: &[ShardId],
+    scope: &Resizes,
     objective: Objective,
     limits: &Limits,
     history: &OwnerHistory,
 ) -> Result<PlanBody, PlanError> {
     // Prefer the plan for exact balance, which can also round the shares in favor of the objective.
     let exact = plan_with_history(input, Goal::EXACT_BALANCE, objective, limits, history)?;
-    let mut indexed = IndexedInput::new(input)?;
-    let marks = scope::mark_shards(&indexed, changed);
-    let in_scope = |id: &ShardId| input.table.index_of(id).is_some_and(|index| marks[usize::from(index)]);
-    let is_permitted =
-        |action: &Action| action.kind.source().is_none_or(in_scope) || action.kind.target().is_some_and(in_scope);
-    if exact.actions.iter().all(is_permitted) {
+    let indexed = IndexedInput::new(input)?;
+    if scope::permits(&indexed, scope, &exact) {
         return Ok(exact);
     }
-    let targets = scope::choose_counts(&indexed, &marks);
-    indexed.scope = Some(marks);
+    let targets = scope::choose_counts(&indexed, scope);
     let preferred = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: 0 };
     let mut body = select_moves(&indexed, &preferred, objective, limits, history);
     if body.actions.is_empty() {
@@ -166,14 +161,23 @@ pub fn plan_scoped(
     Ok(body)
 }
 
-/// Returns the shards that own fewer slots than their share, rounded down.
+/// Returns those of `resizes` that still call for moves. Here, a draining shard must be listed as shrinking for its
+/// slots to count as released.
 ///
 /// # Errors
 /// Returns [`PlanError`] if the input is invalid or the shards' bounds are infeasible.
-pub fn find_shards_below_share<'a>(input: &Input<'a>) -> Result<BTreeSet<&'a ShardId>, PlanError> {
+pub fn find_unfinished(input: &Input<'_>, mut resizes: Resizes) -> Result<Resizes, PlanError> {
     let indexed = IndexedInput::new(input)?;
-    let shards = input.shards.iter().enumerate();
-    Ok(shards.filter(|(i, _)| indexed.counts[*i] < indexed.shares.floor(*i)).map(|(_, shard)| &shard.id).collect())
+    resizes.retain(|id, resize| {
+        input.table.index_of(id).map(usize::from).is_some_and(|shard| match resize {
+            Resize::Growing | Resize::Inheriting => indexed.counts[shard] < indexed.shares.floor(shard),
+            Resize::Shrinking => indexed.counts[shard] > indexed.shares.ceil(shard),
+            Resize::Replacing => !indexed.draining(shard),
+        })
+    });
+    let has_release = resizes.values().any(|resize| *resize == Resize::Shrinking);
+    resizes.retain(|_, resize| has_release || !resize.needs_release());
+    Ok(resizes)
 }
 
 /// Selects and schedules the moves that reach `preferred`, or other counts in its bands that take as few moves.

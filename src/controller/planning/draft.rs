@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, CheckName, DriftKind, Goal, HealthStatus, Instant, Intent, Invalid, Limits,
-    Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, SLOT_COUNT, Shard, ShardId, ShardMemory,
-    ShardState, Slot, Statistics, Weight, plural,
+    Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Resizes, SLOT_COUNT, Shard, ShardId,
+    ShardMemory, ShardState, Slot, Statistics, Weight, plural,
 };
 use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, EtaInput, Facts, Input, PlanError, ReviewInput, Roles};
@@ -71,7 +71,7 @@ pub fn draft(
     let scope = find_scope(cluster, &input, changes, propose)?;
     let goal = propose.goal.or_else(|| scope.keeps_slots.then_some(Goal::Budget { max_moves: 0 }));
     let propose = &Propose { goal, ..propose.clone() };
-    let in_scope = scope.shards.as_deref().unwrap_or_default();
+    let in_scope = &scope.shards.clone().unwrap_or_default();
     let mut body = match (&propose.reverts, &propose.switchover) {
         (Some(reverted), _) => plan_revert(cluster, &input, &limits, revertible_record(cluster, reverted)?)?,
         (None, Some(switchover)) => plan_switchover(cluster, &input, &limits, switchover, facts)?,
@@ -198,7 +198,7 @@ fn plan_goal(
     input: Input<'_>,
     nodes: &BTreeMap<&NodeId, &Node>,
     propose: &Propose,
-    changed: &[ShardId],
+    scope: &Resizes,
     limits: &Limits,
     observations: Option<&Observations>,
 ) -> Result<PlanBody, ControlError> {
@@ -214,7 +214,7 @@ fn plan_goal(
         input,
         nodes,
         goal: propose.goal,
-        changed,
+        scope,
         objective: propose.choice.objective.unwrap_or_default(),
         placement: propose.placement,
         limits,
@@ -682,7 +682,7 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
 }
 
 /// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
-fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Option<Vec<ShardId>>) -> Intent {
+fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Option<Resizes>) -> Intent {
     let goal = propose.goal.unwrap_or(Goal::EXACT_BALANCE);
     let reason = reason(cluster, propose);
     let switchover = propose.switchover.is_some();

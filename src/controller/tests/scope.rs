@@ -10,9 +10,18 @@ fn counts_after(record: &PlanRecord) -> Vec<u32> {
 
 #[tokio::test]
 async fn refresh_of_an_aborted_add_reaches_the_same_counts() {
+    abort_and_refresh(vec![add("d", 7100)], [7904, 3384, 1000, 4096]).await;
+}
+
+#[tokio::test]
+async fn refresh_of_an_aborted_replacement_reaches_the_same_counts() {
+    abort_and_refresh(vec![add("d", 7100), Change::DrainShard { shard: id("b") }], [12000, 0, 1000, 3384]).await;
+}
+
+async fn abort_and_refresh(changes: Vec<Change>, expected: [u32; 4]) {
     let fixture = Fixture::of(DriverKind::Cache, &UNEVEN).await;
-    let first = fixture.change(vec![add("d", 7100)], balance()).await.unwrap().plan.unwrap();
-    assert_eq!(counts_after(&first), [6000, 3384, 1000, 6000]);
+    let first = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
+    assert_eq!(counts_after(&first), expected);
     fixture.begin(&first, 3).await;
     let plan = first.plan.id.clone();
     fixture
@@ -21,7 +30,7 @@ async fn refresh_of_an_aborted_add_reaches_the_same_counts() {
         .unwrap();
     let refresh = Propose { goal: first.plan.requested_goal(), supersedes: Some(plan), ..balance() };
     let second = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
-    assert!(second.plan.body.summary.slots < 6000);
+    assert!(second.plan.body.summary.slots < first.plan.body.summary.slots);
     assert_eq!(counts_after(&second), counts_after(&first));
 }
 

@@ -64,6 +64,9 @@ impl Goal {
             |shard: &Shard| before.shards.iter().any(|old| old.slots == shard.slots && old.weight == shard.weight);
         let changed = self.shards.iter().filter(|shard| !is_unchanged(shard));
         let drained = SLOTS - self.shards.iter().map(|shard| shard.slots.len()).sum::<usize>();
+        if drained > 0 && total_weight <= before.shards.iter().map(|shard| shard.weight).sum() {
+            return drained;
+        }
         drained.max(changed.map(|shard| share(shard).abs_diff(shard.slots.len())).sum())
     }
 }

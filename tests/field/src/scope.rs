@@ -1,5 +1,6 @@
 //! Checks that a request has changed nothing beyond what it asked for. This module is pure.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +15,7 @@ struct Transition {
     hosts: Vec<Host>,
     before: BTreeSet<u16>,
     after: BTreeSet<u16>,
+    former_weight: usize,
     weight: usize,
     /// Whether slots may move both to and from this shard.
     is_reweighted: bool,
@@ -52,6 +54,7 @@ impl Moves {
                 hosts: shard.hosts.clone(),
                 before: former.map(|former| former.slots.clone()).unwrap_or_default(),
                 after: shard.slots.clone(),
+                former_weight: former.filter(|former| !former.slots.is_empty()).map_or(0, |former| former.weight),
                 weight: shard.weight,
                 is_reweighted: goal.is_rebalanced || former.is_some_and(|former| former.weight != shard.weight),
             });
@@ -60,6 +63,7 @@ impl Moves {
             hosts: drained.hosts.clone(),
             before: drained.slots.clone(),
             after: BTreeSet::new(),
+            former_weight: drained.weight,
             weight: 0,
             is_reweighted: false,
         }));
@@ -89,23 +93,55 @@ impl Moves {
         Ok(())
     }
 
-    /// Checks that no slot could have ended on a shard that needs it more, without leaving the scope.
-    pub fn check_evenness(&self) -> Result<()> {
+    /// Checks that a rebalanced cluster, and one that was balanced before, is balanced.
+    pub fn check_balance(&self) -> Result<()> {
         let total_weight = self.shards.iter().map(|shard| shard.weight).sum();
         for Transition { hosts, after, weight, .. } in self.shards.iter().filter(|_| self.must_balance) {
             let count = after.len();
             ensure!(has_share(count, *weight, total_weight), "{hosts:?} has {count} slots, which is not its share");
         }
-        for &(from, to) in self.counts.keys() {
-            let owner = &self.shards[to];
-            for (index, other) in self.shards.iter().enumerate() {
-                // No shard has to pass slots through, by both giving and taking some.
-                let source_has_gained = from == to && owner.after.len() > owner.before.len();
-                let target_has_lost = from != index && other.after.len() < other.before.len();
-                let is_possible = self.may_move(from, index) && !source_has_gained && !target_has_lost;
+        Ok(())
+    }
+
+    /// Checks that a request without a rebalance has moved the fewest slots, to the shards with the first claim.
+    pub fn check_minimality(&self) -> Result<()> {
+        let total_weight: usize = self.shards.iter().map(|shard| shard.weight).sum();
+        let former_weight: usize = self.shards.iter().map(|shard| shard.former_weight).sum();
+        let [mut released, mut wanted, mut received, mut resized] = [0; 4];
+        for shard in self.shards.iter().filter(|shard| shard.weight != shard.former_weight) {
+            let before = shard.before.len();
+            if shard.weight < shard.former_weight {
+                released += before.saturating_sub((SLOTS * shard.weight).div_ceil(total_weight));
+            } else {
+                wanted += (SLOTS * shard.weight / total_weight).saturating_sub(before);
+                received += shard.after.difference(&shard.before).count();
+            }
+            resized += usize::from(shard.weight > 0);
+        }
+        // A request of the field test keeps the total weight only if it replaces a shard or resizes none.
+        let (due, roundings) = match total_weight.cmp(&former_weight) {
+            Ordering::Greater => (wanted, resized),
+            Ordering::Equal => (released, 0),
+            Ordering::Less => (wanted.min(released), resized),
+        };
+        ensure!(received >= due, "the new and heavier shards received {received} slots instead of {due}");
+        let is_balanced = self.shards.iter().all(|shard| has_share(shard.after.len(), shard.weight, total_weight));
+        let fewest = released.max(due);
+        let most = if is_balanced { fewest + roundings } else { fewest };
+        let moved: usize = self.shards.iter().map(|shard| shard.before.difference(&shard.after).count()).sum();
+        ensure!((fewest..=most).contains(&moved), "{moved} slots moved, but the request needs {fewest}");
+        self.check_evenness(total_weight)
+    }
+
+    /// Checks that no other choice among the unchanged shards would have been more even with as many moves.
+    fn check_evenness(&self, total_weight: usize) -> Result<()> {
+        let unchanged = || self.shards.iter().filter(|shard| shard.weight == shard.former_weight && shard.weight > 0);
+        for owner in unchanged() {
+            for other in unchanged() {
+                let is_possible = owner.after.len() > owner.before.len() || other.after.len() < other.before.len();
                 ensure!(
                     !(is_possible && other.needs_slot_of(owner, total_weight)),
-                    "{:?} has {} slots and {:?} has {}, although the request allows a more even result",
+                    "{:?} has {} slots and {:?} has {}, although as many moves allow a more even result",
                     owner.hosts,
                     owner.after.len(),
                     other.hosts,
@@ -165,13 +201,28 @@ mod tests {
         let goal = Goal::keep([&before[..], &[Shard::new(vec![Host(3)])]].concat());
         let moves = Moves::find(&before, &after, &goal, Surface::Flags)?;
         moves.check_scope(&[])?;
-        moves.check_evenness()
+        moves.check_minimality()
     }
 
     #[test]
-    fn only_the_most_even_result_within_the_scope_passes() {
-        judge_addition(6000, 0, 0).unwrap();
-        for (from_first, from_second, between) in [(5999, 0, 0), (6001, 0, 0), (6000, 1, 0), (5461, 0, 1077)] {
+    fn replacement_must_take_exactly_the_drained_slots() {
+        let shard =
+            |number, slots: std::ops::Range<u16>| Shard { slots: slots.collect(), ..Shard::new(vec![Host(number)]) };
+        let before = [shard(1, 0..12_000), shard(2, 12_000..16_384)];
+        let goal = Goal::keep(vec![before[0].clone(), Shard::new(vec![Host(3)])]);
+        for border in [8192, 11_999, 12_000, 12_001] {
+            let after = [shard(1, 0..border), shard(3, border..16_384)];
+            let moves = Moves::find(&before, &after, &goal, Surface::Flags).unwrap();
+            assert_eq!(moves.check_minimality().is_ok(), border == 12_000, "{border}");
+        }
+    }
+
+    #[test]
+    fn only_the_most_even_result_with_the_fewest_moves_passes() {
+        judge_addition(5461, 0, 0).unwrap();
+        for (from_first, from_second, between) in
+            [(5460, 0, 0), (5462, 0, 0), (6000, 0, 0), (5460, 1, 0), (5461, 0, 1077)]
+        {
             assert!(judge_addition(from_first, from_second, between).is_err(), "{from_first} {from_second} {between}");
         }
     }

@@ -163,7 +163,10 @@ impl Field {
         moves.check_scope(&reweighted)?;
         // Only a rebalance undoes the moves of a rival.
         if !effects.has_rival_run || goal.is_rebalanced {
-            moves.check_evenness()?;
+            moves.check_balance()?;
+        }
+        if reweighted.is_empty() && !goal.is_rebalanced {
+            moves.check_minimality()?;
         }
         if goal.may_regroup {
             return Ok(());

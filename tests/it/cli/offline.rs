@@ -178,8 +178,8 @@ fn plan_that_leaves_an_imbalance_is_verified_and_explained() {
     let lines = [line("a", 7001, "0-11999"), line("b", 7002, "12000-15383"), line("c", 7003, "15384-16383")];
     let (_nodes_folder, nodes) = file(lines.concat().replacen("master", "myself,master", 1));
     let created = run(&["plan", "create", "--offline", &nodes, "--add", "d=1", "-o", "json"]);
-    assert_eq!(json(&created)["summary"]["slots"], 6000);
-    assert!(created.stdout.contains("3096 slots below its share"));
+    assert_eq!(json(&created)["summary"]["slots"], 4096);
+    assert!(created.stdout.contains("3808 slots above its share"));
     let (_dir, path) = file(&created.stdout);
     let checked = run(&["plan", "verify", &path, "--nodes", &nodes, "--explain-shard", "d"]);
     assert!(checked.code == 0 && checked.stdout.contains("the most even"), "{}{}", checked.stdout, checked.stderr);

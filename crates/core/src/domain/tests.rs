@@ -319,7 +319,9 @@ fn digest_covers_only_approved_fields() {
     same.created_at = Instant(77);
     same.checks[0].text = "other words".into();
     assert_eq!(Digest::of_plan(&same), digest);
-    let changes: [fn(&mut Plan); 11] = [
+    let changes: [fn(&mut Plan); 13] = [
+        |p| p.intent.scope = Some([].into()),
+        |p| p.intent.remove.push("n1".parse().unwrap()),
         |p| p.intent.reason.push('!'),
         |p| p.base.version.epoch.0 += 1,
         |p| p.body.waves.swap(0, 1),

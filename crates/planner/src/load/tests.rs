@@ -96,7 +96,6 @@ impl SmallTable {
         self.owners.iter().for_each(|&owner| counts[usize::from(owner)] += 1);
         let unassigned = counts.pop().unwrap();
         IndexedInput {
-            scope: None,
             shards: &self.shards,
             lost: vec![false; self.shards.len()],
             owners: self.owners.clone(),

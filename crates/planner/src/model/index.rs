@@ -29,8 +29,6 @@ pub(crate) struct IndexedInput<'a> {
     pub pinned: SlotSet,
     pub bounds: Vec<Bounds>,
     pub shares: Shares,
-    /// If set, every move needs a source or a target whose entry is true. The last entry is for `no_owner`.
-    pub scope: Option<Vec<bool>>,
     pub statistics: Option<&'a Statistics>,
 }
 
@@ -78,7 +76,6 @@ impl<'a> IndexedInput<'a> {
             pinned,
             bounds,
             shares,
-            scope: None,
             statistics: input.statistics,
         })
     }

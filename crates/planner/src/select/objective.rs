@@ -5,7 +5,6 @@ use slotkeeper_core::domain::{Cost, Costs, LoadMetric, Objective, Slot, owner_ru
 
 use crate::model::goal::TargetCounts;
 use crate::model::index::IndexedInput;
-use crate::model::scope::reroute;
 use crate::model::targets::Bands;
 use crate::schedule;
 use crate::schedule::{moved, ranges};
@@ -19,7 +18,6 @@ struct Choice {
 
 impl Choice {
     fn new(indexed: &IndexedInput<'_>, desired: TargetCounts, after: Vec<u16>) -> Self {
-        let after = reroute(indexed, after);
         let bytes = moved(indexed, &after, LoadMetric::Bytes).expect("the caller checked the byte statistics");
         let cost = Cost { ranges: ranges(&after, indexed.no_owner), bytes };
         Self { desired, after, cost }
@@ -65,7 +63,7 @@ pub(crate) fn choose(
     // empty.
     let Ok(bytes) = indexed.slot_metric(LoadMetric::Bytes, "the costs") else {
         let (desired, after) = restored.unwrap_or_else(|| (desired.clone(), few_ranges()));
-        return (desired, reroute(indexed, after), None);
+        return (desired, after, None);
     };
     let few_ranges = Choice::new(indexed, desired.clone(), few_ranges());
     let few_bytes = Choice::cheapest(indexed, desired.clone(), bytes);

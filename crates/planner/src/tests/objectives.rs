@@ -31,7 +31,6 @@ pub(super) fn indexed<'a>(shards: &'a [Shard], owners: &[u16], pinned: SlotSet) 
     };
     let bounds: Vec<Bounds> = shards.iter().enumerate().map(bound).collect();
     IndexedInput {
-        scope: None,
         shards,
         lost: vec![false; shards.len()],
         owners: owners.to_vec(),

@@ -1,14 +1,14 @@
 //! Plans that move only what a change needs.
 
 use proptest::prelude::*;
+use slotkeeper_core::domain::{Resize, Resizes, ShardChange};
 use slotkeeper_test_support::cases;
 
 use super::*;
 use crate::model::goal::TargetCounts;
 use crate::model::index::IndexedInput;
-use crate::model::scope::{mark_shards, reroute};
 use crate::model::targets::Bands;
-use crate::{OwnerHistory, check_scoped, plan_scoped, schedule};
+use crate::{OwnerHistory, check_scoped, find_resizes, find_unfinished, plan_scoped, schedule};
 
 fn with_counts(counts: &[u32]) -> Cluster {
     let mut cluster = Cluster::new();
@@ -23,9 +23,13 @@ fn with_counts(counts: &[u32]) -> Cluster {
     cluster
 }
 
-fn plan(cluster: &Cluster, changed: &[ShardId]) -> PlanBody {
-    let body = plan_scoped(&cluster.input(), changed, Objective::Ranges, &limits(), &OwnerHistory::default()).unwrap();
-    check_scoped(&cluster.input(), changed, &limits(), &body).unwrap();
+fn plan(cluster: &Cluster, former: &[Shard]) -> PlanBody {
+    plan_in(cluster, &find_resizes(&cluster.input(), former))
+}
+
+fn plan_in(cluster: &Cluster, scope: &Resizes) -> PlanBody {
+    let body = plan_scoped(&cluster.input(), scope, Objective::Ranges, &limits(), &OwnerHistory::default()).unwrap();
+    check_scoped(&cluster.input(), scope, &limits(), &body).unwrap();
     body
 }
 
@@ -37,8 +41,8 @@ fn counts_after(body: &PlanBody) -> Vec<u32> {
 fn uneven_cluster_without_a_change_keeps_its_slots() {
     let cluster = with_counts(&[8192, 4096, 4096]);
     assert!(plan(&cluster, &[]).no_plan_reason.unwrap().contains("2730 slots above its share"));
-    let violations = check_scoped(&cluster.input(), &[], &limits(), &cluster.plan(BALANCE)).unwrap_err();
-    assert!(violations[0].contains("the request changes neither"), "{violations:?}");
+    let violations = check_scoped(&cluster.input(), &Resizes::new(), &limits(), &cluster.plan(BALANCE)).unwrap_err();
+    assert!(violations[0].contains("move fewer slots"), "{violations:?}");
 }
 
 #[test]
@@ -51,23 +55,51 @@ fn rounding_of_redis_cli_is_no_imbalance() {
 fn add_takes_from_the_largest_and_drain_gives_to_the_smallest() {
     let added = with_counts(&[12000, 3384, 1000, 0]);
     let body = plan(&added, &[]);
-    assert_eq!(counts_after(&body), [6000, 3384, 1000, 6000]);
+    assert_eq!(counts_after(&body), [7904, 3384, 1000, 4096]);
     assert!(added.review_check(BALANCE, &body, "off-balance").is_some());
     let mut drained = with_counts(&[10000, 3000, 2000, 1384]);
     drained.drain(3);
     assert_eq!(counts_after(&plan(&drained, &[])), [10000, 3192, 3192, 0]);
 }
 
+#[test]
+fn drained_slots_go_to_the_added_shard_first() {
+    for (before, [drained_weight, added_weight], after) in [
+        ([8192, 4096, 4096, 0], [1, 1], [8192, 4096, 0, 4096]),
+        ([4096, 4096, 8192, 0], [1, 1], [4096, 4096, 0, 8192]),
+        ([5461, 5461, 5462, 0], [1, 1], [5461, 5461, 0, 5462]),
+        ([12000, 384, 4000, 0], [2, 1], [12000, 384, 0, 4000]),
+        ([10000, 384, 6000, 0], [2, 1], [10000, 923, 0, 5461]),
+        ([12000, 384, 4000, 0], [1, 2], [7808, 384, 0, 8192]),
+    ] {
+        let mut cluster = with_counts(&before);
+        cluster.shards[2].weight = weight(drained_weight);
+        cluster.shards[3].weight = weight(added_weight);
+        cluster.drain(2);
+        assert_eq!(counts_after(&plan(&cluster, &[])), after);
+    }
+}
+
+#[test]
+fn mark_of_a_finished_replacement_claims_no_slots() {
+    let mut cluster = with_counts(&[8192, 4096, 4096]);
+    cluster.drain(0);
+    let mut marks = Resizes::from([(id(2), Resize::Replacing)]);
+    assert!(find_unfinished(&cluster.input(), marks.clone()).unwrap().is_empty());
+    marks.insert(id(0), Resize::Shrinking);
+    assert_eq!(find_unfinished(&cluster.input(), marks.clone()).unwrap(), marks);
+}
+
 /// A cluster in which only a few slots can move: a last shard is bound to the rest.
 #[derive(Clone, Debug)]
 struct Case {
     cluster: Cluster,
-    changed: Vec<ShardId>,
+    former: Vec<Shard>,
     unassigned: u32,
 }
 
 fn uneven() -> impl Strategy<Value = Case> {
-    let count = prop::sample::select(vec![0_u32, 1, 1, 2, 3, 7, 10]);
+    let count = prop::sample::select(vec![0_u32, 0, 1, 1, 2, 3, 7, 10]);
     let shards = prop::collection::vec((count, 1_u32..=3, 0..14, 0_u16..5), 3..=5);
     (shards, prop::sample::select(vec![0, 0, 0, 2])).prop_filter_map("infeasible", |(shards, unassigned)| {
         let mut counts: Vec<u32> = shards.iter().map(|shard| shard.0).collect();
@@ -76,71 +108,77 @@ fn uneven() -> impl Strategy<Value = Case> {
         let mut cluster = with_counts(&counts);
         cluster.shards[shards.len()].weight = weight(0);
         cluster.shards[shards.len()].min_slots = u16::try_from(rest).ok();
-        let mut changed = Vec::new();
+        let mut former = Vec::new();
         for (i, &(_, w, kind, bound)) in shards.iter().enumerate() {
             cluster.shards[i].weight = weight(w);
             match kind {
-                0 | 1 => cluster.drain(i),
-                2 | 3 => changed.push(id(i)),
+                0 | 1 | 6 => cluster.drain(i),
+                2 | 3 => former.push(Shard { weight: weight(bound.into()), ..cluster.shards[i].clone() }),
                 4 => cluster.shards[i].min_slots = Some(bound),
                 5 => cluster.shards[i].max_slots = Some(bound),
                 _ => {}
             }
         }
         let is_feasible = IndexedInput::new(&cluster.input()).is_ok();
-        is_feasible.then_some(Case { cluster, changed, unassigned })
+        is_feasible.then_some(Case { cluster, former, unassigned })
     })
 }
 
-/// Tries every permitted owner for every slot. Returns each result after its cost and its number of moves, best first.
-fn search(case: &Case) -> Vec<((u64, u32), Vec<u32>)> {
-    let shards = case.cluster.plan(BALANCE).shards;
-    let movable = shards.len() - 1;
-    let fits = |i: usize, count: u32| {
-        let bounds = &shards[i].bounds;
-        let most = if shards[i].state == ShardState::Draining { 0 } else { bounds.max_slots.unwrap_or(16384) };
-        (u32::from(bounds.min_slots.unwrap_or(0))..=u32::from(most)).contains(&count)
+fn measure_distance(shard: &ShardChange, count: u64) -> u64 {
+    count.abs_diff(shard.quota.floor()).min(count.abs_diff(shard.quota.ceil()))
+}
+
+/// Tries all slot counts against the rules of decision 0058. Returns the permitted ones after their costs, best first.
+/// The first cost is the number of moves.
+fn search(case: &Case) -> Vec<([u64; 5], Vec<u32>)> {
+    let mut shards = case.cluster.plan(BALANCE).shards;
+    let rest = shards.pop().unwrap().before;
+    let is_drained = |shard: &ShardChange| shard.state == ShardState::Draining;
+    let gain = |shard: &ShardChange| {
+        let old = case.former.iter().find(|old| old.id == shard.id).map_or(shard.weight, |old| old.weight);
+        i64::from(!is_drained(shard)) * i64::from(shard.weight.get()) - i64::from(shard.before.min(1) * old.get())
     };
-    let in_scope = |i: usize| case.changed.contains(&id(i)) || shards[i].before == 0 || !fits(i, shards[i].before);
-    let is_above = |i: usize| u64::from(shards[i].before) > shards[i].quota.floor();
-    let is_below = |i: usize| u64::from(shards[i].before) < shards[i].quota.ceil();
-    // A shard in scope heads for its share. Its partner can be any shard.
-    let may_move = |from: usize, to: usize| in_scope(from) && is_above(from) || in_scope(to) && is_below(to);
-    let owned = (0..movable).flat_map(|i| (0..shards[i].before).map(move |_| Some(i)));
-    let mut start = vec![0; movable];
-    start.push(shards[movable].before);
-    let mut reached = BTreeMap::from([(start, 0)]);
-    for owner in owned.chain((0..case.unassigned).map(|_| None)) {
-        let targets: Vec<_> =
-            (0..movable).filter(|&to| owner.is_none_or(|from| from == to || may_move(from, to))).collect();
-        for (counts, moves) in std::mem::take(&mut reached) {
-            for &to in &targets {
-                let mut counts = counts.clone();
-                counts[to] += 1;
-                let fewest = reached.entry(counts).or_insert(u32::MAX);
-                *fewest = (*fewest).min(moves + u32::from(owner.is_some_and(|from| from != to)));
+    let total_gain: i64 = shards.iter().map(gain).sum();
+    let has_reweight = shards.iter().any(|shard| gain(shard) != 0 && shard.before > 0 && !is_drained(shard));
+    let is_replacement = total_gain == 0 && !has_reweight && case.unassigned == 0;
+    let mut results = vec![([0; 5], Vec::new())];
+    for (index, shard) in shards.iter().enumerate() {
+        let before = u64::from(shard.before);
+        let is_heavier = gain(shard) > 0;
+        let bounds = u64::from(shard.bounds.min_slots.unwrap_or(0))..=shard.bounds.max_slots.unwrap_or(16384).into();
+        for (costs, counts) in std::mem::take(&mut results) {
+            let left = 16384 - rest - counts.iter().sum::<u32>();
+            for count in (0..=left).filter(|count| index + 1 < shards.len() || *count == left) {
+                let after = u64::from(count);
+                let missing = if is_heavier { shard.quota.floor().saturating_sub(after) } else { 0 };
+                let keeps_too_many = (gain(shard) < 0 || is_drained(shard)) && after > shard.quota.ceil();
+                if !bounds.contains(&after) || keeps_too_many || total_gain > 0 && missing > 0 {
+                    continue;
+                }
+                let added = [
+                    before.saturating_sub(after),
+                    if is_replacement && !is_heavier { after.saturating_sub(before) } else { 0 },
+                    missing,
+                    measure_distance(shard, after),
+                    // Every weight divides 6.
+                    after.pow(2) * 6 / u64::from(shard.weight.get()),
+                ];
+                results.push((std::array::from_fn(|i| costs[i] + added[i]), [&counts[..], &[count]].concat()));
             }
         }
     }
-    // Every weight divides 6.
-    let cost = |i: usize, count: u64| {
-        let distance = count.abs_diff(shards[i].quota.floor()).min(count.abs_diff(shards[i].quota.ceil()));
-        distance.pow(2) * 6 / u64::from(shards[i].weight.get())
-    };
-    reached.retain(|counts, _| (0..movable).all(|i| fits(i, counts[i])));
-    let rate =
-        |(counts, moves): (Vec<u32>, u32)| (((0..movable).map(|i| cost(i, counts[i].into())).sum(), moves), counts);
-    let mut results: Vec<_> = reached.into_iter().map(rate).collect();
+    for (_, counts) in &mut results {
+        counts.push(rest);
+    }
     results.sort();
     results
 }
 
 /// Builds a plan that reaches `targets`, and claims that they are the best.
 fn forge(case: &Case, targets: &[u32]) -> PlanBody {
-    let mut indexed = IndexedInput::new(&case.cluster.input()).unwrap();
-    indexed.scope = Some(mark_shards(&indexed, &case.changed));
+    let indexed = IndexedInput::new(&case.cluster.input()).unwrap();
     let desired = TargetCounts { bands: Bands::fixed(targets), targets: targets.to_vec(), left_unassigned: 0 };
-    let after = reroute(&indexed, schedule::owners(&indexed, &desired, |_| true));
+    let after = schedule::owners(&indexed, &desired, |_| true);
     let mut body = schedule::build_body(&indexed, &desired, &after, &limits());
     body.no_plan_reason = body.actions.is_empty().then(String::new);
     body
@@ -153,12 +191,39 @@ proptest! {
     fn plans_on_uneven_tables_match_brute_force(case in uneven()) {
         let results = search(&case);
         let best = results[0].0;
-        let body = plan(&case.cluster, &case.changed);
-        prop_assert!(results.contains(&(best, counts_after(&body))), "{:?}, best {:?}", counts_after(&body), results[0]);
-        prop_assert_eq!(body.summary.slots, best.1);
-        for (_, counts) in results.iter().filter(|(rating, _)| *rating > best).take(2) {
-            let verdict = check_scoped(&case.cluster.input(), &case.changed, &limits(), &forge(&case, counts));
+        let scope = find_resizes(&case.cluster.input(), &case.former);
+        let body = plan_in(&case.cluster, &scope);
+        let (costs, counts) = results.iter().find(|(_, counts)| *counts == counts_after(&body)).unwrap();
+        prop_assert_eq!(u64::from(body.summary.slots), costs[0]);
+        // Exact balance may round the share of each resized shard the other way.
+        let roundings = scope.values().filter(|resize| !resize.needs_release()).count() as u64;
+        let fewest_to_balance = u64::from(case.cluster.plan(BALANCE).summary.slots);
+        let is_right = |costs: &[u64; 5]| {
+            *costs == best || costs[..4] == [fewest_to_balance, best[1], 0, 0] && costs[0] <= best[0] + roundings
+        };
+        prop_assert!(is_right(costs), "{counts:?} costs {costs:?}, best {:?}", results[0]);
+        for (_, counts) in results.iter().filter(|(costs, _)| !is_right(costs)).take(2) {
+            let verdict = check_scoped(&case.cluster.input(), &scope, &limits(), &forge(&case, counts));
             prop_assert!(verdict.is_err(), "the verifier accepts {counts:?}");
+        }
+    }
+
+    #[test]
+    fn interrupted_plan_continues_to_the_same_counts(case in uneven(), done in 1_usize..8) {
+        let Case { mut cluster, former, .. } = case;
+        let scope = find_resizes(&cluster.input(), &former);
+        let first = plan_in(&cluster, &scope);
+        for kind in first.actions.iter().map(|action| &action.kind) {
+            for slot in kind.ranges().iter().flat_map(|range| range.slots()).take(done) {
+                cluster.table.assign(range(slot.index(), slot.index()), kind.target()).unwrap();
+            }
+        }
+        let second = plan_in(&cluster, &scope);
+        let is_balanced = |body: &PlanBody| body.summary.worst_after == 0;
+        // Exact balance can round each share the other way, and one shard can make up for all resized ones.
+        let tolerance = u32::from(is_balanced(&first) || is_balanced(&second)) * u32::try_from(scope.len().max(1)).unwrap();
+        for (first, second) in first.shards.iter().zip(&second.shards) {
+            prop_assert!(first.after.abs_diff(second.after) <= tolerance, "{first:?} {second:?}");
         }
     }
 }
@@ -174,12 +239,17 @@ proptest! {
         new_weight in prop::option::of(0_u32..5),
     ) {
         let mut cluster = Cluster::contiguous(&weights);
+        let former = cluster.shards.clone();
         (0..added).for_each(|_| cluster.add(1));
         if drains {
             cluster.drain(0);
         }
         cluster.shards[1].weight = weight(new_weight.unwrap_or(weights[1]));
-        let changed: Vec<_> = new_weight.iter().map(|_| id(1)).collect();
-        prop_assert_eq!(plan(&cluster, &changed).summary.slots, cluster.plan(BALANCE).summary.slots);
+        let moves = plan(&cluster, &former).summary.slots;
+        // If the total weight stays the same, no other shard gives up a slot to make up for rounding.
+        let active = cluster.shards.iter().filter(|shard| shard.state == ShardState::Active);
+        let keeps_weight = active.map(|shard| shard.weight.get()).sum::<u32>() == weights.iter().sum::<u32>();
+        let fewest_to_balance = cluster.plan(BALANCE).summary.slots;
+        prop_assert!((moves..=moves + 2 * u32::from(keeps_weight)).contains(&fewest_to_balance));
     }
 }

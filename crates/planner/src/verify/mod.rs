@@ -9,7 +9,7 @@ use bands::Expected;
 use replay::Replay;
 use share::Share;
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, NodeRepair, PlanBody, ShardId, ShardState, Slot, SlotRange, UNASSIGNED,
+    ActionKind, Goal, Limits, NodeRepair, PlanBody, Resizes, ShardId, ShardState, Slot, SlotRange, UNASSIGNED,
 };
 
 use super::Input;
@@ -60,20 +60,15 @@ pub fn check(input: &Input<'_>, goal: Goal, limits: &Limits, body: &PlanBody) ->
     violations.into_result()
 }
 
-/// Verifies a plan from [`plan_scoped`](super::plan_scoped). It may move no slot between two shards outside its scope,
-/// and no such plan may be more even, or as even with fewer moves. The goal-independent rules of [`check`] also apply.
+/// Verifies a plan from [`plan_scoped`](super::plan_scoped). No plan for its scope may take fewer moves, or be
+/// more even with as many. The goal-independent rules of [`check`] also apply.
 ///
 /// # Errors
 /// Returns one message per violation.
-pub fn check_scoped(
-    input: &Input<'_>,
-    changed: &[ShardId],
-    limits: &Limits,
-    body: &PlanBody,
-) -> Result<(), Vec<String>> {
+pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &PlanBody) -> Result<(), Vec<String>> {
     let mut violations = Violations::default();
     if let Some((replay, shares)) = check_common(input, limits, body, &mut violations) {
-        scope::check(input, changed, &replay, &shares, body, &mut violations);
+        scope::check(input, scope, &replay, &shares, &mut violations);
         // The certificate is either for the counts that were just verified, or for exact balance.
         let expected = if body.certificate.bands.iter().all(|band| band.lo == band.hi) {
             Expected { assigns: true, ..Expected::counts(&replay) }

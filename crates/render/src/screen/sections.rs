@@ -406,7 +406,7 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
         return names.shorten(&escape(&plan.intent.reason));
     }
     if let Some(scope) = plan.intent.scope.as_ref().filter(|scope| words.is_empty() && !scope.is_empty()) {
-        return format!("resize {}", list(scope.iter().map(slotkeeper_core::domain::ShardId::as_str).collect()));
+        return format!("resize {}", list(scope.keys().map(slotkeeper_core::domain::ShardId::as_str).collect()));
     }
     if words.is_empty() && !plan.moves.is_empty() && plan.moves.iter().all(|entry| entry.from.is_none()) {
         return format!("assign {}", plural(u64::from(plan.summary.slots), "slot"));

@@ -65,7 +65,7 @@ pub struct Reconciliation {
     pub changes: Vec<Change>,
     /// The actions that the plan needs besides those for the changes.
     pub node_actions: NodeActions,
-    /// The listed shards that an unrecorded attempt at this request may have been resizing.
+    /// The listed and the drained shards that an unrecorded attempt at this request may have been resizing.
     pub resumable: Vec<ShardId>,
     /// The servers that the request names.
     pub named: BTreeSet<NodeId>,
@@ -130,8 +130,10 @@ pub(in crate::controller) fn reconcile(
     comparison.drain_nodes(&incomplete, &mut result)?;
     // Every server joins before the first slot moves. A primary proves nothing: while it is empty, it joins again.
     let adds_replica = |change: &Change| matches!(change, Change::AddNode { place: Place::ReplicaOf { .. }, .. });
-    if !desired.has_history && !result.changes.iter().any(adds_replica) {
-        result.resumable = kept.into_iter().cloned().collect();
+    if !desired.has_history && !kept.is_empty() && !result.changes.iter().any(adds_replica) {
+        let leaves = |shard: &&Shard| shard.nodes().all(|node| result.node_actions.removals.contains(node));
+        let drained = cluster.shards.values().map(|shard| &shard.value).filter(leaves).map(|shard| &shard.id);
+        result.resumable = kept.into_iter().chain(drained).cloned().collect();
     }
     Ok(result)
 }

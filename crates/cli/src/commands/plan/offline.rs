@@ -95,8 +95,8 @@ struct DesiredCluster {
     source: ClusterFile,
     add: Vec<(ShardId, Weight)>,
     reweight: Vec<(ShardId, Weight)>,
-    /// The shards whose bounds or pins change.
-    bounded: BTreeSet<ShardId>,
+    /// The shards before the changes.
+    former: Vec<Shard>,
     promotions: Vec<ActionKind>,
     /// Drained replicas, which require no slot moves.
     replicas: Vec<NodeId>,
@@ -105,10 +105,10 @@ struct DesiredCluster {
 impl DesiredCluster {
     fn new(source: ClusterFile) -> Self {
         Self {
+            former: source.shards.clone(),
             source,
             add: Vec::new(),
             reweight: Vec::new(),
-            bounded: BTreeSet::new(),
             promotions: Vec::new(),
             replicas: Vec::new(),
         }
@@ -233,7 +233,6 @@ impl DesiredCluster {
                 let shard = &mut self.source.shards[shard];
                 let bound = if flag == "--max-slots" { &mut shard.max_slots } else { &mut shard.min_slots };
                 *bound = Some(number);
-                self.bounded.insert(shard.id.clone());
             }
         }
         for range in args.pin.iter().flat_map(|list| list.split(',')) {
@@ -257,7 +256,6 @@ impl DesiredCluster {
                 .find(|shard| shard.id == *owner)
                 .expect("each slot owner is a known shard");
             shard.pinned.insert(slot);
-            self.bounded.insert(shard.id.clone());
         }
         Ok(())
     }
@@ -289,18 +287,16 @@ impl DesiredCluster {
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
         let history = &OwnerHistory::default();
         let promotions = &self.promotions;
-        let mut changed = self.bounded;
-        changed.extend(self.add.iter().chain(&self.reweight).map(|(id, _)| id.clone()));
-        let changed = &Vec::from_iter(changed);
+        let scope = &planner::find_resizes(&input, &self.former);
         let assembly =
-            AssemblyInput { input, nodes: &nodes, goal, changed, objective, placement, limits, history, promotions };
+            AssemblyInput { input, nodes: &nodes, goal, scope, objective, placement, limits, history, promotions };
         let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
         }
         body.summary.eta_seconds =
             planner::eta_seconds(&planner::EtaInput { body: &body, limits, driver, shards: input.shards, facts: None });
-        let scope = goal.is_none().then(|| changed.clone());
+        let scope = goal.is_none().then(|| scope.clone());
         let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
         let checks = planner::checks(&ReviewInput {
             facts: None,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::domain::digest::Encoder;
-use crate::domain::{ActionKind, Digest, Goal, LoadMetric, Plan};
+use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Plan};
 
 impl Digest {
     /// Hashes the plan's intent, base, driver, node addresses, actions, waves, required acknowledgements, limits and
@@ -73,23 +73,40 @@ impl Digest {
             bytes.number(limits.windows.len());
             limits.windows.iter().for_each(|window| bytes.text(&window.to_string()));
         }
-        if let Some(goal) = plan.intent.placement {
-            bytes.text("placement");
-            bytes.number(goal.replicas);
-            bytes.text(goal.spread.as_str());
-        }
-        if plan.intent.switchover {
-            bytes.text("switchover");
-        }
-        if let Some(roll) = &plan.intent.roll {
-            bytes.text("roll");
-            bytes.text(roll);
-        }
+        bytes.optional_intent(&plan.intent);
         Self(bytes.finish())
     }
 }
 
 impl Encoder {
+    fn optional_intent(&mut self, intent: &Intent) {
+        if let Some(goal) = intent.placement {
+            self.text("placement");
+            self.number(goal.replicas);
+            self.text(goal.spread.as_str());
+        }
+        if intent.switchover {
+            self.text("switchover");
+        }
+        if let Some(roll) = &intent.roll {
+            self.text("roll");
+            self.text(roll);
+        }
+        if let Some(scope) = &intent.scope {
+            self.text("scope");
+            self.number(scope.len());
+            for (shard, resize) in scope {
+                self.text(shard.as_str());
+                self.text(resize.as_str());
+            }
+        }
+        if !intent.remove.is_empty() {
+            self.text("remove");
+            self.number(intent.remove.len());
+            intent.remove.iter().for_each(|node| self.text(node.as_str()));
+        }
+    }
+
     fn optional(&mut self, number: Option<u64>) {
         self.number(u8::from(number.is_some()));
         self.number(number.unwrap_or(0));

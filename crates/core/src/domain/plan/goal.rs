@@ -1,5 +1,7 @@
 //! Planning goals and the desired-state changes that a plan implements.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{Invalid, NodeId, PlacementGoal, ShardId, Weight};
@@ -97,22 +99,58 @@ impl Goal {
     pub const EXACT_BALANCE: Self = Self::Balance { tolerance: Tolerance(0) };
 }
 
+/// What a request without a goal asks of one shard. *Released* slots are those that must leave their shard, such as a
+/// draining one, and those without an owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Resize {
+    /// The shard reaches its share. Other shards give up slots if too few are released.
+    Growing,
+    /// The shard releases the slots above its share.
+    Shrinking,
+    /// The shard is the first to receive released slots, up to its share.
+    Inheriting,
+    /// The shard receives the released slots, whatever its share is.
+    Replacing,
+}
+
+impl Resize {
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Growing => "growing",
+            Self::Shrinking => "shrinking",
+            Self::Inheriting => "inheriting",
+            Self::Replacing => "replacing",
+        }
+    }
+
+    /// Whether the shard receives no other slots than released ones.
+    #[must_use]
+    pub const fn needs_release(self) -> bool {
+        matches!(self, Self::Inheriting | Self::Replacing)
+    }
+}
+
+/// The shards that a request without a goal resizes, apart from the draining ones.
+pub type Resizes = BTreeMap<ShardId, Resize>;
+
 /// A plan's goal and the difference between the desired and the current cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     /// The goal.
     pub goal: Goal,
-    /// The changed shards, sorted by id, if no goal was requested. The plan then approaches `goal` only with moves to
-    /// or from these shards and those that are empty, draining or outside their bounds. The digest omits this field,
-    /// because it covers the resulting actions.
+    /// The resized shards, if the request had no goal. The plan then makes the fewest moves that these shards, the
+    /// draining ones and those outside their bounds need.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scope: Option<Vec<ShardId>>,
+    pub scope: Option<Resizes>,
     /// Empty shards that will receive slots, with their weights, sorted by id.
     pub add: Vec<(ShardId, Weight)>,
     /// Draining shards, sorted by id.
     pub drain: Vec<ShardId>,
     /// The drained nodes that leave the topology when the plan succeeds, replicas first. Empty if the driver removes
-    /// nodes with actions. Such a removal changes no server and needs no review, so the digest omits it.
+    /// nodes with actions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remove: Vec<NodeId>,
     /// Shards whose weight changed, sorted by id.

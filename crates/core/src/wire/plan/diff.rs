@@ -224,19 +224,8 @@ impl Fields {
     }
 
     fn add_intent(&mut self, intent: &Intent) {
-        let Intent {
-            goal,
-            scope,
-            add,
-            drain,
-            remove: _,
-            reweight,
-            reason,
-            placement,
-            switchover,
-            independent: _,
-            roll,
-        } = intent;
+        let Intent { goal, scope, add, drain, remove, reweight, reason, placement, switchover, independent: _, roll } =
+            intent;
         let goal = match *goal {
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
@@ -253,6 +242,9 @@ impl Fields {
         self.add(Group::Intent, "goal", [goal]);
         self.add(Group::Intent, "add", add.iter().map(weighted));
         self.add(Group::Intent, "drain", drain);
+        self.add(Group::Intent, "remove from the topology", remove);
+        let resizes = scope.iter().flatten().map(|(shard, resize)| format!("{shard} {}", resize.as_str()));
+        self.add(Group::Intent, "scope", resizes);
         self.add(Group::Intent, "reweight", reweight.iter().map(weighted));
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "placement", placement);

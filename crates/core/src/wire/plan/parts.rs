@@ -1,10 +1,12 @@
 //! Components of the plan document.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
     ActionId, Address, CheckLevel, CheckName, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair,
-    PrincipalName, ShardId, ShardState, Slot, SlotRange, Weight, Window,
+    PrincipalName, Resize, ShardId, ShardState, Slot, SlotRange, Weight, Window,
 };
 #[cfg(feature = "openapi")]
 use crate::wire::schema;
@@ -16,11 +18,12 @@ use crate::wire::timestamp::Timestamp;
 pub struct IntentView {
     /// The goal.
     pub goal: GoalView,
-    /// The changed shards, if the request had no goal. The plan then approaches `goal` only with moves to or from these
-    /// shards and those that are empty, draining or outside their bounds.
+    /// The resized shards, if the request had no goal. The plan then makes the fewest moves that these shards, the
+    /// draining ones and those outside their bounds need. A shard is `growing` or `shrinking` to its share, `inheriting`
+    /// the slots that must move up to its share, or `replacing` the draining shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
-    pub scope: Option<Vec<ShardId>>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, String>>))]
+    pub scope: Option<BTreeMap<ShardId, Resize>>,
     /// New shards that own no slots yet.
     pub add: Vec<ShardWeight>,
     /// Shards to drain.

@@ -17,14 +17,15 @@ use crate::nodes::{NodesError, Resize};
 use crate::redis::conn::pool::ConnectionPool;
 use crate::redis::conn::reply::{command, list, number};
 
-const STATES: [Option<Resize>; 3] = [None, Some(Resize::Growing), Some(Resize::Shrinking)];
+const STATES: [Option<Resize>; 5] =
+    [None, Some(Resize::Growing), Some(Resize::Shrinking), Some(Resize::Inheriting), Some(Resize::Replacing)];
 /// The number of other primaries that hold a shard's mark, because a restart empties the script cache.
 const OTHER_HOLDERS: usize = 2;
 const SCRIPTS_PER_QUERY: usize = 12;
 /// Ends the queries to a server that claims to have every script.
 const COUNTER_MAX: usize = 12_000;
 const CONCURRENT_SHARDS: usize = 16;
-const RESIZE: &str = "resize";
+const RESIZE: &str = "scope";
 
 /// What is marked, and for which node.
 type Mark<'a> = (&'static str, &'a NodeId);

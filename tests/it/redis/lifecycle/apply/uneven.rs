@@ -44,7 +44,26 @@ fn retry_without_state_fills_only_the_shard_that_was_being_added() {
     // A restart has this effect too.
     user.cluster.servers[3].query(&["SCRIPT", "FLUSH"]);
     user.run("apply -f cluster.toml --yes", 0);
-    assert_eq!(user.layout(0), [(1024, 0), (5120, 0), (5120, 0), (5120, 0)]);
+    assert_eq!(user.layout(0), [(1024, 0), (4096, 0), (5632, 0), (5632, 0)]);
     user.run("apply -f cluster.toml --yes --detailed-exitcode --state-dir empty", 0);
+    user.assert_intact();
+}
+
+#[test]
+fn replacement_takes_only_the_drained_slots_although_it_loses_its_state() {
+    let mut user = User::with_empty_servers(3, &options(Flavor::Redis7));
+    let [seed, small, old] = [0, 1, 2].map(|index| user.address(index));
+    let table = |address, weight| format!("[[shard]]\nnodes = ['{address}']\nweight = {weight}\n");
+    user.write_file(&[table(&seed, 27), table(&small, 1), table(&old, 4)].concat());
+    user.run("apply -f cluster.toml --yes --state-dir elsewhere", 0);
+    user.write_keys();
+
+    let new = user.add_server();
+    let replace = format!("apply --seed {seed} --add {new} --drain {old} --yes");
+    for failpoint in ["after-drain:12", "before-forget"] {
+        user.kill_and_lose_state(&replace, failpoint);
+    }
+    user.run(&replace, 0);
+    assert_eq!(user.layout(0), [(512, 0), (2048, 0), (13824, 0)]);
     user.assert_intact();
 }

@@ -84,7 +84,7 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
         Some(original) => planner::check_revert(&input, &original, &plan.limits, &body),
         None if !plan.implements_desired_state() => planner::check_repair(&input, &plan.limits, &body),
         None => match plan.intent.scope.as_ref().filter(|_| plan.intent.goal == Goal::EXACT_BALANCE) {
-            Some(changed) => planner::check_scoped(&input, changed, &plan.limits, &body),
+            Some(scope) => planner::check_scoped(&input, scope, &plan.limits, &body),
             None => planner::check(&input, plan.intent.goal, &plan.limits, &body),
         },
     };
