@@ -101,6 +101,7 @@ pub(super) fn is_concurrent_change(error: &ControlError) -> bool {
 /// yield no plan even though the changes do call for moves.
 fn is_exact(propose: &Propose) -> bool {
     propose.goal.is_none_or(|goal| goal == Goal::EXACT_BALANCE)
+        && propose.move_slots.is_none()
         && propose.reverts.is_none()
         && !propose.repair
         && !propose.repair_options.changes_topology
@@ -130,6 +131,7 @@ fn are_equivalent(one: &Plan, other: &Plan) -> bool {
     let others = &other.body.actions;
     (intent.goal, intent.placement) == (other_intent.goal, other_intent.placement)
         && intent.remove == other_intent.remove
+        && intent.move_slots == other_intent.move_slots
         && (&one.reverts, &one.limits) == (&other.reverts, &other.limits)
         && actions.len() == others.len()
         && actions.iter().zip(others).all(same_action)

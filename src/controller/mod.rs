@@ -48,6 +48,7 @@ pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::desired::{Desired, DesiredShard, Members, Reconciliation};
 pub use self::planning::explain::Subject;
+pub use self::planning::slot_move::RequestedMove;
 pub use self::request::{Request, Target};
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
@@ -105,6 +106,8 @@ pub struct Caller {
 pub struct Propose {
     /// The goal of a rebalance. If `None`, the plan moves only the slots that the pending changes need.
     pub goal: Option<Goal>,
+    /// The slots to move, if the request names them. No other slot moves then.
+    pub move_slots: Option<RequestedMove>,
     /// The operator's reason for the plan.
     pub reason: String,
     /// Rollout limits for this plan. If `None`, the limits in the cluster's policy apply.

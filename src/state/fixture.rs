@@ -96,6 +96,7 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         reverts: None,
         intent: Intent {
             scope: None,
+            move_slots: None,
             switchover: false,
             independent: false,
             roll: None,

@@ -501,6 +501,12 @@ class OneMember(Case):
             hosts = sorted(host for host, shard in shards.items() if shard == shards[f"10.0.{net}.1"])
             self.assertEqual(hosts, [f"10.0.{net}.{number}" for number in (1, 2, 3)])
 
+    def test_form_moves_named_slots(self):
+        self.api(f"{self.plan}/withdrawal", {})
+        browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
+        browser.submit("#propose", add="10.0.1.1:6379", move_slots="866 0-99", to="10.0.1.1:6379")
+        self.assertEqual([plan["slots"] for plan in self.api("/clusters/shop/plans?state=proposed")["items"]], [101])
+
     def test_long_reason_and_host_names_leave_the_facts_visible(self):
         add = [{"host": f"sessions-redis-cluster-{n}.redis.production.svc.cluster.local", "port": 6379} for n in (1, 2)]
         plan = self.api("/clusters/shop/plans", {"add": add, "reason": "line\n" * 100})["plan"]["href"]

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, Node, NodeId, Objective, PlacementGoal, PlanBody, Resizes, ShardId, ShardState,
+    ActionKind, Goal, Limits, Node, NodeId, Objective, PlacementGoal, PlanBody, Resizes, ShardId, ShardState, SlotMove,
 };
 
 use crate::{
-    Input, OwnerHistory, PlacementInput, PlanError, check, check_placement, check_scoped, place, plan_scoped,
-    plan_with_history, with_leading_waves,
+    Input, OwnerHistory, PlacementInput, PlanError, check, check_placement, check_scoped, check_slot_move, place,
+    plan_scoped, plan_with_history, slot_move, with_leading_waves,
 };
 
 /// A cluster and the goals to plan for.
@@ -22,6 +22,8 @@ pub struct AssemblyInput<'a> {
     pub goal: Option<Goal>,
     /// The resized shards, for a plan without a goal. See [`plan_scoped`].
     pub scope: &'a Resizes,
+    /// The slots to move, if the request names them. `goal` and `scope` are then ignored.
+    pub move_slots: Option<&'a SlotMove>,
     /// Decides which slots move.
     pub objective: Objective,
     /// The goal for primaries and replicas, if any.
@@ -50,10 +52,12 @@ pub enum AssemblyError {
 /// # Errors
 /// Returns the errors of [`plan_with_history`] and [`place`], and the violations that the verifier finds.
 pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError> {
-    let AssemblyInput { input, nodes, goal, scope, objective, placement, limits, history, promotions } = *assembly;
-    let mut body = match goal {
-        Some(goal) => plan_with_history(&input, goal, objective, limits, history)?,
-        None => plan_scoped(&input, scope, objective, limits, history)?,
+    let AssemblyInput { input, nodes, goal, scope, move_slots, objective, placement, limits, history, promotions } =
+        *assembly;
+    let mut body = match (move_slots, goal) {
+        (Some(named), _) => slot_move::plan(&input, named, limits)?,
+        (None, Some(goal)) => plan_with_history(&input, goal, objective, limits, history)?,
+        (None, None) => plan_scoped(&input, scope, objective, limits, history)?,
     };
     let mut waves = vec![promotions.to_vec()];
     let members = PlacementInput { shards: input.shards, nodes };
@@ -69,9 +73,10 @@ pub fn assemble(assembly: &AssemblyInput<'_>) -> Result<PlanBody, AssemblyError>
             body.no_plan_reason.map(|reason| reason + ", and replica placement already meets the goal");
     }
     let body = with_leading_waves(body, waves);
-    let verdict = match goal {
-        Some(goal) => check(&input, goal, limits, &body),
-        None => check_scoped(&input, scope, limits, &body),
+    let verdict = match (move_slots, goal) {
+        (Some(named), _) => check_slot_move(&input, named, limits, &body),
+        (None, Some(goal)) => check(&input, goal, limits, &body),
+        (None, None) => check_scoped(&input, scope, limits, &body),
     };
     verdict.map_err(AssemblyError::Defect)?;
     if let Some(placement) = placement {

@@ -164,6 +164,14 @@ pub enum PlanError {
         /// The changes that make the goal feasible.
         remedy: Remedy,
     },
+    /// The named slots cannot move to the named shard.
+    #[error("cannot move the slots to {shard}: {reason}")]
+    CannotMove {
+        /// The target shard.
+        shard: ShardId,
+        /// A description of the obstacle.
+        reason: String,
+    },
     /// A plan cannot be reverted, because a shard that it took slots from has been removed or is lost.
     #[error("{slots} slots cannot be returned to {shard}, which {reason}; create a balance plan instead")]
     CannotRevert {
@@ -208,10 +216,14 @@ impl PlanError {
         }
     }
 
-    /// Returns the name of the field in the plan request that caused the error: `placement` or `goal`.
+    /// Returns the name of the field in the plan request that caused the error.
     #[must_use]
     pub const fn field(&self) -> &'static str {
-        if matches!(self, Self::Placement(_)) { "placement" } else { "goal" }
+        match self {
+            Self::Placement(_) => "placement",
+            Self::CannotMove { .. } => "move_slots",
+            _ => "goal",
+        }
     }
 }
 

@@ -149,6 +149,10 @@ impl<'a> Explainer<'a> {
             lines.push(format!("this plan reverts plan {reverted}, which moved the slot from {to_name}"));
             return lines;
         }
+        if self.plan.intent.move_slots.is_some() {
+            lines.push(self.bound());
+            return lines;
+        }
         for shard in from.into_iter().chain(to) {
             lines.extend(self.shard(shard).map(|change| self.counts(change)));
         }
@@ -247,7 +251,7 @@ impl<'a> Explainer<'a> {
             lines.push(format!("this plan reverts plan {reverted}, which did not move the slot to {owner}"));
             return lines;
         }
-        if self.repairs() > 0 {
+        if self.repairs() > 0 || self.plan.intent.move_slots.is_some() {
             lines.push(self.bound());
             return lines;
         }
@@ -423,6 +427,9 @@ impl<'a> Explainer<'a> {
                 adopted => format!("assigns {adopted} previously unassigned"),
             };
             return format!("the plan repairs {} and {changes}, regardless of balance", plural(self.repairs(), "slot"));
+        }
+        if self.plan.intent.move_slots.is_some() {
+            return "the plan moves the slots that the request names, regardless of balance".to_owned();
         }
         let goal = if self.plan.intent.scope.is_some() && summary.worst_after != 0 {
             "these counts (the most even that the fewest moves for the request reach)".to_owned()

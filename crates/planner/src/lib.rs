@@ -37,6 +37,7 @@ mod revert;
 mod review;
 mod schedule;
 mod select;
+mod slot_move;
 mod switchover;
 mod tolerance_curve;
 mod verify;
@@ -55,7 +56,7 @@ pub use review::{ReviewInput, checks};
 pub use schedule::eta::{EtaInput, estimate_steps_ms, eta_seconds, expected_move_ms};
 pub use select::affinity::OwnerHistory;
 pub use switchover::{Refusal, Roles};
-pub use verify::{check, check_placement, check_repair, check_revert, check_scoped};
+pub use verify::{check, check_placement, check_repair, check_revert, check_scoped, check_slot_move};
 
 /// The cluster state to plan from.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, CheckName, DriftKind, Goal, HealthStatus, Instant, Intent, Invalid, Limits,
     Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Resizes, SLOT_COUNT, Shard, ShardId,
-    ShardMemory, ShardState, Slot, Statistics, Weight, plural,
+    ShardMemory, ShardState, Slot, SlotMove, Statistics, Weight, plural,
 };
 use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, EtaInput, Facts, Input, PlanError, ReviewInput, Roles};
@@ -79,6 +79,7 @@ pub fn draft(
         _ if propose.repair => repair(cluster, &input, &limits, observations, propose)?,
         _ => run_blocking(|| plan_goal(cluster, input, &nodes, propose, in_scope, &limits, observations))?,
     };
+    let move_slots = resolve_move(cluster, propose)?;
     let remove = list_record_removals(cluster, &body, propose)?;
     if body.actions.is_empty() {
         let reason = describe_no_plan(cluster, body, scope.keeps_slots, facts);
@@ -113,7 +114,7 @@ pub fn draft(
         id: new_plan_id(cluster, changes, random),
         supersedes: find_superseded(cluster, propose, &caller.principal.name)?,
         reverts: propose.reverts.clone(),
-        intent: Intent { remove, ..intent(cluster, changes, propose, scope.shards) },
+        intent: Intent { remove, move_slots, ..intent(cluster, changes, propose, scope.shards) },
         base: Base {
             cluster_id: cluster.id.clone(),
             version: cluster.version(),
@@ -134,13 +135,17 @@ pub fn draft(
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
 }
 
+fn resolve_move(cluster: &Cluster, propose: &Propose) -> Result<Option<SlotMove>, Rejection> {
+    propose.move_slots.as_ref().map(|requested| requested.resolve(cluster)).transpose()
+}
+
 /// Returns whether a check is about something that the request can change.
 fn is_relevant(cluster: &Cluster, propose: &Propose, check: CheckName) -> bool {
     match check {
         CheckName::NotEmptied | CheckName::SingleNodeShard | CheckName::ZoneSingle | CheckName::HostSingle => {
             !is_independent(cluster, propose)
         }
-        CheckName::OffBalance => !propose.repair_options.changes_topology,
+        CheckName::OffBalance => !propose.repair_options.changes_topology && propose.move_slots.is_none(),
         _ => true,
     }
 }
@@ -215,6 +220,7 @@ fn plan_goal(
         nodes,
         goal: propose.goal,
         scope,
+        move_slots: resolve_move(cluster, propose)?.as_ref(),
         objective: propose.choice.objective.unwrap_or_default(),
         placement: propose.placement,
         limits,
@@ -692,6 +698,7 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
         return Intent {
             goal,
             scope,
+            move_slots: None,
             add: vec![],
             drain: vec![],
             remove: vec![],
@@ -736,14 +743,20 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
     Intent {
         goal,
         scope,
+        move_slots: None,
         // Do not list an empty shard as added if a revert or an undrain is only refilling it.
         add: shards()
             .filter(|shard| {
                 propose.reverts.is_none() && !propose.repair_options.changes_topology && empty(shard) && !existed(shard)
             })
+            .filter(|shard| propose.move_slots.is_none() || added.contains(&shard.primary))
             .map(|shard| (shard.id.clone(), shard.weight))
             .collect(),
-        drain: shards().filter(leaving).map(|shard| shard.id.clone()).collect(),
+        drain: shards()
+            .filter(leaving)
+            .filter(|_| propose.move_slots.is_none())
+            .map(|shard| shard.id.clone())
+            .collect(),
         remove: Vec::new(),
         reweight: reweight.into_iter().collect(),
         reason,

@@ -7,3 +7,4 @@ mod history;
 mod scope;
 pub(super) mod recovery;
 pub mod independent;
+pub(super) mod slot_move;

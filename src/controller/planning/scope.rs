@@ -29,6 +29,9 @@ pub fn find_scope(
     if propose.goal.is_some() {
         return Ok(Scope::default());
     }
+    if propose.move_slots.is_some() {
+        return Ok(Scope { shards: Some(Resizes::new()), ..Scope::default() });
+    }
     let former = list_former_shards(cluster, changes);
     let mut resizes = planner::find_resizes(input, &former);
     let mut marks = propose.node_actions.as_ref().map(|actions| actions.resumed.clone()).unwrap_or_default();

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use slotkeeper_core::domain::{Goal, Limits, NodeId, NodeState, Plan, PlanState, Role, ShardId};
 
 use super::{Request, Target};
-use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, Reconciliation};
+use crate::controller::{
+    Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, Reconciliation, RequestedMove,
+};
 use crate::state::PendingChange;
 
 /// How far a request has come that needs no plan of its own.
@@ -59,19 +61,25 @@ pub(super) fn find_progress(cluster: &Cluster, request: &Request, found: &Reconc
     if !is_planned {
         return None;
     }
-    let has_goal = propose.goal.is_some() || propose.placement.is_some();
+    let has_moves = propose.move_slots.as_ref().is_some_and(|requested| !requested.is_done(cluster));
+    let has_goal = has_moves || propose.goal.is_some() || propose.placement.is_some();
     if !has_goal && found.named.is_disjoint(&list_changing_nodes(cluster, record.map(AsRef::as_ref))) {
         return Some(Progress::Done);
     }
     let plan = &cluster.active_plan().filter(|record| record.owns_pending_changes())?.plan;
-    let has_same_goal = (propose.goal, propose.placement) == (plan.requested_goal(), plan.intent.placement);
+    let has_same_goal = (propose.goal, propose.placement) == (plan.requested_goal(), plan.intent.placement)
+        && RequestedMove::matches(propose.move_slots.as_ref(), plan);
     (!has_goal || has_same_goal).then_some(Progress::Running)
 }
 
 /// Returns whether the request names no change and no goal, and so asks for a plan for whatever is pending.
 fn asks_for_pending_changes(request: &Request) -> bool {
     let has_no_goal = |propose: &Propose| {
-        propose.goal.is_none() && propose.placement.is_none() && propose.reverts.is_none() && propose.remove.is_empty()
+        propose.goal.is_none()
+            && propose.move_slots.is_none()
+            && propose.placement.is_none()
+            && propose.reverts.is_none()
+            && propose.remove.is_empty()
     };
     matches!(&request.target, Target::Edits { changes, done } if changes.is_empty() && done.is_empty())
         && request.propose.as_ref().is_some_and(has_no_goal)
@@ -185,7 +193,7 @@ pub(super) fn extend(
     actions.removals.retain(|node| !drained.contains(node));
     actions.removals.extend(drained.into_iter().filter(|_| !request.keep).collect::<BTreeSet<_>>());
     actions.named.extend(found.named.iter().cloned());
-    if actions != NodeActions::default() || propose.goal.is_some() {
+    if actions != NodeActions::default() || propose.goal.is_some() || propose.move_slots.is_some() {
         propose.node_actions = Some(actions);
     }
     Ok(())
@@ -214,6 +222,9 @@ fn inherit_options(
     };
     if open.reverts != propose.reverts {
         return refuse("a revert cannot be combined with another change");
+    }
+    if !RequestedMove::matches(propose.move_slots.as_ref(), open) {
+        return refuse("a move of named slots cannot be combined with another request");
     }
     let earlier = open.requested_goal().filter(|_| open.implements_desired_state() && open.reverts.is_none());
     propose.goal = propose.goal.or(earlier);

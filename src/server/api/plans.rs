@@ -8,10 +8,10 @@ use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, PlanState, Rejection, Slot, Statistics};
+use slotkeeper_core::domain::{ClusterName, Goal, Invalid, PlanId, PlanState, Rejection, Slot, SlotMove, Statistics};
 use slotkeeper_core::wire::{
     DesiredState, FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView,
-    ShardRef, SwitchoverRequest, schema,
+    ShardRef, SlotMoveRequest, SwitchoverRequest, schema,
 };
 use slotkeeper_render::screen::Screen;
 use utoipa::IntoParams;
@@ -20,7 +20,7 @@ use super::edits::Edits;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, shard_id, with_etag};
 use crate::controller::{
     Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredShard, Members, PlanRecord, Propose,
-    Reconciliation, Request, Resource, Subject, Switchover, Target,
+    Reconciliation, Request, RequestedMove, Resource, Subject, Switchover, Target,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
@@ -103,6 +103,14 @@ async fn collect_edits(edits: &mut Edits<'_>, caller: &Caller, request: &PlanReq
         });
     }
     Ok(())
+}
+
+async fn convert_move(edits: &Edits<'_>, caller: &Caller, named: &SlotMoveRequest) -> Result<RequestedMove, ApiError> {
+    let ranges = named.slots()?.ranges();
+    match (edits.resolve_shard(caller, &named.to).await, named.to.clone()) {
+        (Ok(to), _) | (Err(_), ShardRef::Id(to)) => Ok(RequestedMove::ToShard(SlotMove { ranges, to })),
+        (Err(_), ShardRef::Address(address)) => Ok(RequestedMove::ToNewServer(ranges, address)),
+    }
 }
 
 fn convert_desired(desired: &DesiredState, has_history: bool) -> Desired {
@@ -196,6 +204,9 @@ fn find_missing_reference(error: &ControlError, request: &PlanRequest) -> Option
             .iter()
             .position(|node| matches!(node, NodeRef::Id(node) if node.as_str() == id))
             .map(|index| format!("drain[{index}]")),
+        "shard" if request.move_slots.as_ref().is_some_and(|named| named.to.to_string() == *id) => {
+            Some("move_slots.to".to_owned())
+        }
         "shard" => match request.drain_shards.iter().position(|shard| shard.to_string() == *id) {
             Some(index) => Some(format!("drain_shards[{index}]")),
             None => request.reweight.keys().any(|shard| shard.to_string() == *id).then(|| format!("reweight.{id}")),
@@ -272,6 +283,9 @@ async fn try_proposal(
     let mut propose = build_proposal(request, &edits.cluster)?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
     collect_edits(&mut edits, &caller, request).await?;
+    if let Some(named) = &request.move_slots {
+        propose.move_slots = Some(convert_move(&edits, &caller, named).await?);
+    }
     propose.repair_options.discards_stray_keys = request.discard_stray_keys;
     for spec in request.add.iter().filter(|_| request.repair) {
         let shard = match &spec.replica_of {

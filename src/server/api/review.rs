@@ -10,7 +10,7 @@ use super::plans::{ProposeQuery, respond};
 use super::{ConditionalHeaders, PlanPath, with_etag};
 use crate::controller::{
     Caller, Choice, Cluster, ControlError, NodeActions, Op, PlanRecord, Propose, Receipt, Reconciliation,
-    RepairOptions, Resource, Switchover,
+    RepairOptions, RequestedMove, Resource, Switchover,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
@@ -190,6 +190,7 @@ pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
     let remove = if plan.body.is_removal() { std::mem::take(&mut actions.removals) } else { Vec::new() };
     Propose {
         goal: plan.requested_goal(),
+        move_slots: plan.intent.move_slots.clone().map(RequestedMove::ToShard),
         reason: plan.intent.reason.clone(),
         limits: Some(plan.limits.within(&cluster.policy.limits)),
         choice,

@@ -1,7 +1,7 @@
 //! The form that previews and proposes a plan.
 
 use serde_json::{Map, Value, json};
-use slotkeeper_core::domain::{Address, PlanState, Tolerance};
+use slotkeeper_core::domain::{Address, PlanState, SlotRange, Tolerance};
 use slotkeeper_core::wire::{self, PlanItem, PlanResponse};
 use slotkeeper_render::html::{Mode, NewPlan, Page, Review};
 
@@ -113,9 +113,23 @@ fn body(request: &PageRequest<'_>) -> Result<Value> {
         "drain_shards": form.list("drain_shards"),
         "keep": form.get("drained") == "keep",
         "reweight": reweight,
+        "move_slots": read_slot_move(request)?,
         "goal": goal,
         "objective": form.text("objective").filter(|_| metric.is_some()),
         "limits": rate.map(|rate| json!({"slots_per_second": rate})),
         "reason": form.text("reason"),
     }))
+}
+
+fn read_slot_move(request: &PageRequest<'_>) -> Result<Value> {
+    let mut ranges: Vec<SlotRange> = Vec::new();
+    for text in request.form.list("move_slots") {
+        ranges.push(text.parse().map_err(|_| invalid("move_slots", text, "a slot or a range within 0-16383"))?);
+    }
+    match (ranges.is_empty(), request.form.text("to")) {
+        (true, None) => Ok(Value::Null),
+        (true, Some(_)) => Err(invalid("move_slots", "", "the slots to move")),
+        (false, None) => Err(invalid("to", "", "the address or ID of a shard")),
+        (false, Some(to)) => Ok(json!({"ranges": ranges, "to": to})),
+    }
 }

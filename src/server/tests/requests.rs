@@ -229,3 +229,34 @@ async fn drain_without_a_plan_can_be_repeated() {
     assert_eq!(team.0.get(&node).await.status, 404);
     assert_eq!(team.0.as_role(Operator, "DELETE", &node, "").await.status, 200);
 }
+
+#[tokio::test]
+async fn named_slots_get_one_plan_of_their_own() {
+    let team = Team::start().await;
+    let ask = |ranges: Value, to: &str| json!({"move_slots": {"ranges": ranges, "to": to}});
+    let hot = |to: &str| ask(json!([[866, 866]]), to);
+    let mut with_drain = hot("10.0.0.2:7000");
+    with_drain["drain"] = json!(["10.0.0.3:7000"]);
+    for (body, status, field) in [
+        (ask(json!([]), "10.0.0.2:7000"), 422, "move_slots.ranges"),
+        (ask(json!([[1, 5], [5, 6]]), "10.0.0.2:7000"), 422, "move_slots.ranges"),
+        (with_drain, 422, "move_slots"),
+        (hot("10.0.0.9:7000"), 404, "move_slots.to"),
+        (hot("nowhere"), 404, "move_slots.to"),
+    ] {
+        let refused = team.post(Operator, "plans", body).await;
+        refused.problem(status);
+        assert_eq!(refused.json()["field"], field);
+    }
+    assert!(team.ask(Operator, "plans", hot("10.0.0.1:7000")).await.is_null());
+
+    let target = format!("{:040}", 2);
+    let plan = team.ask(Operator, "plans", hot("10.0.0.2:7000")).await;
+    assert_eq!((&plan["summary"]["slots"], &plan["intent"]["move_slots"]), (&json!(1), &hot(&target)["move_slots"]));
+    assert_eq!(team.ask(Operator, "plans", hot(&target)).await["id"], plan["id"]);
+    assert!(team.ask(Admin, "plans", hot("10.0.0.1:7000")).await.is_null());
+    for other in [hot("10.0.0.3:7000"), json!({"drain": ["10.0.0.3:7000"]})] {
+        assert_eq!(team.post(Operator, "plans", other).await.problem(409), "plan-open");
+    }
+    assert_eq!(team.ask(Operator, &path_of(&plan, "/refresh"), json!({})).await["moves"], plan["moves"]);
+}

@@ -463,6 +463,7 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         reverts: None,
         intent: Intent {
             scope: None,
+            move_slots: None,
             switchover: false,
             independent: false,
             roll: None,

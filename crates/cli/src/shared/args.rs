@@ -3,14 +3,42 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use slotkeeper_core::domain::{DriverKind, FailoverMode, Invalid, Limits, ProbeKind, Window};
-use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, Text};
+use slotkeeper_core::domain::{DriverKind, FailoverMode, Invalid, Limits, ProbeKind, SlotRange, Window};
+use slotkeeper_core::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, ShardRef, SlotMoveRequest, Text};
 
 use crate::error::CliError;
 use crate::settings::duration;
 use crate::shared::byte_size::{parse_byte_rate, parse_bytes};
 
 const SERVER_LOAD: &str = "Server load (redis driver)";
+
+#[derive(Args, Clone, Debug, Default)]
+pub struct MoveArgs {
+    /// Move these slots and no others, such as 866,1000-1099
+    #[arg(long, value_name = "RANGES", value_delimiter = ',', requires = "to")]
+    #[arg(conflicts_with_all = ["drain", "drain_shard", "rebalance", "repair", "balance_primaries"])]
+    move_slots: Vec<SlotRange>,
+    /// The shard for --move-slots, by ID or HOST:PORT; it can be one that --add adds
+    #[arg(long, value_name = "SHARD")]
+    to: Option<String>,
+}
+
+impl MoveArgs {
+    /// Returns the flags that ask for the same move, each after a space.
+    pub fn flags(&self) -> Option<String> {
+        let ranges: Vec<String> = self.move_slots.iter().map(ToString::to_string).collect();
+        Some(format!(" --move-slots {} --to {}", ranges.join(","), self.to.as_ref()?))
+    }
+
+    /// Returns the requested move, with sorted and merged ranges.
+    pub fn request(&self) -> Result<Option<SlotMoveRequest>, CliError> {
+        let Some(to) = self.to.clone() else { return Ok(None) };
+        let to = ShardRef::try_from(to).map_err(|error| CliError::from(error).context("--to"))?;
+        let named = SlotMoveRequest { ranges: self.move_slots.clone(), to };
+        let slots = named.slots().map_err(|error| CliError::invalid(error.reason).context("--move-slots"))?;
+        Ok(Some(SlotMoveRequest { ranges: slots.ranges(), ..named }))
+    }
+}
 
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Review policy")]

@@ -260,6 +260,7 @@ fn golden_plan() -> Plan {
         reverts: Some(PlanId::new("p-before").unwrap()),
         intent: Intent {
             scope: None,
+            move_slots: None,
             switchover: false,
             independent: false,
             roll: None,
@@ -319,7 +320,8 @@ fn digest_covers_only_approved_fields() {
     same.created_at = Instant(77);
     same.checks[0].text = "other words".into();
     assert_eq!(Digest::of_plan(&same), digest);
-    let changes: [fn(&mut Plan); 13] = [
+    let changes: [fn(&mut Plan); 14] = [
+        |p| p.intent.move_slots = Some(SlotMove { ranges: vec![SlotRange::ALL], to: "a".parse().unwrap() }),
         |p| p.intent.scope = Some([].into()),
         |p| p.intent.remove.push("n1".parse().unwrap()),
         |p| p.intent.reason.push('!'),

@@ -64,7 +64,7 @@ pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
 pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
-pub use propose::{PlanItem, PlanRequest, PlanResponse, SwitchoverRequest};
+pub use propose::{PlanItem, PlanRequest, PlanResponse, SlotMoveRequest, SwitchoverRequest};
 pub use remedy::{RemedyChoice, RemedyRequest, RemedyView};
 pub use review::ApprovalRequest;
 pub use revision::Revision;

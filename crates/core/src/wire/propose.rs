@@ -11,7 +11,9 @@ use super::{
     DesiredState, FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, ShardRef, StatisticsView, Text,
     Timestamp,
 };
-use crate::domain::{Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, Weight};
+use crate::domain::{
+    Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, SlotRange, SlotSet, Weight,
+};
 
 /// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +57,10 @@ pub struct PlanRequest {
     )]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, schema::WeightNumber>))]
     pub reweight: BTreeMap<ShardRef, Weight>,
+    /// Moves these slots and no others. Their shard can be one that `add` or `desired` adds. Cannot be combined with
+    /// a drain, `reweight`, `goal` or `objective`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_slots: Option<SlotMoveRequest>,
     /// Asks for a rebalance of all shards. Without it, slots move only onto new or empty shards, off draining ones, and
     /// to or from those whose settings change. If no change is requested or pending, it defaults to `balance`,
     /// except with `start`.
@@ -106,6 +112,33 @@ pub struct PlanRequest {
     /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
+}
+
+/// Slots to move to one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SlotMoveRequest {
+    /// Inclusive slot ranges that do not overlap. Slots that the shard already owns stay.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<schema::SlotPair>, min_items = 1))]
+    pub ranges: Vec<SlotRange>,
+    /// The shard's ID, or the `HOST:PORT` of one of its nodes.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub to: ShardRef,
+}
+
+impl SlotMoveRequest {
+    /// Returns the slots of `ranges`.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] if there is no range, or if two overlap.
+    pub fn slots(&self) -> Result<SlotSet, FieldError> {
+        const FIELD: &str = "move_slots.ranges";
+        if self.ranges.is_empty() {
+            return Err(FieldError::new(FIELD, "must list a slot"));
+        }
+        SlotSet::from_ranges(self.ranges.iter().copied()).map_err(|invalid| FieldError::in_field(FIELD, &invalid))
+    }
 }
 
 /// A planned change of a shard's primary.
@@ -213,7 +246,7 @@ impl PlanRequest {
             || self.clean_up
             || self.switchover.is_some()
             || self.balance_primaries;
-        !is_special && self.desired.is_none() && !self.changes_nodes()
+        !is_special && self.desired.is_none() && self.move_slots.is_none() && !self.changes_nodes()
     }
 
     fn changes_nodes(&self) -> bool {
@@ -222,6 +255,18 @@ impl PlanRequest {
             && self.drain_shards.is_empty()
             && self.reweight.is_empty()
             && self.placement.is_none())
+    }
+
+    fn validate_move(&self) -> Result<(), FieldError> {
+        let Some(named) = &self.move_slots else { return Ok(()) };
+        let drains =
+            |desired: &DesiredState| desired.prune || !desired.drain.is_empty() || !desired.drain_shards.is_empty();
+        let has_drain =
+            !self.drain.is_empty() || !self.drain_shards.is_empty() || self.desired.as_ref().is_some_and(drains);
+        if has_drain || !self.reweight.is_empty() || self.goal.is_some() || self.objective.is_some() {
+            return Err(FieldError::new("move_slots", "cannot be combined with a drain, reweight, goal or objective"));
+        }
+        named.slots().map(drop)
     }
 
     /// Validates constraints that deserialization does not enforce.
@@ -241,6 +286,7 @@ impl PlanRequest {
         let shards: Vec<String> = self.drain_shards.iter().map(ToString::to_string).collect();
         check_unique("drain_shards", shards.iter().map(String::as_str).collect())?;
         check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
+        self.validate_move()?;
         let changes_nodes = self.changes_nodes();
         if let Some(desired) = &self.desired {
             if changes_nodes {
@@ -258,6 +304,7 @@ impl PlanRequest {
         let resizes = !self.drain_shards.is_empty() || !self.reweight.is_empty() || self.placement.is_some();
         let has_changes = changes_nodes && (resizes || !self.repair)
             || self.desired.is_some()
+            || self.move_slots.is_some()
             || self.goal.is_some()
             || self.objective.is_some()
             || self.statistics.is_some();

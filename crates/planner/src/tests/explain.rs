@@ -31,6 +31,7 @@ fn plan_of(cluster: &Cluster, body: PlanBody) -> Plan {
         reverts: None,
         intent: Intent {
             scope: None,
+            move_slots: None,
             switchover: false,
             independent: false,
             roll: None,

@@ -22,6 +22,7 @@ mod review;
 mod ranges;
 mod remedies;
 mod scope;
+mod slot_move;
 mod affinity;
 mod brute_force;
 

@@ -9,7 +9,7 @@ use bands::Expected;
 use replay::Replay;
 use share::Share;
 use slotkeeper_core::domain::{
-    ActionKind, Goal, Limits, NodeRepair, PlanBody, Resizes, ShardId, ShardState, Slot, SlotRange, UNASSIGNED,
+    ActionKind, Goal, Limits, NodeRepair, PlanBody, Resizes, ShardId, ShardState, Slot, SlotMove, SlotRange, UNASSIGNED,
 };
 
 use super::Input;
@@ -83,6 +83,31 @@ pub fn check_scoped(input: &Input<'_>, scope: &Resizes, limits: &Limits, body: &
             costs::curve(Goal::EXACT_BALANCE, &replay, &shares, &body.figures.curve, &mut violations);
         }
         certificate(input, &replay, &expected, body, &mut violations);
+    }
+    violations.into_result()
+}
+
+/// Verifies a plan for named slots. They must end on the named shard, and no other slot may move. The goal-independent
+/// rules of [`check`] also apply.
+///
+/// # Errors
+/// Returns one message per violation.
+pub fn check_slot_move(
+    input: &Input<'_>,
+    named: &SlotMove,
+    limits: &Limits,
+    body: &PlanBody,
+) -> Result<(), Vec<String>> {
+    let mut violations = Violations::default();
+    if let Some((replay, _)) = check_common(input, limits, body, &mut violations) {
+        let mut after = input.table.clone();
+        if let Err(reason) = named.ranges.iter().try_for_each(|range| after.assign(*range, Some(&named.to))) {
+            violations.add(reason);
+        }
+        if let Some(slot) = Slot::all().find(|slot| after.owner(*slot) != replay.after.owner(*slot)) {
+            violations.add(format_args!("slot {slot} ends with another owner than requested"));
+        }
+        certificate(input, &replay, &Expected::counts(&replay), body, &mut violations);
     }
     violations.into_result()
 }

@@ -95,7 +95,7 @@ pub struct NewPlan<'a> {
 
 impl NewPlan<'_> {
     fn has_changes(&self) -> bool {
-        ["add", "drain", "drain_shards", "reweight"].iter().any(|name| self.form.text(name).is_some())
+        ["add", "drain", "drain_shards", "reweight", "move_slots"].iter().any(|name| self.form.text(name).is_some())
     }
 
     fn has_options(&self) -> bool {

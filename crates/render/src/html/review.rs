@@ -212,6 +212,7 @@ impl<'a> Review<'a> {
     fn goal(&self) -> String {
         let percent = |ppm: u32| format!("{}.{:02}%", ppm / 10_000, ppm / 100 % 100);
         let goal = match self.plan.intent.goal {
+            _ if self.plan.intent.move_slots.is_some() => "Move only the named slots".to_owned(),
             _ if self.plan.intent.scope.is_some() => "Move only what the changes need".to_owned(),
             GoalView::Balance { tolerance_ppm: 0 } => "Balance slots exactly".to_owned(),
             GoalView::Balance { tolerance_ppm } => format!("Balance slots within {}", percent(tolerance_ppm)),

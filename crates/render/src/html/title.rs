@@ -36,6 +36,10 @@ pub fn plan_title(
             _ => parts.push(format!("{verb} {}", nodes.len().counted(noun))),
         }
     }
+    if let Some(named) = &intent.move_slots {
+        let count: usize = named.ranges.iter().map(|range| range.count()).sum();
+        parts.push(format!("move {} to {}", count.counted("slot"), name(&named.to)));
+    }
     let mut others = BTreeMap::<_, usize>::new();
     for action in actions {
         let words = match action.kind {

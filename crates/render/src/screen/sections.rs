@@ -395,6 +395,10 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
             words.push(format!("{verb} {}", plural(nodes.len() as u64, noun)));
         }
     }
+    if let Some(named) = &plan.intent.move_slots {
+        let count: usize = named.ranges.iter().map(|range| range.count()).sum();
+        words.push(format!("move {} to {}", plural(count as u64, "slot"), names.shard(named.to.as_str())));
+    }
     let promoted = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::Promote { .. })).count();
     if let Some(goal) = plan.intent.placement {
         words.push(format!("place {}", plural(u64::from(goal.replicas), "replica")));

@@ -6,7 +6,7 @@ use slotkeeper_core::wire::{DesiredShard, DesiredState, NodeRef, PlanRequest, Sh
 
 use crate::error::CliError;
 use crate::local::Pace;
-use crate::shared::args::{LimitArgs, ReasonArgs, limits_patch};
+use crate::shared::args::{LimitArgs, MoveArgs, ReasonArgs, limits_patch};
 use crate::shared::cluster_toml;
 use crate::shared::node_spec::parse_spec;
 use crate::shared::rebalance::Measure;
@@ -30,6 +30,8 @@ pub struct ApplyArgs {
     /// The drained nodes are gone for good: give up the keys that only they have
     #[arg(long)]
     pub lost: bool,
+    #[command(flatten)]
+    moves: MoveArgs,
     /// Even out all shards, by slots unless BY is given
     #[arg(long, value_enum, value_name = "BY", num_args = 0..=1, require_equals = true, default_missing_value = "slots")]
     rebalance: Option<Measure>,
@@ -43,7 +45,7 @@ pub struct ApplyArgs {
     #[arg(long, conflicts_with_all = ["add", "drain", "drain_shard", "lost", "rebalance", "file", "repair"])]
     balance_primaries: bool,
     /// Make the cluster match a file (- for stdin); `cluster export` writes one
-    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["add", "drain", "drain_shard"])]
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["add", "drain", "drain_shard", "move_slots"])]
     pub file: Option<String>,
     /// Drain and remove the nodes that the file does not list
     #[arg(long, requires = "file")]
@@ -105,6 +107,7 @@ impl ApplyArgs {
             balance_primaries: self.balance_primaries,
             repair: self.repair,
             goal: self.rebalance.map(|measure| measure.goal(None).into()),
+            move_slots: self.moves.request()?,
             keep: self.keep,
             limits: limits_patch(&self.limits),
             reason: self.reason.text()?,
@@ -118,6 +121,7 @@ impl ApplyArgs {
         flags.extend(self.drain.iter().map(|address| format!(" --drain {address}")));
         flags.extend(self.drain_shard.iter().map(|address| format!(" --drain-shard {address}")));
         flags.extend(self.file.iter().flat_map(|path| shlex::try_quote(path)).map(|path| format!(" -f {path}")));
+        flags.extend(self.moves.flags());
         let measure = self.rebalance.and_then(|measure| measure.to_possible_value());
         flags.extend(measure.map(|measure| format!(" --rebalance={}", measure.get_name())));
         let switches = [

@@ -5,7 +5,7 @@ use slotkeeper_core::domain::{
     Ack, Address, CauseCode, DriftKind, NextStep, NodeRepair, NodeState, PlanId, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, SteerRequest};
+use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, ShardRef, SteerRequest};
 
 use super::{Apply, find_node};
 use crate::api;
@@ -96,9 +96,12 @@ impl Apply<'_> {
             || kinds.any(|kind| matches!(kind, ActionKindView::RepairNode { repair, .. } if repair == unwanted)))
     }
 
-    /// Refuses to continue a rollout that adds or drains a server, if the request asks for another change.
+    /// Refuses to continue a rollout that adds or drains a server or moves named slots, if the request asks for
+    /// another change.
     fn require_same_servers(&self, handle: &PlanHandle, request: &PlanRequest) -> Result<(), CliError> {
-        let asks_for_change = |desired: &&DesiredState| **desired != DesiredState::default() || request.goal.is_some();
+        let asks_for_change = |desired: &&DesiredState| {
+            **desired != DesiredState::default() || request.goal.is_some() || request.move_slots.is_some()
+        };
         // A pruning file undoes whatever it does not list.
         let Some(desired) = request.desired.as_ref().filter(asks_for_change).filter(|desired| !desired.prune) else {
             return Ok(());
@@ -106,6 +109,22 @@ impl Apply<'_> {
         let plan = self.api.call(handle.show())?;
         let nodes = self.api.call(self.api.cluster.nodes())?;
         let find = |address| find_node(self.session, &nodes, address);
+        let refuse = |change: String| {
+            Err(CliError::conflict(format!(
+                "the unfinished rollout {change}, which this command does not ask for\n  to continue it, repeat its \
+                 command; to end it, use --abort or --rollback"
+            )))
+        };
+        if let Some(planned) = &plan.intent.move_slots {
+            let named = request.move_slots.as_ref().filter(|named| named.ranges == planned.ranges);
+            let target = named.and_then(|named| match &named.to {
+                ShardRef::Id(id) => Some(id),
+                ShardRef::Address(address) => find(address).map(|node| &node.shard),
+            });
+            if target != Some(&planned.to) {
+                return refuse("moves named slots".to_owned());
+            }
+        }
         let listed: Vec<_> = desired.listed().filter_map(find).map(|node| &node.id).collect();
         let drained: Vec<_> = desired.drain.iter().filter_map(find).map(|node| &node.id).collect();
         let shards: Vec<_> = desired.drain_shards.iter().map(find).collect();
@@ -120,12 +139,7 @@ impl Apply<'_> {
                 || shards.iter().any(|named| named.is_none_or(|named| named.shard == node.shard));
             joins && !listed.contains(&&node.id) || leaves && !is_drained
         };
-        let Some(node) = nodes.iter().find(is_unasked) else { return Ok(()) };
-        Err(CliError::conflict(format!(
-            "the unfinished rollout changes {}, which this command does not ask for\n  to continue it, repeat its \
-             command; to end it, use --abort or --rollback",
-            node.address()
-        )))
+        nodes.iter().find(is_unasked).map_or(Ok(()), |node| refuse(format!("changes {}", node.address())))
     }
 
     /// Replaces a local controller's topology with that of the servers, after a rollout that may have removed `seed`.

@@ -3,13 +3,14 @@
 use clap::{Args, Subcommand, ValueEnum};
 use slotkeeper_core::domain::{Ack, Objective, PlacementGoal, Spread};
 
-use crate::shared::args::{Driver, LimitArgs};
+use crate::shared::args::{Driver, LimitArgs, MoveArgs};
 use crate::shared::rebalance::Measure;
 use crate::shared::zones::ZoneArgs;
 
 /// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert`,
 /// `--repair` or `--balance-primaries`, which determine the plan's actions themselves.
-const GOAL_FLAGS: [&str; 10] = [
+const GOAL_FLAGS: [&str; 11] = [
+    "move_slots",
     "offline",
     "drain_shard",
     "weight",
@@ -76,19 +77,21 @@ pub struct CreateArgs {
     #[arg(long, value_name = "SHARD")]
     pub drain_shard: Vec<String>,
     /// Change a shard's weight, 0..=10000
-    #[arg(long, value_name = "SHARD=W")]
+    #[arg(long, value_name = "SHARD=W", conflicts_with = "move_slots")]
     pub weight: Vec<String>,
+    #[command(flatten)]
+    pub moves: MoveArgs,
     /// Even out all shards, by slots unless BY is given; the others need --stats, except with the redis driver
     #[arg(long, value_enum, value_name = "BY", num_args = 0..=1, require_equals = true, default_missing_value = "slots")]
     pub rebalance: Option<Measure>,
     /// Rebalance to within this percentage of each shard's share
-    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "trigger_above"])]
+    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "trigger_above", "move_slots"])]
     pub tolerance: Option<String>,
     /// Rebalance only if a shard deviates by more than this percentage (like redis-cli's threshold)
-    #[arg(long, value_name = "PCT", conflicts_with = "max_moves")]
+    #[arg(long, value_name = "PCT", conflicts_with_all = ["max_moves", "move_slots"])]
     pub trigger_above: Option<String>,
     /// What to minimize when choosing slots (ranges by default); bytes needs --stats, except with the redis driver
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, conflicts_with = "move_slots")]
     pub objective: Option<ObjectiveArg>,
     /// Per-slot statistics (- for stdin): CSV with the columns slot and any of keys, bytes, ops; or JSON such as
     /// [{"slot":7,"keys":120}]
@@ -96,6 +99,7 @@ pub struct CreateArgs {
     pub stats: Option<String>,
     /// Rebalance as far as this many slot moves allow
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(0..=16384))]
+    #[arg(conflicts_with = "move_slots")]
     pub max_moves: Option<u32>,
     /// Replicas per active shard; reassigns as few nodes as possible, then spreads primaries evenly
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u16).range(1..=64))]

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, Base, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective,
-    PlacementGoal, Plan, PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable,
-    Statistics, Tolerance, Weight,
+    ActionKind, Address, Base, CheckName, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective,
+    PlacementGoal, Plan, PlanId, PlanNode, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotMove, SlotRange,
+    SlotTable, Statistics, Tolerance, Weight,
 };
 use slotkeeper_planner::{
     self as planner, AssemblyError, AssemblyInput, Input, OwnerHistory, PlacementError, PlanError, ReviewInput,
@@ -34,7 +34,8 @@ pub struct OfflinePlan {
 pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePlan, CliError> {
     let changes =
         [&args.add, &args.drain, &args.drain_shard, &args.weight, &args.pin, &args.min_slots, &args.max_slots];
-    let has_changes = args.replicas.is_some() || changes.iter().any(|values| !values.is_empty());
+    let named = args.moves.request()?;
+    let has_changes = named.is_some() || args.replicas.is_some() || changes.iter().any(|values| !values.is_empty());
     // As for a controller, a request without a change can only mean a rebalance.
     let goal = goal(args)?.or((!has_changes).then_some(Goal::EXACT_BALANCE));
     let limits = limits(args)?;
@@ -55,7 +56,12 @@ pub fn create(file: &str, args: &CreateArgs, output: Output) -> Result<OfflinePl
         .or_else(|| desired.replicas().map(|description| format!("drain {description}")))
         .unwrap_or_default();
     let table = desired.source.table.clone();
-    let goals = Goals { goal, objective, placement: args.placement() };
+    let mut move_slots = None;
+    if let Some(named) = named {
+        let to = desired.source.shard(&named.to.to_string()).map_err(|error| error.context("--to"))?;
+        move_slots = Some(SlotMove { ranges: named.ranges, to });
+    }
+    let goals = Goals { goal, move_slots, objective, placement: args.placement() };
     let plan =
         output.while_waiting("planning", || desired.plan(goals, statistics.as_ref(), driver, &limits, reason))?;
     Ok(OfflinePlan { plan, table })
@@ -86,6 +92,7 @@ fn limits(args: &CreateArgs) -> Result<Limits, CliError> {
 
 struct Goals {
     goal: Option<Goal>,
+    move_slots: Option<SlotMove>,
     objective: Objective,
     placement: Option<PlacementGoal>,
 }
@@ -272,7 +279,7 @@ impl DesiredCluster {
 
     fn plan(
         mut self,
-        Goals { goal, objective, placement }: Goals,
+        Goals { goal, move_slots, objective, placement }: Goals,
         statistics: Option<&Statistics>,
         driver: DriverKind,
         limits: &Limits,
@@ -287,9 +294,19 @@ impl DesiredCluster {
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
         let history = &OwnerHistory::default();
         let promotions = &self.promotions;
-        let scope = &planner::find_resizes(&input, &self.former);
-        let assembly =
-            AssemblyInput { input, nodes: &nodes, goal, scope, objective, placement, limits, history, promotions };
+        let scope = &if move_slots.is_some() { BTreeMap::new() } else { planner::find_resizes(&input, &self.former) };
+        let assembly = AssemblyInput {
+            input,
+            nodes: &nodes,
+            goal,
+            scope,
+            move_slots: move_slots.as_ref(),
+            objective,
+            placement,
+            limits,
+            history,
+            promotions,
+        };
         let mut body = planner::assemble(&assembly).map_err(|error| assembly_error(&error))?;
         if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
@@ -298,7 +315,7 @@ impl DesiredCluster {
             planner::eta_seconds(&planner::EtaInput { body: &body, limits, driver, shards: input.shards, facts: None });
         let scope = goal.is_none().then(|| scope.clone());
         let goal = goal.unwrap_or(Goal::EXACT_BALANCE);
-        let checks = planner::checks(&ReviewInput {
+        let mut checks = planner::checks(&ReviewInput {
             facts: None,
             input,
             nodes: &nodes,
@@ -313,15 +330,11 @@ impl DesiredCluster {
             plain_keys: false,
             returning: &[],
         });
+        checks.retain(|check| move_slots.is_none() || check.name != CheckName::OffBalance);
         let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());
         let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);
         let drain = drain.map(|shard| shard.id.clone()).collect();
         let now = super::now();
-        let addresses: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, Address::from(node))).collect();
-        let node = |id: &NodeId| Some(PlanNode { id: id.clone(), address: addresses.get(id)?.clone() });
-        // A new shard has only a placeholder for its primary.
-        let members = |shard: &Shard| Some((shard.id.clone(), shard.nodes().map(node).collect::<Option<_>>()?));
-        let nodes = shards.iter().filter_map(members).collect();
         Ok(Plan {
             id: PlanId::new("p-offline")?,
             supersedes: None,
@@ -329,6 +342,7 @@ impl DesiredCluster {
             intent: Intent {
                 goal,
                 scope,
+                move_slots,
                 add: self.add,
                 drain,
                 remove: Vec::new(),
@@ -341,7 +355,7 @@ impl DesiredCluster {
             },
             base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },
             driver,
-            nodes,
+            nodes: list_plan_nodes(&self.source),
             body,
             checks,
             limits: limits.clone(),
@@ -352,6 +366,14 @@ impl DesiredCluster {
             expires_at: now.plus_ms(TTL_MS),
         })
     }
+}
+
+fn list_plan_nodes(source: &ClusterFile) -> BTreeMap<ShardId, Vec<PlanNode>> {
+    let addresses: BTreeMap<_, _> = source.nodes.iter().map(|node| (&node.id, Address::from(node))).collect();
+    let node = |id: &NodeId| Some(PlanNode { id: id.clone(), address: addresses.get(id)?.clone() });
+    // A new shard has only a placeholder for its primary.
+    let members = |shard: &Shard| Some((shard.id.clone(), shard.nodes().map(node).collect::<Option<_>>()?));
+    source.shards.iter().filter_map(members).collect()
 }
 
 fn assembly_error(error: &AssemblyError) -> CliError {

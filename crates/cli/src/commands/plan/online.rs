@@ -60,6 +60,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let add = add.collect::<Result<_, _>>()?;
     let mut body = PlanRequest {
         add,
+        move_slots: args.moves.request()?,
         repair: args.repair,
         discard_stray_keys: args.discard_stray_keys,
         lost: args.lost,
@@ -101,6 +102,12 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     for text in &args.drain_shard {
         let shard = api.shard(text).map(Into::into);
         body.drain_shards.push(shard.or_else(|error| text.parse().map(ShardRef::Address).or(Err(error)))?);
+    }
+    // An ID can be abbreviated. One that does not resolve may name a shard that this plan adds.
+    if let Some(ShardRef::Id(id)) = body.move_slots.as_mut().map(|named| &mut named.to)
+        && let Ok(shard) = api.shard(id.as_str())
+    {
+        *id = shard;
     }
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::domain::digest::Encoder;
-use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Plan};
+use crate::domain::{ActionKind, Digest, Goal, Intent, LoadMetric, Plan, SlotRange};
 
 impl Digest {
     /// Hashes the plan's intent, base, driver, node addresses, actions, waves, required acknowledgements, limits and
@@ -100,6 +100,11 @@ impl Encoder {
                 self.text(resize.as_str());
             }
         }
+        if let Some(named) = &intent.move_slots {
+            self.text("move_slots");
+            self.text(named.to.as_str());
+            self.ranges(&named.ranges);
+        }
         if !intent.remove.is_empty() {
             self.text("remove");
             self.number(intent.remove.len());
@@ -110,6 +115,14 @@ impl Encoder {
     fn optional(&mut self, number: Option<u64>) {
         self.number(u8::from(number.is_some()));
         self.number(number.unwrap_or(0));
+    }
+
+    fn ranges(&mut self, ranges: &[SlotRange]) {
+        self.number(ranges.len());
+        for range in ranges {
+            self.number(range.first().get());
+            self.number(range.last().get());
+        }
     }
 
     fn goal(&mut self, goal: Goal) {
@@ -146,11 +159,7 @@ impl Encoder {
         self.number(tag);
         self.text(from);
         self.text(to);
-        self.number(kind.ranges().len());
-        for range in kind.ranges() {
-            self.number(range.first().get());
-            self.number(range.last().get());
-        }
+        self.ranges(kind.ranges());
         match kind {
             ActionKind::Promote { shard, .. } => self.text(shard.as_str()),
             ActionKind::RepairSlot { slot, .. } => self.number(slot.get()),

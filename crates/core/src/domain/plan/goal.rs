@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Invalid, NodeId, PlacementGoal, ShardId, Weight};
+use crate::domain::{Invalid, NodeId, PlacementGoal, ShardId, SlotRange, Weight};
 
 /// An allowed deviation from a shard's exact share, in parts per million of that share: 1 % is 10 000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -136,6 +136,15 @@ impl Resize {
 /// The shards that a request without a goal resizes, apart from the draining ones.
 pub type Resizes = BTreeMap<ShardId, Resize>;
 
+/// Named slots, and the shard that is to own them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotMove {
+    /// The slots, including those that the shard already owns.
+    pub ranges: Vec<SlotRange>,
+    /// The shard.
+    pub to: ShardId,
+}
+
 /// A plan's goal and the difference between the desired and the current cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
@@ -145,6 +154,9 @@ pub struct Intent {
     /// draining ones and those outside their bounds need.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<Resizes>,
+    /// The slots that the request has named, if any. The plan then ignores `goal`, and moves no other slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_slots: Option<SlotMove>,
     /// Empty shards that will receive slots, with their weights, sorted by id.
     pub add: Vec<(ShardId, Weight)>,
     /// Draining shards, sorted by id.

@@ -16,7 +16,7 @@ pub use body::{
     ShardChange, ShardMemory, Summary,
 };
 pub use check::{Ack, Check, CheckLevel, CheckName};
-pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, Tolerance};
+pub use goal::{Goal, Intent, LoadMetric, Resize, Resizes, SlotMove, Tolerance};
 pub use limits::Limits;
 pub use metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,

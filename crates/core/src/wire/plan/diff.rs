@@ -224,8 +224,20 @@ impl Fields {
     }
 
     fn add_intent(&mut self, intent: &Intent) {
-        let Intent { goal, scope, add, drain, remove, reweight, reason, placement, switchover, independent: _, roll } =
-            intent;
+        let Intent {
+            goal,
+            scope,
+            move_slots,
+            add,
+            drain,
+            remove,
+            reweight,
+            reason,
+            placement,
+            switchover,
+            independent: _,
+            roll,
+        } = intent;
         let goal = match *goal {
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),
@@ -245,6 +257,9 @@ impl Fields {
         self.add(Group::Intent, "remove from the topology", remove);
         let resizes = scope.iter().flatten().map(|(shard, resize)| format!("{shard} {}", resize.as_str()));
         self.add(Group::Intent, "scope", resizes);
+        if let Some(named) = move_slots {
+            self.add(Group::Intent, format_args!("slots named for shard {}", named.to), &named.ranges);
+        }
         self.add(Group::Intent, "reweight", reweight.iter().map(weighted));
         self.add(Group::Intent, "reason", Some(reason).filter(|reason| !reason.is_empty()));
         self.add(Group::Intent, "placement", placement);

@@ -18,7 +18,7 @@ pub use parse::PlanTextError;
 pub use parts::{
     ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, CheckView,
     DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView,
-    ShardMemoryView, ShardWeight, SummaryView,
+    ShardMemoryView, ShardWeight, SlotMoveView, SummaryView,
 };
 pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, PlacementView, SpreadView};
 use serde::{Deserialize, Serialize};

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use super::metrics::parse_metrics;
 use super::parts::{
     ActionKindView, ActionName, ActionView, GoalView, IntentView, LimitsView, ShardMemoryView, ShardWeight,
+    SlotMoveView,
 };
 use super::{FORMAT_VERSION, PlanView};
 use crate::domain::{
     Action, ActionId, ActionKind, Band, Base, Certificate, Check, Epoch, Generation, Goal, Intent, Invalid, Limits,
-    Plan, PlanBody, PlanNode, Principal, Quota, ShardBounds, ShardChange, ShardId, ShardMemory, SlotRange, SlotSet,
-    Summary, Tolerance, Version, Weight,
+    Plan, PlanBody, PlanNode, Principal, Quota, ShardBounds, ShardChange, ShardId, ShardMemory, SlotMove, SlotRange,
+    SlotSet, Summary, Tolerance, Version, Weight,
 };
 
 /// An error from parsing a plan document.
@@ -101,6 +102,7 @@ impl TryFrom<IntentView> for Intent {
         Ok(Self {
             goal: intent.goal.try_into()?,
             scope: intent.scope,
+            move_slots: intent.move_slots.map(|SlotMoveView { ranges, to }| SlotMove { ranges, to }),
             add: weights("intent.add", intent.add)?,
             drain: intent.drain,
             remove: intent.remove,

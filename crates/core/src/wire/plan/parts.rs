@@ -24,6 +24,9 @@ pub struct IntentView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, String>>))]
     pub scope: Option<BTreeMap<ShardId, Resize>>,
+    /// The slots that the request has named, if any. The plan then ignores `goal`, and moves no other slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_slots: Option<SlotMoveView>,
     /// New shards that own no slots yet.
     pub add: Vec<ShardWeight>,
     /// Shards to drain.
@@ -51,6 +54,18 @@ pub struct IntentView {
     /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll: Option<String>,
+}
+
+/// Named slots, and the shard that is to own them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SlotMoveView {
+    /// Inclusive slot ranges, including the slots that the shard already owns.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<[u16; 2]>))]
+    pub ranges: Vec<SlotRange>,
+    /// Shard ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub to: ShardId,
 }
 
 /// A shard and its weight.

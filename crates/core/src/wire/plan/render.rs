@@ -2,10 +2,11 @@
 
 use super::parts::{
     ActionKindView, ActionName, ActionView, BandView, CertificateView, CheckView, DeviationView, GoalView, IntentView,
-    LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight, SummaryView,
+    LimitsView, MoveView, ShardChangeView, ShardMemoryView, ShardWeight, SlotMoveView, SummaryView,
 };
 use crate::domain::{
     Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, PlanBody, ShardChange, ShardMemory,
+    SlotMove,
 };
 
 impl From<Goal> for GoalView {
@@ -28,6 +29,7 @@ impl From<&Intent> for IntentView {
         Self {
             goal: intent.goal.into(),
             scope: intent.scope.clone(),
+            move_slots: intent.move_slots.clone().map(|SlotMove { ranges, to }| SlotMoveView { ranges, to }),
             add: weights(&intent.add),
             drain: intent.drain.clone(),
             remove: intent.remove.clone(),

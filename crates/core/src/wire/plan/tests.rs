@@ -48,6 +48,7 @@ fn example() -> Plan {
         reverts: None,
         intent: Intent {
             scope: None,
+            move_slots: None,
             switchover: false,
             independent: false,
             roll: None,

@@ -55,6 +55,7 @@ fn plan() -> Plan {
         reverts: None,
         intent: Intent {
             scope: None,
+            move_slots: None,
             switchover: false,
             independent: false,
             roll: None,

@@ -67,3 +67,24 @@ fn replacement_takes_only_the_drained_slots_although_it_loses_its_state() {
     assert_eq!(user.layout(0), [(512, 0), (2048, 0), (13824, 0)]);
     user.assert_intact();
 }
+
+#[test]
+fn named_slots_get_a_shard_of_their_own() {
+    let mut user = User::with_cluster(2, 0, &options(Flavor::Redis7));
+    let (seed, new) = (user.address(0), user.add_server());
+    let apply = format!("apply --seed {seed} --yes --detailed-exitcode");
+    let isolate = format!("{apply} --add {new} --move-slots 866,9000-9009 --to {new}");
+    user.run_until_killed(&isolate, "after-drain");
+    user.run(&format!("{apply} --add {new} --move-slots 867 --to {new}"), 3);
+    user.run(&isolate, 10);
+    user.run(&isolate, 0);
+    user.run(&format!("{isolate} --state-dir empty"), 0);
+    user.run(&format!("{apply} --add {new}"), 0);
+    assert_eq!(user.layout(0), [(11, 0), (8182, 0), (8191, 0)]);
+
+    user.run(&format!("{apply} --move-slots 16384 --to {seed}"), 2);
+    user.run(&format!("{apply} --move-slots 9000-9009 --to {seed}"), 10);
+    let nodes = user.cluster.servers[2].query(&["CLUSTER", "NODES"]).text();
+    assert!(nodes.lines().any(|line| line.contains("myself") && line.ends_with("connected 866")), "{nodes}");
+    user.assert_intact();
+}

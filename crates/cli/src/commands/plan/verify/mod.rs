@@ -80,10 +80,11 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     let roles = check_roles(&plan, &source, &shards);
     let are_roles_sound = roles.is_empty();
     violations.extend(roles);
-    let checked = match original(&plan, args)? {
-        Some(original) => planner::check_revert(&input, &original, &plan.limits, &body),
-        None if !plan.implements_desired_state() => planner::check_repair(&input, &plan.limits, &body),
-        None => match plan.intent.scope.as_ref().filter(|_| plan.intent.goal == Goal::EXACT_BALANCE) {
+    let checked = match (original(&plan, args)?, &plan.intent.move_slots) {
+        (Some(original), _) => planner::check_revert(&input, &original, &plan.limits, &body),
+        (None, Some(named)) => planner::check_slot_move(&input, named, &plan.limits, &body),
+        _ if !plan.implements_desired_state() => planner::check_repair(&input, &plan.limits, &body),
+        _ => match plan.intent.scope.as_ref().filter(|_| plan.intent.goal == Goal::EXACT_BALANCE) {
             Some(scope) => planner::check_scoped(&input, scope, &plan.limits, &body),
             None => planner::check(&input, plan.intent.goal, &plan.limits, &body),
         },
