@@ -32,7 +32,7 @@ public class JavaClient {
         expect(new ClustersApi(client).showCluster(cluster, null).getDriver(), Driver.DRIVER_CACHE);
         var before = readTopology(topologies, cluster);
         var node = new NodeAdd().name("new-1").host("10.0.0.4").port(6379);
-        var plan = new NodesApi(client).addNode(cluster, node, null, null).getPlan();
+        var plan = new NodesApi(client).addNode(cluster, node, null, null, null).getPlan();
         var after = before.getGeneration() + "." + before.getEpoch();
         var delta = topologies.topology(cluster, after, true, "30s", null, null, null, null, null).getTopologyDelta();
         expect(delta.getShards().get(0).getId(), "new-1");
