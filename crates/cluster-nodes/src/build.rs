@@ -97,6 +97,7 @@ impl From<Line> for NodeEntry {
         let Line {
             id,
             host,
+            name,
             port,
             myself,
             role,
@@ -112,6 +113,7 @@ impl From<Line> for NodeEntry {
         Self {
             id,
             host,
+            hostname: name,
             port,
             myself,
             role,

@@ -116,6 +116,8 @@ pub struct NodeEntry {
     pub id: NodeId,
     /// The host that clients connect to, if known.
     pub host: Option<Host>,
+    /// The announced host name.
+    pub hostname: Option<Host>,
     /// The client port, or 0 if it is unknown. A server learns the TLS port of a peer only after their handshake.
     pub port: u16,
     /// Whether this is the reporting node.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use redis::Value;
-use slotkeeper_cluster_nodes::{NodeEntry, View};
+use slotkeeper_cluster_nodes::{NodeEntry, Role, View};
 use slotkeeper_core::domain::{Address, Endpoints, Host, NodeId, Topology, TopologyShard};
 
 use super::{CONCURRENCY, Servers};
@@ -61,6 +61,14 @@ pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
     !other.is_loopback() || server.is_loopback()
 }
 
+/// Returns whether redirects name the primary that has `view` by its host name. Its news must be left to gossip: Redis 8
+/// and Valkey send a `MEET` without that name, and the receiver then redirects clients to `?` for about 100 ms.
+fn is_reached_by_name(survey: &Survey, view: &View) -> bool {
+    let Some(me) = view.myself().filter(|me| me.role == Role::Master) else { return false };
+    let preferred = survey.report(&me.id).and_then(|report| report.facts.endpoints.as_ref()?.preferred.as_ref());
+    me.hostname.as_ref().is_some_and(|name| preferred.is_none_or(|preferred| preferred.host == *name))
+}
+
 impl Servers {
     /// Sends `CLUSTER MEET` until every reachable peer has the current address of `node`.
     pub(in crate::redis) async fn reconnect(
@@ -113,9 +121,28 @@ impl Servers {
     pub(in crate::redis) async fn announce_config(&self, guard: &LeaseGuard, topology: &Topology, node: &NodeId) {
         let survey = self.survey_cluster(topology, Depth::Views).await;
         let Some(report) = survey.report(node) else { return };
-        let is_outdated =
-            |me: &NodeEntry, seen: &NodeEntry| seen.config_epoch < me.config_epoch || seen.ranges != me.ranges;
+        if is_reached_by_name(&survey, &report.view) {
+            return;
+        }
+        let is_outdated = |_: &NodeId, me: &NodeEntry, seen: &NodeEntry| {
+            seen.config_epoch < me.config_epoch || seen.ranges != me.ranges
+        };
         self.announce(guard, (topology, &survey), (&survey.nodes[node].address, &report.view), is_outdated).await;
+    }
+
+    /// Makes `node` replace its bus link to `peer`, whose reply on the new link has its slots. Errors are ignored,
+    /// because the old link recovers too.
+    pub(in crate::redis) async fn renew_link(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        node: &NodeId,
+        peer: &NodeId,
+    ) {
+        let survey = self.survey_cluster(topology, Depth::Views).await;
+        let Some(report) = survey.report(node) else { return };
+        self.announce(guard, (topology, &survey), (&survey.nodes[node].address, &report.view), |id, _, _| id == peer)
+            .await;
     }
 
     /// Makes the node at `address` contact the members that see it in an outdated role.
@@ -128,25 +155,29 @@ impl Servers {
         cluster: (&Topology, &Survey),
         node: (&Address, &View),
     ) {
-        let has_announced = self.announce(guard, cluster, node, |me, seen| seen.role != me.role).await;
+        if is_reached_by_name(cluster.1, node.1) {
+            return;
+        }
+        let has_announced = self.announce(guard, cluster, node, |_, me, seen| seen.role != me.role).await;
         // A late handshake would close a link during an election, or meet a server that has been reset since.
         if has_announced {
             drop(self.client(node.0).status_after_handshakes().await);
         }
     }
 
-    /// Returns whether any member was contacted. `is_outdated` compares the node's own entry with that of a member.
+    /// Returns whether any member was contacted. `is_outdated` gets a member, the node's own entry and that member's
+    /// entry for the node.
     async fn announce(
         &self,
         guard: &LeaseGuard,
         (topology, survey): (&Topology, &Survey),
         (address, view): (&Address, &View),
-        is_outdated: fn(&NodeEntry, &NodeEntry) -> bool,
+        is_outdated: impl Fn(&NodeId, &NodeEntry, &NodeEntry) -> bool,
     ) -> bool {
         let Some(me) = view.myself() else { return false };
         let mut has_announced = false;
         for (id, peer) in members(topology, survey) {
-            let is_outdated = peer.view.node(&me.id).is_some_and(|entry| is_outdated(me, entry));
+            let is_outdated = peer.view.node(&me.id).is_some_and(|entry| is_outdated(id, me, entry));
             let Some(link) = view.node(id).filter(|link| is_outdated && link.connected) else { continue };
             let (Some(host), Some(endpoints)) = (&link.host, &peer.facts.endpoints) else { continue };
             // Keep the address of the link, unless Valkey lists one that is meant for clients.

@@ -208,6 +208,18 @@ async fn target_that_has_paused_writes_gets_no_veto() {
     assert_eq!(target.keys_in(SLOT), KEYS);
 }
 
+/// The receiver of a `MEET` would redirect clients to `?` for a moment.
+#[tokio::test(flavor = "multi_thread")]
+async fn target_with_a_host_name_leaves_its_epoch_to_gossip() {
+    let args = ["--cluster-announce-hostname", "localhost", "--cluster-preferred-endpoint-type", "hostname"];
+    let (cluster, job) = start(Flavor::Redis7, &args);
+    let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);
+    source.call(&["CLUSTER", "BUMPEPOCH"]);
+    let meets = count_messages(target, "meet_sent");
+    execute_with_retries(&driver(classic()), &job).await.unwrap();
+    assert_eq!((target.keys_in(SLOT), count_messages(target, "meet_sent")), (KEYS, meets));
+}
+
 /// Makes the source the owner again with a higher epoch, as a replica that is promoted without votes would be.
 fn win_back(cluster: &Cluster) {
     let [source, target] = [SOURCE, TARGET].map(|index| &cluster.servers[index]);

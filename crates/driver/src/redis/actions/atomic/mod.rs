@@ -522,15 +522,16 @@ impl AtomicMigration<'_> {
         Ok(())
     }
 
-    /// Makes the target announce its slots on new links while the source has missed the hand-over. After an outage of
-    /// the bus, TCP can delay the first announcement until the source has stopped pausing writes.
+    /// Makes a source that has missed the hand-over ask the target on a new link. After an outage of the bus, TCP can
+    /// delay the claim on the old link until the source has stopped pausing writes.
     async fn repeat_claim(&self, observed: &Observation, state: &mut PollState) {
         const INTERVAL: Duration = Duration::from_secs(1);
         if !observed.pending.unconfirmed.iter().any(|slot| observed.target.owns(slot)) {
             state.announced_at = None;
         } else if state.announced_at.get_or_insert_with(Instant::now).elapsed() >= INTERVAL {
             let servers = nodes::Servers::new(Arc::clone(self.pool));
-            servers.announce_config(&super::membership::guard(self.job), &self.job.topology, &observed.target.id).await;
+            let guard = super::membership::guard(self.job);
+            servers.renew_link(&guard, &self.job.topology, &observed.source.id, &observed.target.id).await;
             state.announced_at = Some(Instant::now());
         }
     }
