@@ -51,7 +51,7 @@ impl Controller {
                 () = clock::sync_loop(&controller) => {}
                 () = eta::measure_loop(&controller) => {}
                 () = expiry_loop(&controller) => {}
-                () = super::request::start::start_loop(&controller) => {}
+                () = super::request::queue::queue_loop(&controller) => {}
                 () = takeover::takeover_loop(&controller) => {}
                 () = members::finish_member_changes(&controller) => {}
             }

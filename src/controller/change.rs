@@ -1,112 +1,53 @@
-//! Commits a requested cluster change, such as adding or draining a node, together with the plan that carries it out.
+//! Commits the plan for a resolved request, or its changes if they need no plan.
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{
-    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, RolloutState,
-};
+use slotkeeper_core::domain::{Action, ActionKind, ClusterName, Goal, Plan, PlanState, Rejection, RolloutState};
 use slotkeeper_planner as planner;
 
 use super::nodes::{address, membership};
 use super::planning::draft::{self, Draft, Observations};
 use super::{
-    Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt, SteerVerb,
+    Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Previous, Propose, Receipt,
+    ResolvedRequest, SteerVerb,
 };
 
 /// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
 
-/// What a change assumes about the work that waits in its cluster.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Basis<'a> {
-    /// The state from which the change was derived. It fails as stale if other work waits by now.
-    pub seen: Option<&'a Arc<Cluster>>,
-    /// The changes that undo the pending ones. They are committed first, and are no part of the plan's intent.
-    pub discards: &'a [Change],
+/// Which results of planning are committed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Commit {
+    /// None: this is a dry run.
+    Nothing,
+    /// No plan that fails a check. The leader tries again instead.
+    Passing,
+    /// Every result.
+    Always,
 }
 
-/// The arguments of [`Controller::change`], completed with what the nodes reported.
-#[derive(Clone, Copy)]
-struct ChangeRequest<'a> {
+impl Commit {
+    pub const fn unless(dry_run: bool) -> Self {
+        if dry_run { Self::Nothing } else { Self::Always }
+    }
+}
+
+/// A request, completed with what the nodes reported.
+struct Proposal<'a> {
     controller: &'a Controller,
-    basis: Basis<'a>,
     caller: &'a Caller,
-    cluster: &'a ClusterName,
-    changes: &'a [Change],
-    propose: Option<&'a Propose>,
-    observations: Option<&'a Observations>,
-    dry_run: bool,
+    request: ResolvedRequest,
+    observations: Option<Observations>,
+    commit: Commit,
 }
 
-/// The changes to commit, the cluster before and after them, and the plan.
-struct PreparedChange {
-    before: Arc<Cluster>,
-    changes: Vec<Change>,
-    after: Cluster,
-    draft: Draft,
-}
-
-impl PreparedChange {
-    const fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.draft.plan.is_none()
-    }
-
-    /// Detects a request whose changes are already in effect, such as a repeated drain. Returns the cluster's open
-    /// (proposed or approved) plan if it is equivalent to the new plan, so that the plan keeps its approvals. Returns
-    /// `None` if the open plan is expired or stale, or if only the new plan could start.
-    fn find_duplicate(
-        &self,
-        propose: &Propose,
-        now: Instant,
-        observations: Option<&Observations>,
-    ) -> Option<Arc<PlanRecord>> {
-        let before = &self.before;
-        let new = self.draft.plan.as_ref()?;
-        let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
-        let has_no_effect = self.after.has_same_members(before);
-        // Any other request without changes asks for a fresh plan.
-        let states_desired_state = propose.node_actions.is_some() && propose.supersedes.is_none();
-        let is_repeatable = !self.changes.is_empty() || new.body.is_removal() || states_desired_state;
-        if !is_repeatable || !has_no_effect {
-            return None;
-        }
-        let can_start = |plan: &Plan| {
-            plan.checks.iter().all(|check| check.level != CheckLevel::Fail)
-                && observations
-                    .is_none_or(|observations| planner::obstacles(&plan.body, &shards, &observations.facts).is_empty())
-        };
-        let is_reusable = |record: &&Arc<PlanRecord>| {
-            let old = &record.plan;
-            now < old.expires_at
-                && are_equivalent(old, new)
-                && (record.state == PlanState::Approved || !needs_stricter_review(old, new))
-                && (can_start(old) || !can_start(new))
-                && before.stale_reasons(old).is_empty()
-        };
-        before.open_plan().filter(is_reusable).cloned()
-    }
-}
-
-/// Returns whether a plan was rejected because another request changed the cluster or its open plan first.
+/// Returns whether a plan was rejected because another request changed the cluster first.
 pub(super) fn is_concurrent_change(error: &ControlError) -> bool {
     match error {
         ControlError::Rejected(Rejection::PlanStale { .. } | Rejection::PlanState { .. }) => true,
         ControlError::Rejected(Rejection::Exists { what, .. }) => what == "plan",
         _ => false,
     }
-}
-
-/// Returns whether `propose` asks for all moves that the pending changes need. If such a request yields no plan, the
-/// cluster's pending changes need no slot moves and can be made permanent without a review. A more lenient goal can
-/// yield no plan even though the changes do call for moves.
-fn is_exact(propose: &Propose) -> bool {
-    propose.goal.is_none_or(|goal| goal == Goal::EXACT_BALANCE)
-        && propose.move_slots.is_none()
-        && propose.reverts.is_none()
-        && !propose.repair
-        && !propose.repair_options.changes_topology
-        && propose.remove.is_empty()
-        && propose.switchover.is_none()
 }
 
 /// Returns whether the old plan has a stricter approval policy, or asks to acknowledge a risk that has gone.
@@ -138,68 +79,101 @@ fn are_equivalent(one: &Plan, other: &Plan) -> bool {
 }
 
 impl Controller {
-    /// Commits `changes`, such as adding or draining nodes. If `propose` is set, the same commit proposes a plan for
-    /// them. Recomputes the plan if another request changes the cluster first. With `dry_run`, computes the result
-    /// without committing it. Users go through [`Self::request`], which respects the plans of others.
+    /// Proposes a plan for `changes`, or applies them at once if `propose` is `None`. With `dry_run`, computes the
+    /// result without committing it. Users go through [`Self::request`], except for changes that never need a plan.
     ///
     /// # Errors
     /// Fails if a change is invalid, the goal is infeasible, or the group is unavailable.
     pub async fn change(
         &self,
         caller: &Caller,
-        cluster: &ClusterName,
-        changes: Vec<Change>,
-        propose: Option<Propose>,
-        dry_run: bool,
-    ) -> Result<ChangeResult, ControlError> {
-        Box::pin(self.change_on(Basis::default(), caller, cluster, changes, propose, dry_run)).await
-    }
-
-    pub(super) async fn change_on(
-        &self,
-        basis: Basis<'_>,
-        caller: &Caller,
-        cluster: &ClusterName,
+        name: &ClusterName,
         mut changes: Vec<Change>,
         propose: Option<Propose>,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
-        for change in &mut changes {
-            address::verify_address(self, caller, cluster, change).await?;
+        self.linearize_for(&caller.principal).await?;
+        if let Some(receipt) = self.previous_receipt(caller, name)? {
+            return self.change_result(name, receipt, None, None);
         }
-        if propose.is_some() {
-            // Do not plan on stale local state.
-            self.linearize_for(&caller.principal).await?;
+        let cluster = self.cluster(name)?;
+        self.complete_changes(caller, &cluster, &mut changes, propose.as_ref()).await?;
+        let Some(options) = propose else { return self.apply_at_once(caller, cluster, changes, dry_run).await };
+        let request = ResolvedRequest { changes, options, expectation: None };
+        Box::pin(self.propose(caller, &cluster, request, Commit::unless(dry_run))).await
+    }
+
+    /// Verifies the new addresses in `changes`, and adds the changes that a revert needs.
+    pub(super) async fn complete_changes(
+        &self,
+        caller: &Caller,
+        cluster: &Cluster,
+        changes: &mut Vec<Change>,
+        options: Option<&Propose>,
+    ) -> Result<(), ControlError> {
+        for change in changes.iter_mut() {
+            address::verify_address(self, caller, &cluster.name, change).await?;
         }
-        let read_base = || match basis.seen {
-            Some(seen) => Ok(Arc::new(seen.with_changes(basis.discards)?)),
-            None => self.cluster(cluster),
-        };
-        if let (Ok(before), None) = (read_base(), self.previous_receipt(caller, cluster)?) {
-            membership::check_request(self, &before, &changes, propose.as_ref()).await?;
+        if let Some(reverted) = options.and_then(|options| options.reverts.as_ref()) {
+            changes.extend(draft::undrains(cluster, reverted)?);
         }
-        let propose = match (propose, self.previous_receipt(caller, cluster)?) {
-            (Some(propose), None) => Some(self.with_live_statistics(&*self.cluster(cluster)?, propose).await?),
-            (propose, _) => propose,
-        };
-        let observations = match (&propose, self.previous_receipt(caller, cluster)?) {
-            (Some(propose), None) => self.observe_for_plan(caller, &*read_base()?, &changes, propose).await,
-            _ => None,
-        };
-        let request = ChangeRequest {
-            controller: self,
-            basis,
-            caller,
-            cluster,
-            changes: &changes,
-            propose: propose.as_ref(),
-            observations: observations.as_ref(),
-            dry_run,
-        };
-        if !dry_run {
-            request.stop_interrupted_rollout().await?;
+        Ok(())
+    }
+
+    async fn apply_at_once(
+        &self,
+        caller: &Caller,
+        cluster: Arc<Cluster>,
+        changes: Vec<Change>,
+        dry_run: bool,
+    ) -> Result<ChangeResult, ControlError> {
+        if changes.is_empty() {
+            return Ok(ChangeResult::uncommitted(cluster, None));
         }
-        request.run().await
+        let after = cluster.with_changes(&changes)?;
+        let op = Op::Change { cluster: cluster.name.clone(), changes };
+        if dry_run {
+            self.dry_run_op(caller, op)?;
+            return Ok(ChangeResult::uncommitted(Arc::new(after), None));
+        }
+        self.change_result(&cluster.name, self.submit(caller, op).await?, None, None)
+    }
+
+    /// Observes the nodes of `seen`, which must be current, and plans `request`. Plans again if another request changes
+    /// the cluster first.
+    pub(super) async fn propose(
+        &self,
+        caller: &Caller,
+        seen: &Cluster,
+        mut request: ResolvedRequest,
+        commit: Commit,
+    ) -> Result<ChangeResult, ControlError> {
+        let changes = &request.changes;
+        if !changes.is_empty() {
+            // The caller must be allowed to name a server before it is probed.
+            self.dry_run_op(caller, Op::Change { cluster: seen.name.clone(), changes: changes.clone() })?;
+        }
+        self.probe_new_nodes(seen, changes).await?;
+        membership::check_request(self, seen, changes, &request.options).await?;
+        request.options = self.with_live_statistics(seen, request.options).await?;
+        let observations = self.observe_for_plan(caller, seen, changes, &request.options).await;
+        if let Some((expectation, observations)) = request.expectation.as_mut().zip(observations.as_ref()) {
+            expectation.known_drift =
+                observations.facts.drift.iter().map(|drift| (drift.kind, drift.node.clone())).collect();
+        }
+        let proposal = Proposal { controller: self, caller, request, observations, commit };
+        if commit != Commit::Nothing && seen.is_interrupted_by(&proposal.request.changes) {
+            // A request that cannot be planned must stop nothing.
+            proposal.draft(&seen.with_changes(&proposal.request.changes)?, &proposal.request.options)?;
+            self.stop_moves(&Caller { idempotency: None, ..caller.clone() }, seen).await?;
+        }
+        for _ in 0..REPLANS_MAX {
+            match proposal.attempt(self.cluster(&seen.name)?).await {
+                Err(error) if is_concurrent_change(&error) => {}
+                result => return result,
+            }
+        }
+        proposal.attempt(self.cluster(&seen.name)?).await
     }
 
     /// Pauses a running rollout or aborts a rollback, before a plan to replace a lost node is computed. Otherwise,
@@ -254,153 +228,111 @@ impl Controller {
     }
 }
 
-impl ChangeRequest<'_> {
-    /// If the changes will abort the active rollout, for example by marking a node as lost, first stops that rollout's
-    /// slot moves. Validates the request beforehand, so that an invalid one stops nothing.
-    async fn stop_interrupted_rollout(&self) -> Result<(), ControlError> {
+impl ChangeResult {
+    pub(super) fn uncommitted(cluster: Arc<Cluster>, plan: Option<Arc<PlanRecord>>) -> Self {
+        Self { receipt: None, version: cluster.version(), cluster, plan, no_plan_reason: None }
+    }
+}
+
+impl Proposal<'_> {
+    async fn attempt(&self, cluster: Arc<Cluster>) -> Result<ChangeResult, ControlError> {
         let Self { controller, caller, .. } = *self;
-        let Ok(cluster) = controller.cluster(self.cluster) else { return Ok(()) };
-        if self.propose.is_some()
-            && cluster.is_interrupted_by(self.changes)
-            && controller.previous_receipt(caller, self.cluster)?.is_none()
-        {
-            let trial = Self { dry_run: true, observations: None, ..*self };
-            trial.prepare(Arc::clone(&cluster))?;
-            controller.stop_moves(&Caller { idempotency: None, ..caller.clone() }, &cluster).await?;
+        if let Some(receipt) = controller.previous_receipt(caller, &cluster.name)? {
+            return controller.change_result(&cluster.name, receipt, None, None);
         }
-        Ok(())
-    }
-
-    /// Prepares and commits the request. Starts over if the local state was stale or another request came first.
-    async fn run(&self) -> Result<ChangeResult, ControlError> {
-        let Self { controller, caller, cluster, .. } = *self;
-        // Whether this request has done a linearizable read, as `Controller::change` does before planning. An answer
-        // without a commit needs one. A commit does not, because the state machine validates the change.
-        let mut is_current = self.propose.is_some();
-        let mut replans = 0;
-        loop {
-            if let Some(receipt) = controller.previous_receipt(caller, cluster)? {
-                return controller.change_result(cluster, receipt, None, None);
-            }
-            let prepared = controller.cluster(cluster).and_then(|before| self.prepare(before));
-            let will_commit = !self.dry_run && prepared.as_ref().is_ok_and(|prepared| !prepared.is_empty());
-            if !will_commit && !is_current {
-                controller.linearize_for(&caller.principal).await?;
-                is_current = true;
-                continue;
-            }
-            let prepared = prepared?;
-            if let Some(result) = self.reuse_open_plan(&prepared) {
-                return Ok(result);
-            }
-            let (op, preview) = self.build_op(prepared);
-            let Some(op) = op else { return Ok(preview) };
-            if self.dry_run {
-                // Validate locally, so that a dry run fails like the real request.
-                controller.dry_run_op(caller, op)?;
-                return Ok(preview);
-            }
-            match self.commit(op, preview).await {
-                Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
-                result => return result,
-            }
-        }
-    }
-
-    /// Applies the changes to a copy of the cluster and, if a plan is requested, computes it on that copy. The proposal
-    /// can require further changes (see `draft::implied_changes`). These are included too, unless the proposal reverts
-    /// an earlier plan and there is nothing to move back.
-    fn prepare(&self, before: Arc<Cluster>) -> Result<PreparedChange, ControlError> {
-        let Self { controller, caller, propose, observations, .. } = *self;
         // Check `If-Match` here too, because a request that commits nothing never reaches the state machine.
-        if let Some(precondition) = &caller.precondition {
-            precondition.check(&before)?;
+        caller.precondition.iter().try_for_each(|precondition| precondition.check(&cluster))?;
+        let planned = cluster.with_changes(&self.request.changes)?;
+        let mut request = self.request.clone();
+        let statistics = request.options.choice.statistics.take();
+        if let Some(repeated) = self.list_own_plans(&cluster).find(|open| open.request.repeats(&request)) {
+            request.options.previous = Some(Previous::Refreshed(repeated.plan.id.clone()));
         }
-        let Basis { seen, discards } = self.basis;
-        if propose.is_some() && seen.is_some_and(|seen| !seen.has_same_work(&before)) {
-            let changes = vec!["another request changed the cluster".to_owned()];
-            return Err(Rejection::PlanStale { epoch: before.epoch.0, changes }.into());
-        }
-        let mut changes = [discards, self.changes].concat();
-        if let Some(propose) = propose {
-            changes.extend(draft::implied_changes(&before, propose)?);
-        }
-        let mut after = before.with_changes(&changes)?;
-        if self.dry_run {
-            // `with_changes` may have increased the epoch. A dry run commits nothing, so base its plan on the cluster's
-            // actual epoch.
-            after.epoch = before.epoch;
-        }
-        let mut draft = match propose {
-            Some(propose) => draft::draft(
-                &after,
-                &changes[discards.len()..],
-                propose,
-                caller,
-                controller.now(),
-                &*controller.inner.random,
-                observations,
-            )?,
-            None => Draft::default(),
+        request.options.choice.statistics = statistics;
+        let Draft { plan, no_plan_reason } = self.draft(&planned, &request.options)?;
+        request.options.choice.statistics = None;
+        let Some(plan) = plan.map(Arc::new) else {
+            return self.finish_without_plan(cluster, &planned, no_plan_reason).await;
         };
-        if let Some((plan, propose)) = draft.plan.as_mut().zip(propose).filter(|_| !discards.is_empty()) {
-            // The reason of the replaced plan is for other changes.
-            plan.intent.reason.clone_from(&propose.reason);
+        let request = Arc::new(request);
+        let record = Arc::new(PlanRecord::new(&planned, Arc::clone(&plan), Arc::clone(&request)));
+        let is_duplicate = |open: &&Arc<PlanRecord>| {
+            self.is_reusable(&planned, open, &record) && cluster.stale_reasons(open).is_empty()
+        };
+        let duplicate = self.list_own_plans(&cluster).find(is_duplicate).cloned();
+        if duplicate.is_some() && self.commit != Commit::Nothing {
+            return Ok(ChangeResult::uncommitted(cluster, duplicate));
         }
-        if draft.plan.is_none() && propose.is_some_and(|propose| propose.reverts.is_some()) {
-            changes.truncate(self.changes.len());
-            after = before.with_changes(&changes)?;
+        let failed = plan.list_failures();
+        if self.commit == Commit::Passing && !failed.is_empty() {
+            return Err(Rejection::conflict(format!("a new plan would fail its checks: {}", failed.join("; "))).into());
         }
-        Ok(PreparedChange { before, changes, after, draft })
+        let op = Op::Propose { cluster: cluster.name.clone(), request, plan };
+        // A dry run must fail like the real request, and rejected plans must not bloat the log.
+        controller.dry_run_op(caller, op.clone())?;
+        if self.commit == Commit::Nothing {
+            return Ok(ChangeResult::uncommitted(cluster, Some(record)));
+        }
+        controller.change_result(&cluster.name, controller.submit(caller, op).await?, Some(record), None)
     }
 
-    /// Answers with the cluster's open plan if the request only repeats it.
-    fn reuse_open_plan(&self, prepared: &PreparedChange) -> Option<ChangeResult> {
-        if self.dry_run {
-            return None;
-        }
-        let plan = prepared.find_duplicate(self.propose?, self.controller.now(), self.observations)?;
-        let cluster = Arc::clone(&prepared.before);
-        Some(ChangeResult {
-            receipt: None,
-            version: cluster.version(),
-            cluster,
-            plan: Some(plan),
-            no_plan_reason: None,
+    fn draft(&self, planned: &Cluster, options: &Propose) -> Result<Draft, ControlError> {
+        let Self { controller, caller, request, observations, .. } = self;
+        draft::draft(
+            planned,
+            &request.changes,
+            options,
+            caller,
+            controller.now(),
+            &*controller.inner.random,
+            observations.as_ref(),
+        )
+    }
+
+    /// Returns the open plans that the request may repeat. A request that names a previous plan repeats none.
+    fn list_own_plans<'c>(&self, cluster: &'c Cluster) -> impl Iterator<Item = &'c Arc<PlanRecord>> {
+        cluster.open_plans().filter(move |open| {
+            self.request.options.previous.is_none()
+                && open.plan.author.name == self.caller.principal.name
+                && cluster.maintenance.iter().all(|maintenance| maintenance.plan.as_ref() != Some(&open.plan.id))
         })
     }
 
-    /// Returns whether the request makes the cluster's pending changes permanent, because they need no slot moves.
-    fn settles(&self, prepared: &PreparedChange) -> bool {
-        prepared.draft.plan.is_none() && self.propose.is_some_and(is_exact) && !prepared.after.has_unfinished_drain()
-    }
-
-    /// Returns the operation to commit, unless it would change nothing, and the answer to give without a commit.
-    fn build_op(&self, prepared: PreparedChange) -> (Option<Op>, ChangeResult) {
-        let settles = self.settles(&prepared);
-        let has_effect = !prepared.is_empty() || settles && !prepared.before.undo.is_empty();
-        let PreparedChange { before, changes, after, draft } = prepared;
-        let cluster = self.cluster.clone();
-        let version = before.version();
-        let plan = draft.plan.map(Arc::new);
-        let op = if settles {
-            Op::Settle { cluster, changes, base: version }
-        } else {
-            Op::Change { cluster, changes, plan: plan.clone() }
+    /// Returns whether the open plan `old` is as good as `new`.
+    fn is_reusable(&self, planned: &Cluster, old: &PlanRecord, new: &PlanRecord) -> bool {
+        let shards: Vec<_> = planned.shards.values().map(|shard| shard.value.clone()).collect();
+        let can_start = |plan: &Plan| {
+            let has_no_obstacle = |seen: &Observations| planner::obstacles(&plan.body, &shards, &seen.facts).is_empty();
+            plan.list_failures().is_empty() && self.observations.as_ref().is_none_or(has_no_obstacle)
         };
-        let plan = plan.map(|plan| Arc::new(PlanRecord::new(&after, plan)));
-        let no_plan_reason = draft.no_plan_reason;
-        let preview = ChangeResult { receipt: None, cluster: Arc::new(after), version, plan, no_plan_reason };
-        (has_effect.then_some(op), preview)
+        self.controller.now() < old.plan.expires_at
+            && old.edits == new.edits
+            && are_equivalent(&old.plan, &new.plan)
+            && !new.plan.has_risks_beyond(&old.plan)
+            && (old.state == PlanState::Approved || !needs_stricter_review(&old.plan, &new.plan))
+            && (can_start(&old.plan) || !can_start(&new.plan))
     }
 
-    async fn commit(&self, op: Op, preview: ChangeResult) -> Result<ChangeResult, ControlError> {
-        let Self { controller, caller, cluster, .. } = *self;
-        if preview.plan.is_some() {
-            // Validate locally, so that rejected plans do not bloat the log.
-            controller.dry_run_op(caller, op.clone())?;
+    /// Applies changes that need no action. Refuses those that do need moves, which only the goal or a pin prevents:
+    /// they would shape later plans without any review.
+    async fn finish_without_plan(
+        &self,
+        cluster: Arc<Cluster>,
+        planned: &Cluster,
+        no_plan_reason: Option<String>,
+    ) -> Result<ChangeResult, ControlError> {
+        let ResolvedRequest { changes, options, .. } = &self.request;
+        let changes = if options.reverts.is_some() { Vec::new() } else { changes.clone() };
+        let is_exact = options.goal.is_none_or(|goal| goal == Goal::EXACT_BALANCE) && options.move_slots.is_none();
+        if !changes.is_empty() && (planned.has_unfinished_drain() || !is_exact && !planned.undo.is_empty()) {
+            let reason = no_plan_reason.unwrap_or_default();
+            return Err(Rejection::conflict(format!(
+                "nothing was changed, because the goal or a pin lets no slot move: {reason}"
+            ))
+            .into());
         }
-        let receipt = controller.submit(caller, op).await?;
-        controller.change_result(cluster, receipt, preview.plan, preview.no_plan_reason)
+        let changed =
+            self.controller.apply_at_once(self.caller, cluster, changes, self.commit == Commit::Nothing).await?;
+        Ok(ChangeResult { no_plan_reason, ..changed })
     }
 }

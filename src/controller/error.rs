@@ -1,9 +1,8 @@
 //! The controller's error type.
 
-use slotkeeper_core::domain::{PlanId, Rejection};
+use slotkeeper_core::domain::Rejection;
 use slotkeeper_planner::{AssemblyError, PlanError};
 
-use super::PlanRecord;
 use crate::raft::{COMMAND_MAX_BYTES, RaftError};
 
 /// An error from a controller operation.
@@ -12,14 +11,6 @@ pub enum ControlError {
     /// The request was rejected and nothing changed.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The request conflicts with work that waits for its review or start. Nothing changed.
-    #[error("{reason}")]
-    PlanOpen {
-        /// The open plan, unless only changes are pending.
-        plan: Option<PlanId>,
-        /// The conflict and the choices.
-        reason: String,
-    },
     /// The planner cannot reach the goal.
     #[error(transparent)]
     Planning(#[from] PlanError),
@@ -35,19 +26,6 @@ pub enum ControlError {
     /// The verifier rejected the planner's output. This is a bug, and nothing was proposed.
     #[error("internal error: the plan failed verification: {}", .0.join("; "))]
     PlanDefect(Vec<String>),
-}
-
-impl ControlError {
-    /// Returns the refusal to replace or extend the open plan of another principal.
-    #[must_use]
-    pub fn plan_of_other(open: &PlanRecord) -> Self {
-        let (id, author, state) = (&open.plan.id, &open.plan.author.name, open.state.as_str());
-        let reason = format!(
-            "plan {id} of {author} is {state} (see `plan show {id}`): wait until it has run, or discard it with `plan \
-             withdraw {id}`"
-        );
-        Self::PlanOpen { plan: Some(id.clone()), reason }
-    }
 }
 
 impl From<AssemblyError> for ControlError {

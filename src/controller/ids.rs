@@ -1,8 +1,8 @@
 //! Generates ids, secrets and default names. Callers supply the random bits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use slotkeeper_core::domain::{ClusterId, NodeId, PlanId, ShardId, TokenId, hex};
+use slotkeeper_core::domain::{Address, ClusterId, NodeId, PlanId, ShardId, TokenId, hex};
 
 use crate::state::Cluster;
 
@@ -32,22 +32,21 @@ pub fn secret(bits: &Bits) -> String {
     hex(bits)
 }
 
-/// Returns `count` pairs of `node-N` and `shard-N`, with the lowest numbers not used in the cluster or in `taken`.
-pub fn names(cluster: &Cluster, count: usize, taken: &[&str]) -> Vec<(NodeId, ShardId)> {
+/// Returns a pair of `node-N` and `shard-N` for each address, with the lowest numbers that the cluster, its open plans
+/// and `taken` do not use. An address keeps the pair that an open plan gives it, so that a request can be repeated.
+pub fn names(cluster: &Cluster, addresses: &[Address], taken: &[&str]) -> Vec<(NodeId, ShardId)> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);
     // A repeated drain of a removed node must not hit a new one.
     let departed = cluster.list_departed().map(|(_, node)| node.id.as_str());
-    let used: BTreeSet<&str> = nodes.chain(shards).chain(departed).chain(taken.iter().copied()).collect();
-    (1..=used.len() + count)
-        .map(|n| (format!("node-{n}"), format!("shard-{n}")))
-        .filter(|(node, shard)| !used.contains(node.as_str()) && !used.contains(shard.as_str()))
-        .map(|(node, shard)| {
-            let valid = "a generated id has only valid characters";
-            (NodeId::new(&node).expect(valid), ShardId::new(&shard).expect(valid))
-        })
-        .take(count)
-        .collect()
+    let mut used: BTreeSet<&str> = nodes.chain(shards).chain(departed).chain(taken.iter().copied()).collect();
+    let planned = cluster.list_planned_nodes().filter(|(_, node)| used.insert(node.id.as_str()));
+    let mut planned: BTreeMap<Address, NodeId> = planned.map(|(_, node)| (node.into(), node.id.clone())).collect();
+    let mut unused = (1..=used.len() + addresses.len())
+        .map(|n| NodeId::new(&format!("node-{n}")).expect("a generated id has only valid characters"))
+        .filter(|node| !used.contains(node.as_str()) && !used.contains(name_shard(node).as_str()));
+    let nodes = addresses.iter().filter_map(|address| planned.remove(address).or_else(|| unused.next()));
+    nodes.map(|node| (node.clone(), name_shard(&node))).collect()
 }
 
 /// Returns the id of a shard that `node` starts: `shard-N` for `node-N`, and otherwise the node's own id.

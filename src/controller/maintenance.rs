@@ -213,8 +213,7 @@ impl<'a> Request<'a> {
     /// Returns the maintenance's plan if it is running or can still start.
     fn find_usable_plan<'c>(&self, cluster: &'c Cluster) -> Option<&'c Arc<PlanRecord>> {
         let record = cluster.maintenance_plan(&self.key)?;
-        let is_fresh =
-            || self.controller.now() < record.plan.expires_at && cluster.stale_reasons(&record.plan).is_empty();
+        let is_fresh = || self.controller.now() < record.plan.expires_at && cluster.stale_reasons(record).is_empty();
         (record.rollout.is_some() || is_fresh()).then_some(record)
     }
 
@@ -248,7 +247,7 @@ impl<'a> Request<'a> {
             plan.intent.roll = Some(roll.to_owned());
             plan.checks.push(describe_roll(&plan));
         }
-        Ok(Some(Arc::new(Plan { supersedes: None, ..plan })))
+        Ok(Some(Arc::new(plan)))
     }
 
     /// Starts the maintenance's plan if it is approved, and returns once it has succeeded.

@@ -324,27 +324,23 @@ const PENDING_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The remaining step of an interrupted membership change. A change updates both the state machine and the Raft
 /// configuration, and a crash can occur between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PendingChange {
+enum Edit {
     /// The member is recorded as removed, but is still in the Raft configuration.
     Remove(MemberId),
     /// The member is a Raft voter, but is still recorded as invited.
     RecordPromotion(MemberId),
 }
 
-fn find_pending(
-    members: &[(MemberId, String)],
-    voters: &BTreeSet<MemberId>,
-    recorded: &Members,
-) -> Option<PendingChange> {
+fn find_pending(members: &[(MemberId, String)], voters: &BTreeSet<MemberId>, recorded: &Members) -> Option<Edit> {
     let removed = members.iter().map(|(id, _)| *id).find(|id| recorded.removed.contains(id));
     let unrecorded = || voters.iter().copied().find(|id| recorded.invited.contains_key(id));
-    removed.map(PendingChange::Remove).or_else(|| unrecorded().map(PendingChange::RecordPromotion))
+    removed.map(Edit::Remove).or_else(|| unrecorded().map(Edit::RecordPromotion))
 }
 
 /// Finishes interrupted membership changes while this member is the leader.
 pub(super) async fn finish_member_changes(controller: &Controller) {
     let leading = controller.leading();
-    let mut tracked: Option<(PendingChange, time::Instant)> = None;
+    let mut tracked: Option<(Edit, time::Instant)> = None;
     loop {
         sleep(PENDING_CHECK_INTERVAL).await;
         let is_leader = leading.borrow().is_some();
@@ -362,18 +358,18 @@ pub(super) async fn finish_member_changes(controller: &Controller) {
     }
 }
 
-fn pending_member_change(controller: &Controller) -> Option<PendingChange> {
+fn pending_member_change(controller: &Controller) -> Option<Edit> {
     let status = controller.status();
     controller.read(|state| find_pending(&status.members, &status.voters, &state.members))
 }
 
-async fn finish_member_change(controller: &Controller, pending: PendingChange) -> Result<(), ControlError> {
+async fn finish_member_change(controller: &Controller, pending: Edit) -> Result<(), ControlError> {
     match pending {
-        PendingChange::Remove(id) => {
+        Edit::Remove(id) => {
             let change = GroupChange::Remove { id, force: false, dry_run: false };
             Ok(controller.group().change_group(change).await?)
         }
-        PendingChange::RecordPromotion(member) => {
+        Edit::RecordPromotion(member) => {
             let change = MemberChange::Promote { member };
             controller.submit(&Caller::system("members"), Op::Member { change }).await.map(drop)
         }
@@ -393,7 +389,7 @@ mod tests {
             find_pending(&members, &voters.iter().copied().collect(), &recorded)
         };
         assert_eq!(pending(&[1, 4, 6], &[1, 6]), None, "4 is a learner, and 5 has not joined");
-        assert_eq!(pending(&[1, 3, 4], &[1, 3, 4]), Some(PendingChange::Remove(3)));
-        assert_eq!(pending(&[1, 4], &[1, 4]), Some(PendingChange::RecordPromotion(4)));
+        assert_eq!(pending(&[1, 3, 4], &[1, 3, 4]), Some(Edit::Remove(3)));
+        assert_eq!(pending(&[1, 4], &[1, 4]), Some(Edit::RecordPromotion(4)));
     }
 }

@@ -22,16 +22,14 @@ mod telemetry;
 mod testing;
 mod tokens;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use slotkeeper_core::domain::{
-    ActionKind, Address, ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, NodeRepair, Objective,
-    PlacementGoal, Plan, PlanId, Principal, Rejection, ShardId, Slot, Statistics, TokenId, Version,
+    Address, ClusterId, ClusterName, ClusterScope, Instant, NodeId, PlanId, Principal, Rejection, ShardId, Slot,
+    TokenId, Version,
 };
 use slotkeeper_driver::Lease;
-use slotkeeper_driver::nodes::Resize;
 use tokio::sync::watch;
 
 pub use self::background::BootstrapConfig;
@@ -46,9 +44,8 @@ pub use self::nodes::monitor::Observed;
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::status::ClusterStatus;
 pub use self::nodes::survey::{DriftReport, Drivers};
-pub use self::planning::desired::{Desired, DesiredShard, Members, Reconciliation};
+pub use self::planning::desired::Reconciliation;
 pub use self::planning::explain::Subject;
-pub use self::planning::slot_move::RequestedMove;
 pub use self::request::{Request, Target};
 pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
@@ -58,8 +55,10 @@ use crate::publish::Publisher;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 use crate::raft::{RaftError, off_thread};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Credential, Failover, Idempotency, Op, PendingChange, Place, PlanRecord,
-    Precondition, Receipt, Resource, Source, StateChange, SteerVerb, Token, Transition, Versioned,
+    Approval, AuditRecord, Change, Choice, Cluster, Credential, Desired, DesiredNodes, DesiredShard, Edit, Expectation,
+    Failover, FollowUp, Idempotency, NodeActions, Op, Place, PlanRecord, Precondition, Previous, Propose, Receipt,
+    RepairOptions, RequestedMove, ResolvedRequest, Resource, Source, StateChange, SteerVerb, Switchover, Token,
+    Transition, Verdict, Versioned,
 };
 use crate::state::{AuditOnlyOp, Command, State};
 
@@ -101,141 +100,12 @@ pub struct Caller {
     pub precondition: Option<Precondition>,
 }
 
-/// The parameters of a new plan.
-#[derive(Clone, Debug, Default)]
-pub struct Propose {
-    /// The goal of a rebalance. If `None`, the plan moves only the slots that the pending changes need.
-    pub goal: Option<Goal>,
-    /// The slots to move, if the request names them. No other slot moves then.
-    pub move_slots: Option<RequestedMove>,
-    /// The operator's reason for the plan.
-    pub reason: String,
-    /// Rollout limits for this plan. If `None`, the limits in the cluster's policy apply.
-    pub limits: Option<Limits>,
-    /// How to select the slots to move.
-    pub choice: Choice,
-    /// An open or aborted plan that the new plan recomputes and replaces. If `None`, the new plan replaces whichever
-    /// plan is open.
-    pub supersedes: Option<PlanId>,
-    /// A finished plan to revert. If set, the goal is ignored.
-    pub reverts: Option<PlanId>,
-    /// The goal for distributing replicas among the active shards. If `None`, nodes stay in their shards.
-    pub placement: Option<PlacementGoal>,
-    /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
-    pub repair: bool,
-    /// Whether to limit the repair to what an interrupted rollout leaves behind.
-    pub clean_up: bool,
-    /// The choices of a repair.
-    pub repair_options: RepairOptions,
-    /// Nodes to remove. If there are any, the plan does nothing else, and the goal is ignored.
-    pub remove: Vec<NodeId>,
-    /// What the plan does besides reaching its goal. If it is set, an equivalent open plan is reused.
-    pub node_actions: Option<NodeActions>,
-    /// The primaries to change. If set, the plan does nothing else, and the goal is ignored.
-    pub switchover: Option<Switchover>,
-}
-
-/// What a repair does besides making the servers match the topology.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RepairOptions {
-    /// Whether to delete stray keys instead of collecting them.
-    pub discards_stray_keys: bool,
-    /// The servers to take in with their keys, each with its shard if the request names one.
-    pub servers: Vec<(Address, Option<ShardId>)>,
-    /// The IDs of those servers, and of the ones that the controller has found.
-    pub returning: BTreeSet<NodeId>,
-    /// Whether the repair also changes the topology. It is then planned like any other change, without
-    /// [`Propose::repair`], and moves only the slots of lost shards.
-    pub changes_topology: bool,
-}
-
-impl RepairOptions {
-    /// Returns the options that repeat `plan`.
-    #[must_use]
-    pub fn of(plan: &Plan) -> Self {
-        let body = &plan.body;
-        let has_moves = body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }));
-        let returning: BTreeSet<NodeId> = plan.list_returning_servers().cloned().collect();
-        Self {
-            discards_stray_keys: body.node_repairs().any(|(repair, _)| repair == NodeRepair::DiscardKeys),
-            servers: Vec::new(),
-            changes_topology: !returning.is_empty() || body.has_repairs() && !body.is_repair() && !has_moves,
-            returning,
-        }
-    }
-}
-
-/// The primaries that a plan changes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Switchover {
-    /// Those of these shards, each with its new primary if the request names one.
-    Shards(Vec<(ShardId, Option<NodeId>)>),
-    /// The fewest that spread the primaries evenly over zones and hosts.
-    Balance,
-}
-
-impl Switchover {
-    /// Returns the request that repeats the promotions among `actions`.
-    pub fn of<'a>(actions: impl IntoIterator<Item = &'a ActionKind>) -> Self {
-        let promotions = actions.into_iter().filter_map(|action| match action {
-            ActionKind::Promote { shard, to, .. } => Some((shard.clone(), Some(to.clone()))),
-            _ => None,
-        });
-        Self::Shards(promotions.collect())
-    }
-}
-
-/// The actions on nodes that follow from a desired state, but not from the cluster's pending changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeActions {
-    /// The shards that an unrecorded attempt was resizing. The plan continues with those that are unfinished.
-    pub resumed: BTreeMap<ShardId, Resize>,
-    /// The nodes that the request is about. Empty if it is about the whole cluster.
-    pub named: BTreeSet<NodeId>,
-    /// Replicas to move before any slot does, each with its new shard.
-    pub replica_moves: Vec<(NodeId, ShardId)>,
-    /// Drained nodes to remove last.
-    pub removals: Vec<NodeId>,
-}
-
-impl NodeActions {
-    /// Returns what was requested of `plan`.
-    #[must_use]
-    pub fn of(plan: &Plan) -> Self {
-        // A placement goal or a revert derives its replica moves again.
-        let requested = plan.body.actions.iter().filter(|_| plan.intent.placement.is_none() && plan.reverts.is_none());
-        let replica_moves = requested.filter_map(|action| match &action.kind {
-            ActionKind::SetReplicaOf { node, shard } => Some((node.clone(), shard.clone())),
-            _ => None,
-        });
-        let resized = plan.body.shards.iter().filter(|shard| shard.before != shard.after);
-        let resized = resized.filter_map(|shard| plan.nodes.get(&shard.id)).flatten().map(|node| &node.id);
-        let changed = plan.body.actions.iter().flat_map(|action| action.kind.nodes());
-        Self {
-            named: resized.chain(changed).cloned().collect(),
-            replica_moves: replica_moves.collect(),
-            removals: plan.list_removals().cloned().collect(),
-            ..Self::default()
-        }
-    }
-}
-
-/// How a plan selects slots, after the goal has determined how many move.
-#[derive(Clone, Debug, Default)]
-pub struct Choice {
-    /// The cost that slot selection minimizes. The default is the number of slot ranges. If set, slot sizes are read
-    /// from the nodes so that the plan can show what each objective would cost.
-    pub objective: Option<Objective>,
-    /// Per-slot statistics.
-    pub statistics: Option<Arc<Statistics>>,
-}
-
 /// The result of changing the desired state.
 #[derive(Clone, Debug)]
 pub struct ChangeResult {
     /// The result of the commit. `None` for a dry run, or if there was neither a change nor a plan to commit.
     pub receipt: Option<Receipt>,
-    /// The cluster with the changes applied, also for a dry run.
+    /// The cluster after the request. It has the changes only if they need no plan.
     pub cluster: Arc<Cluster>,
     /// The topology version after the commit, or the current version if nothing was committed.
     pub version: Version,
@@ -489,17 +359,17 @@ impl Controller {
         }
     }
 
-    /// Returns `count` pairs of unused default ids, avoiding the names in `taken`.
+    /// Returns a pair of unused default ids for each address, avoiding the names in `taken`.
     ///
     /// # Errors
     /// Returns [`Rejection::NotFound`] if the cluster does not exist.
     pub fn fresh_names_for(
         &self,
         cluster: &ClusterName,
-        count: usize,
+        addresses: &[Address],
         taken: &[&str],
     ) -> Result<Vec<(NodeId, ShardId)>, ControlError> {
-        Ok(ids::names(&*self.cluster(cluster)?, count, taken))
+        Ok(ids::names(&*self.cluster(cluster)?, addresses, taken))
     }
 
     /// Generates a random id for a new cluster.

@@ -135,6 +135,7 @@ pub const ROUTES: &[Route] = &[
     route("GET", "/v1/clusters/{cluster}/plans/{plan}/actions", Read),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}/diff/{other}", Read),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}/explain", Read),
+    route("GET", "/v1/clusters/{cluster}/plans/{plan}/outcome", Read),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/approvals", Review),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/rejection", Review),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/withdrawal", Operate),

@@ -19,7 +19,7 @@ use slotkeeper_render::html::plan_title;
 use slotkeeper_render::short_ids::{ShortIds, is_redis_id};
 
 use crate::controller::{
-    AuditRecord, Cluster, ClusterStatus, Member, Membership, PendingChange, PlanRecord, Receipt, Status, Token,
+    AuditRecord, Cluster, ClusterStatus, Edit, Member, Membership, PlanRecord, Receipt, Status, Token, Verdict,
     Versioned,
 };
 
@@ -38,7 +38,6 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         shards: count(cluster.shards.len()),
         unassigned: count(cluster.table.unassigned_count()),
         active_plan: cluster.active.clone(),
-        pending_changes: cluster.pending_changes().iter().map(ToString::to_string).collect(),
         health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
         rollout: rollout.map(|rollout| RolloutBrief {
             state: rollout.state,
@@ -211,11 +210,7 @@ fn ended(record: &PlanRecord) -> Option<EndedView> {
 /// Builds the plan document with its current review status.
 pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     // Staleness matters only before the plan starts.
-    let is_pending = matches!(
-        record.state,
-        slotkeeper_core::domain::PlanState::Proposed | slotkeeper_core::domain::PlanState::Approved
-    );
-    let changes = if is_pending { cluster.stale_reasons(&record.plan) } else { Vec::new() };
+    let changes = if record.is_open() { cluster.stale_reasons(record) } else { Vec::new() };
     let status = PlanStatus {
         state: record.state,
         digest: record.digest,
@@ -224,21 +219,28 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         acks: record.acks.iter().cloned().collect(),
         ended: ended(record),
         authors: record.authors.iter().cloned().collect(),
-        changes: describe_changes(&record.plan, &record.changes),
+        changes: describe_changes(&record.plan, &record.edits),
         discarded: describe_changes(&record.plan, &record.discarded),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
     };
+    let (continued_by, shortfalls) = match &record.verdict {
+        Some(Verdict::Ended(shortfalls)) => (None, shortfalls.iter().map(Into::into).collect()),
+        Some(Verdict::Continued(next)) => (Some(next.clone()), Vec::new()),
+        None => (None, Vec::new()),
+    };
     PlanView {
         starts_on_approval: record.starts_on_approval(),
-        start_failure: record.start_failure.clone().filter(|_| is_pending),
+        start_failure: record.start_failure.clone().filter(|_| record.is_open()),
+        continued_by,
+        shortfalls,
         ..PlanView::new(&record.plan, status)
     }
 }
 
 /// Describes changes. Names Redis servers and their shards by the addresses that they had at planning time.
-fn describe_changes(plan: &Plan, changes: &[PendingChange]) -> Vec<String> {
+fn describe_changes(plan: &Plan, changes: &[Edit]) -> Vec<String> {
     let name = |id: &str, address: Option<&Address>| {
         address.filter(|_| is_redis_id(id)).map_or_else(|| id.to_owned(), ToString::to_string)
     };
@@ -272,7 +274,6 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
         base_epoch: plan.base.version.epoch.0,
         approvals: record.approvals.iter().map(approval).collect(),
         approvals_required: plan.approvals_required,
-        independent: plan.intent.independent,
         author: plan.author.name.clone(),
         created_at: plan.created_at.into(),
         expires_at: plan.expires_at.into(),
@@ -304,7 +305,6 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
         approvals_required: plan.approvals_required,
         expires_at: plan.expires_at.into(),
         ended: ended(record),
-        discarded: describe_changes(&record.plan, &record.discarded),
     }
 }
 

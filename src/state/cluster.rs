@@ -6,14 +6,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, ActionKind, ActionState, Address, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch,
-    Generation, HealthStatus, Instant, Maintenance, Moving, NodeId, NodeState, Plan, PlanBody, PlanId, PlanNode,
-    PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
+    Generation, HealthStatus, Instant, Maintenance, Moving, Node, NodeId, NodeState, Plan, PlanId, PlanNode, PlanState,
+    Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, Shortfall, SlotTable, TokenId, Version,
 };
 
 use super::sessions::{Account, AccountId};
 use super::{
-    AuditHead, IdempotencyCache, Members, Nodes, Ownership, PendingChange, Shards, StateVersion, Transitions, UndoLog,
-    Versioned,
+    AuditHead, Change, Edit, IdempotencyCache, Members, Nodes, Ownership, Previous, Propose, ResolvedRequest, Shards,
+    StateVersion, Transitions, UndoLog, Versioned,
 };
 
 /// Maximum number of clusters.
@@ -104,14 +104,13 @@ pub struct Cluster {
     /// The ownership numbers of a cache cluster.
     #[serde(default, skip_serializing_if = "Ownership::is_unused")]
     pub ownership: Ownership,
-    /// Plans by id, including finished ones. At most one is running, and at most one unfinished plan is not independent.
+    /// Plans by id, including finished ones. At most one is running.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
     /// The plan whose rollout is in progress.
     pub active: Option<PlanId>,
-    /// The original values of nodes and shards whose changes are waiting for a rollout. Used to undo those changes if
-    /// their plan does not complete.
+    /// The values that the changes of the running plan have replaced.
     pub undo: UndoLog,
     /// New Redis nodes, and new cache replicas of shards with slots. They join when a plan runs. Until then, they own
     /// no slots and are not in [`Self::topology`].
@@ -175,13 +174,16 @@ pub struct PlanRecord {
     pub sequence: u64,
     /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
-    /// The node and shard changes that were waiting for a rollout when the plan was proposed. Empty for a repair, a
-    /// removal or a switchover.
-    pub changes: Arc<Vec<PendingChange>>,
-    /// The principals that proposed the plan or made one of its changes.
+    /// What the plan was asked to do.
+    pub request: Arc<ResolvedRequest>,
+    /// The effect of the request's changes at the time of the proposal.
+    pub edits: Arc<Vec<Edit>>,
+    /// The earlier plans of the same request, oldest first.
+    pub earlier: Vec<PlanId>,
+    /// The author, and those of the aborted plan that this one continues.
     pub authors: BTreeSet<PrincipalName>,
     /// The changes that were undone when the plan ended.
-    pub discarded: Arc<Vec<PendingChange>>,
+    pub discarded: Arc<Vec<Edit>>,
     /// The current state.
     pub state: PlanState,
     /// The approvals given so far.
@@ -200,6 +202,17 @@ pub struct PlanRecord {
     pub start_failure: Option<String>,
     /// The rollout, once started.
     pub rollout: Option<Rollout>,
+    /// What the leader has found after the rollout, or when the plan became unnecessary.
+    pub verdict: Option<Verdict>,
+}
+
+/// Whether a plan has fulfilled its request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The request has ended. It is fulfilled if the list is empty.
+    Ended(Vec<Shortfall>),
+    /// This plan does the rest.
+    Continued(PlanId),
 }
 
 /// One approval.
@@ -268,23 +281,32 @@ impl Cluster {
         self.plans.get(self.active.as_ref()?)
     }
 
-    /// The open plan that is not independent. Only this plan can own the pending changes.
-    #[must_use]
-    pub fn open_plan(&self) -> Option<&Arc<PlanRecord>> {
-        self.open_plans().find(|record| !record.plan.intent.independent)
-    }
-
-    /// The plans that are proposed or approved, including independent repairs and switchovers.
+    /// The plans that are proposed or approved.
     pub fn open_plans(&self) -> impl Iterator<Item = &Arc<PlanRecord>> {
-        self.plans.values().filter(|record| matches!(record.state, PlanState::Proposed | PlanState::Approved))
+        self.plans.values().filter(|record| record.is_open())
     }
 
-    /// Returns the author of `plan` if it is open and a user has proposed it. A refresh keeps that author, so that a
-    /// reviewer can refresh a plan and still approve it.
+    /// Returns the plan whose request a plan with these options carries on, and whose author it therefore keeps.
     #[must_use]
-    pub fn find_open_author(&self, plan: Option<&PlanId>) -> Option<&Principal> {
-        let record = self.open_plans().find(|record| Some(&record.plan.id) == plan)?;
-        Some(&record.plan.author).filter(|author| author.role != Role::System)
+    pub fn find_predecessor(&self, options: &Propose) -> Option<&Arc<PlanRecord>> {
+        match options.previous.as_ref()? {
+            Previous::Refreshed(id) => self.plans.get(id).filter(|record| record.is_open()),
+            Previous::Finished(id) => self.plans.get(id).filter(|record| record.awaits_verdict()),
+            Previous::Amended(_) => None,
+        }
+    }
+
+    /// Returns the newest plan of the request to which plan `id` belongs, even if plan `id` is no longer retained.
+    #[must_use]
+    pub fn find_latest(&self, id: &PlanId) -> Option<&Arc<PlanRecord>> {
+        let related = self.plans.values().filter(|record| record.plan.id == *id || record.earlier.contains(id));
+        related.max_by_key(|record| record.sequence)
+    }
+
+    /// Returns the nodes that the open plans add, each with its plan.
+    pub fn list_planned_nodes(&self) -> impl Iterator<Item = (&PlanId, &Node)> {
+        self.open_plans()
+            .flat_map(|open| open.request.changes.iter().flat_map(Change::new_nodes).map(|node| (&open.plan.id, node)))
     }
 
     /// The shard a node belongs to.
@@ -340,13 +362,6 @@ impl Cluster {
             && self.nodes.values().map(|node| &node.value).eq(other.nodes.values().map(|node| &node.value))
     }
 
-    /// Whether both states have the same open plan and the same pending changes.
-    #[must_use]
-    pub fn has_same_work(&self, other: &Self) -> bool {
-        let [open, other_open] = [self, other].map(|cluster| cluster.open_plan().map(|record| record.sequence));
-        open == other_open && self.undo == other.undo
-    }
-
     /// Whether the node may have a copy of its shard's keys: it has joined and is not lost.
     #[must_use]
     pub fn may_hold_data(&self, node: &NodeId) -> bool {
@@ -392,23 +407,18 @@ impl Cluster {
 }
 
 impl PlanRecord {
-    /// Creates the record of a plan that is proposed for `cluster`.
+    /// Creates the record of a new plan. The changes of `request` must be applied to `planned`.
     #[must_use]
-    pub fn new(cluster: &Cluster, plan: Arc<Plan>) -> Self {
-        let pending = cluster.pending_changes();
-        let (changes, mut authors) = if plan.implements_desired_state() || removes_all(&plan.body, &pending) {
-            (pending, cluster.undo.authors.clone())
-        } else {
-            (Vec::new(), BTreeSet::new())
-        };
-        authors.insert(plan.author.name.clone());
+    pub fn new(planned: &Cluster, plan: Arc<Plan>, request: Arc<ResolvedRequest>) -> Self {
         Self {
             digest: Digest::of_plan(&plan),
+            authors: [plan.author.name.clone()].into(),
             plan,
-            sequence: cluster.plans_proposed,
+            sequence: planned.plans_proposed,
             revision: 1,
-            changes: Arc::new(changes),
-            authors,
+            request,
+            edits: Arc::new(planned.list_edits()),
+            earlier: Vec::new(),
             discarded: Arc::default(),
             state: PlanState::Proposed,
             approvals: Vec::new(),
@@ -418,13 +428,26 @@ impl PlanRecord {
             start_by: None,
             start_failure: None,
             rollout: None,
+            verdict: None,
         }
+    }
+
+    /// Whether the plan is proposed or approved.
+    #[must_use]
+    pub const fn is_open(&self) -> bool {
+        matches!(self.state, PlanState::Proposed | PlanState::Approved)
+    }
+
+    /// Whether the rollout has succeeded, and the leader has yet to verify the result.
+    #[must_use]
+    pub fn awaits_verdict(&self) -> bool {
+        self.state == PlanState::Succeeded && self.request.expectation.is_some() && self.verdict.is_none()
     }
 
     /// Whether the plan is open, and the leader starts it once it is approved.
     #[must_use]
     pub const fn starts_on_approval(&self) -> bool {
-        self.start_by.is_some() && matches!(self.state, PlanState::Proposed | PlanState::Approved)
+        self.start_by.is_some() && self.is_open()
     }
 
     /// Returns when the last overlap of the cache moves in flight ends.
@@ -434,18 +457,6 @@ impl PlanRecord {
         let begun = rollout.in_flight().map(|id| rollout.actions[&id].since).max()?;
         Some(begun.plus_ms(self.plan.limits.overlap_ms))
     }
-
-    /// Whether the cluster's pending changes end with this plan. Otherwise, they are left for the next plan.
-    #[must_use]
-    pub fn owns_pending_changes(&self) -> bool {
-        self.plan.implements_desired_state() || !self.changes.is_empty()
-    }
-}
-
-/// Whether every one of `changes` drains a node that the plan removes, so that the plan completes them.
-fn removes_all(body: &PlanBody, changes: &[PendingChange]) -> bool {
-    let is_removed = |id: &NodeId| body.removed_nodes().any(|removed| removed == id);
-    changes.iter().all(|change| matches!(change, PendingChange::SetState { node, .. } if is_removed(node)))
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
     Ack, ActionId, Address, Arrival, Cause, Checkpoint, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest,
     DriverKind, HealthStatus, Host, Instant, MaintenanceKey, MemberId, Migrated, Node, NodeId, Permission, Plan,
-    PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight,
-    Zone, double_option,
+    PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, Shortfall, SlotRange, SlotTable, TokenId, Version,
+    Weight, Zone, double_option,
 };
 
-use super::{Credential, Precondition, Source};
+use super::{Credential, Precondition, ResolvedRequest, Source};
 
 /// The lowest command version that this build supports. It also numbers the format of stores and backups, and the peer
 /// protocol. Raise it for an incompatible change to any of them: the data and members of other builds are then refused.
@@ -105,26 +105,30 @@ pub enum Op {
         /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
     },
-    /// Change a cluster's nodes or shards and optionally propose a plan, in one atomic step. The changes are visible at
-    /// once, but are undone if their plan does not complete.
+    /// Apply changes that need no plan, in one atomic step.
     Change {
         /// The cluster name.
         cluster: ClusterName,
         /// The changes, applied in order.
         changes: Vec<Change>,
-        /// The plan, computed from the state after the changes.
-        plan: Option<Arc<Plan>>,
     },
-    /// Apply `changes` that need no rollout. This also clears the undo log, so earlier pending changes can no longer be
-    /// discarded. If an unstarted plan becomes stale as a result, it is withdrawn.
-    Settle {
+    /// Add a plan. Its changes have no effect until it starts.
+    Propose {
         /// The cluster name.
         cluster: ClusterName,
-        /// The changes, applied in order.
-        changes: Vec<Change>,
-        /// The cluster's topology version when the planner decided that no rollout is needed, before applying
-        /// `changes`.
-        base: Version,
+        /// What the plan was asked to do.
+        request: Arc<ResolvedRequest>,
+        /// The plan, computed from the state after the changes of `request`.
+        plan: Arc<Plan>,
+    },
+    /// End the request of a plan that has succeeded, or of an open plan that is no longer needed.
+    Conclude {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// Why the request is not fulfilled. Empty if it is.
+        shortfalls: Vec<Shortfall>,
     },
     /// Make an empty cluster the successor of one in another group, whose clients then accept its topology.
     ImportTopology {
@@ -157,14 +161,14 @@ pub enum Op {
         /// Codes or names of the warnings acknowledged.
         acks: BTreeSet<Ack>,
     },
-    /// Reject a plan and discard its changes.
+    /// Reject a plan.
     Reject {
         /// The cluster name.
         cluster: ClusterName,
         /// The plan id.
         plan: PlanId,
     },
-    /// Withdraw a plan and discard its changes.
+    /// Withdraw a plan.
     Withdraw {
         /// The cluster name.
         cluster: ClusterName,
@@ -187,7 +191,7 @@ pub enum Op {
         /// The nodes, replicas first.
         nodes: Vec<NodeId>,
     },
-    /// Start an approved plan.
+    /// Apply the changes of an approved plan, and start its rollout.
     Start {
         /// The cluster name.
         cluster: ClusterName,
@@ -371,8 +375,8 @@ pub enum Op {
         /// The changes.
         reports: Vec<HealthReport>,
     },
-    /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. First withdraws or aborts any unfinished
-    /// plan and discards all pending changes.
+    /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. First aborts the rollout, and
+    /// withdraws the leader's earlier proposal.
     Eject {
         /// The cluster name.
         cluster: ClusterName,
@@ -741,8 +745,9 @@ impl Op {
             Self::DeleteCluster { .. } => "cluster.delete",
             Self::ImportTopology { .. } => "cluster.import",
             Self::Authenticate { .. } => "server.authenticate",
-            Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
-            Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
+            Self::Propose { .. } => "plan.propose",
+            Self::Conclude { .. } => "plan.conclude",
+            Self::Change { changes, .. } => match changes.as_slice() {
                 [change] => change.name(),
                 _ => "cluster.change",
             },
@@ -808,7 +813,8 @@ impl Op {
             | Self::ConfigureCluster { name, .. }
             | Self::DeleteCluster { name, .. } => Some(name),
             Self::Change { cluster, .. }
-            | Self::Settle { cluster, .. }
+            | Self::Propose { cluster, .. }
+            | Self::Conclude { cluster, .. }
             | Self::ImportTopology { cluster, .. }
             | Self::Authenticate { cluster, .. }
             | Self::ReportHealth { cluster, .. }
@@ -852,6 +858,23 @@ impl Op {
         }
     }
 
+    /// Returns the operation that proposes a plan which a test has built.
+    #[cfg(feature = "test-util")]
+    #[must_use]
+    pub fn propose(cluster: ClusterName, changes: Vec<Change>, plan: Arc<Plan>) -> Self {
+        Self::Propose { cluster, request: Arc::new(ResolvedRequest::of(&plan, changes)), plan }
+    }
+
+    /// Returns the changes that the operation applies or proposes for a user.
+    #[must_use]
+    pub fn changes(&self) -> &[Change] {
+        match self {
+            Self::Change { changes, .. } => changes,
+            Self::Propose { request, .. } => &request.changes,
+            _ => &[],
+        }
+    }
+
     /// Returns the required permission, or `None` if only the controller may submit the operation.
     #[must_use]
     pub fn permission(&self) -> Option<Permission> {
@@ -864,13 +887,12 @@ impl Op {
             | Self::Note { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. } => Some(Permission::Administer),
-            Self::Change { changes, .. } | Self::Settle { changes, .. }
-                if changes.iter().any(|c| matches!(c, Change::Import { .. })) =>
-            {
+            _ if self.changes().iter().any(|change| matches!(change, Change::Import { .. })) => {
                 Some(Permission::Administer)
             }
             Self::Change { .. }
-            | Self::Settle { .. }
+            | Self::Propose { .. }
+            | Self::Conclude { .. }
             | Self::Authenticate { .. }
             | Self::Withdraw { .. }
             | Self::ScheduleStart { .. }
@@ -909,6 +931,16 @@ impl Op {
 }
 
 impl Change {
+    /// Returns the nodes that the change adds.
+    #[must_use]
+    pub fn new_nodes(&self) -> &[Node] {
+        match self {
+            Self::Import { nodes, .. } => nodes,
+            Self::AddNode { node, .. } => std::slice::from_ref(node),
+            _ => &[],
+        }
+    }
+
     /// Returns the name used in audit records, such as `node.add`.
     #[must_use]
     pub const fn name(&self) -> &'static str {

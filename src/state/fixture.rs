@@ -53,7 +53,7 @@ pub(crate) fn import(cluster: &str, shards: &[(&str, &str)]) -> Op {
         values.push(Shard::new(shard, node, Weight::ONE));
     }
     let changes = vec![Change::Import { nodes, shards: values, table, replaces: None }];
-    Op::Change { cluster: ClusterName::new(cluster).unwrap(), changes, plan: None }
+    Op::Change { cluster: ClusterName::new(cluster).unwrap(), changes }
 }
 
 /// Builds a plan for the current cluster state, with one action per `(from, to, range)`.
@@ -98,7 +98,6 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
             scope: None,
             move_slots: None,
             switchover: false,
-            independent: false,
             roll: None,
             goal,
             add: Vec::new(),

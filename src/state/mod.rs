@@ -13,11 +13,12 @@ mod indexed;
 mod invariants;
 mod members;
 mod ownership;
-mod pending;
 mod precondition;
+mod request;
 mod restore;
 mod sessions;
 mod transitions;
+mod undo;
 mod view;
 
 pub use audit::{
@@ -25,7 +26,7 @@ pub use audit::{
 };
 pub use cluster::{
     Approval, ApprovedRoll, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS,
-    NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+    NODES_MAX, NodeHealth, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token, Verdict,
 };
 pub use command::{
     AuditOnlyOp, BASE_VERSION, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MaintenanceStep,
@@ -35,8 +36,12 @@ pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
 pub use ownership::{Overlap, Ownership};
-pub use pending::{PendingChange, ShardSettings, UndoLog};
 pub use precondition::{Precondition, Resource};
+pub use request::{
+    Choice, Desired, DesiredNodes, DesiredShard, Expectation, FollowUp, NodeActions, Previous, Propose, RepairOptions,
+    RequestedMove, ResolvedRequest, Switchover,
+};
 pub use restore::Restoration;
 pub use sessions::{Account, AccountId, Credential, Source};
 pub use transitions::{StateChange, Transition, Transitions};
+pub use undo::{Edit, ShardSettings, UndoLog};

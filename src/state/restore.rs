@@ -108,7 +108,7 @@ mod tests {
         let (cluster, name): (ClusterName, PlanId) = (id("main"), id("p-1"));
         let actions = |number| vec![ActionId(number)];
         for op in [
-            Op::Change { cluster: cluster.clone(), changes: Vec::new(), plan: Some(plan) },
+            Op::propose(cluster.clone(), Vec::new(), plan),
             Op::Start { cluster: cluster.clone(), plan: name.clone() },
             Op::Begin { cluster: cluster.clone(), plan: name.clone(), actions: actions(1) },
             Op::Finish {

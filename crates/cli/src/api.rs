@@ -90,8 +90,6 @@ pub struct Api {
     output: Output,
     /// See [`Settings::connection_error`].
     connection_error: Option<String>,
-    /// The flags that select the group and the cluster in a suggested command. `None` without a group.
-    group_flags: Option<String>,
 }
 
 impl Api {
@@ -124,7 +122,6 @@ impl Api {
             cluster,
             output: settings.output,
             connection_error: settings.connection_error.clone(),
-            group_flags: settings.seed_flags.is_none().then(|| settings.global_flags()),
         })
     }
 
@@ -142,22 +139,7 @@ impl Api {
         if let Some(message) = &self.connection_error {
             return Err(CliError::Exit(Exit::Unavailable, message.clone()));
         }
-        self.try_while(activity, request).map_err(|error| self.explain(error))
-    }
-
-    /// Converts an error. If another plan is in the way, adds the command that discards it.
-    fn explain(&self, error: ClientError) -> CliError {
-        let open = match &error {
-            ClientError::Problem(problem) if problem.code == "plan-open" => problem.plan.clone(),
-            _ => None,
-        };
-        match (CliError::from(error), open.zip(self.group_flags.as_ref())) {
-            (CliError::Exit(exit, message), Some((plan, flags))) => {
-                let hint = format!("if your request cannot wait, run `slotkeeper{flags} plan withdraw {plan}` first");
-                CliError::Exit(exit, format!("{message}\n  hint: {hint}"))
-            }
-            (other, _) => other,
-        }
+        self.try_while(activity, request).map_err(CliError::from)
     }
 
     /// Like [`Self::call_while`], for a caller that inspects the error. The error's text names servers by address.

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::state_dir::StateDir;
 use super::{UNUSED_PEER_ADDRESS, describe_open_error, failed};
-use crate::controller::{Cluster, PendingChange};
+use crate::controller::Cluster;
 use crate::raft::{self, Raft};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,15 +39,7 @@ pub fn read(root: &Path, nodes: &[NodeId]) -> Result<Option<LocalRecord>, LocalE
 }
 
 fn summarize(cluster: &Cluster, dir: &Path) -> LocalRecord {
-    let mut topology = cluster.topology();
-    // The next run of `apply` would discard the changes of a plan that has not started.
-    for change in cluster.pending_changes() {
-        if let PendingChange::SetShard { shard: id, from, .. } = change
-            && let Some(shard) = topology.shards.iter_mut().find(|shard| shard.id == id)
-        {
-            shard.weight = from.weight;
-        }
-    }
+    let topology = cluster.topology();
     let weights = topology.shards.iter().flat_map(|shard| {
         // With any other weight, the group would fill a shard that was drained and kept.
         let is_drained = shard.state == ShardState::Draining && topology.table.count_of(&shard.id) == 0;

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use slotkeeper_core::domain::{
-    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Role, Shard, ShardId,
-    ShardState,
+    Address, ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Shard, ShardId, ShardState,
 };
 use slotkeeper_driver::health::{ProbeError, Prober, contains_server};
 use tokio::time::{Instant, sleep_until};
@@ -18,7 +17,7 @@ use tracing::{info, warn};
 use self::tracker::HealthTracker;
 use super::planning::draft::draft;
 use super::{Caller, Change, Cluster, ControlError, Controller, Op, Propose};
-use crate::state::{PendingChange, UndoLog};
+use crate::state::{Edit, UndoLog};
 
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
 const BATCH_SIZE: usize = 256;
@@ -29,27 +28,13 @@ impl Controller {
         _ = self.inner.prober.set(prober);
     }
 
-    /// Refuses to plan for a new server that fails the probe of its cluster.
-    pub(super) async fn probe_new_nodes(
-        &self,
-        caller: &Caller,
-        cluster: &Cluster,
-        changes: Vec<Change>,
-    ) -> Result<(), ControlError> {
+    /// Refuses a new server that fails the probe of its cluster. A probe can send a password, so `changes` must have
+    /// been authorized.
+    pub(super) async fn probe_new_nodes(&self, cluster: &Cluster, changes: &[Change]) -> Result<(), ControlError> {
         let policy = &cluster.policy.health;
         let Some(prober) = self.inner.prober.get().filter(|_| policy.is_enabled()) else { return Ok(()) };
-        let after = cluster.with_changes(&changes)?;
-        if !changes.is_empty() {
-            // A probe can send a password, so the caller must be allowed to name the server.
-            self.dry_run_op(caller, Op::Change { cluster: cluster.name.clone(), changes, plan: None })?;
-        }
         let mut checks = Vec::new();
-        for change in after.pending_changes() {
-            let PendingChange::AddNode { node, .. } = change else { continue };
-            if after.is_drained(&node) {
-                continue;
-            }
-            let node = &after.nodes[&node].value;
+        for node in changes.iter().flat_map(Change::new_nodes) {
             checks.push(async move {
                 let result = prober.probe(policy, node).await;
                 result.map_err(|error| ControlError::NodeUnreachable(format!("cannot add {node}: {error}")))
@@ -179,7 +164,9 @@ impl HealthChecker {
     /// whose failover was already proposed is excluded.
     fn needs_failover(&self, cluster: &Cluster, node: &NodeId) -> bool {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
-        let is_proposed = self.proposed.contains(node) || cluster.nodes[node].value.state == NodeState::Lost;
+        let is_proposed = self.proposed.contains(node)
+            || cluster.open_failover().is_some_and(|open| open.changes_node(node))
+            || cluster.nodes[node].value.state == NodeState::Lost;
         shard.primary == *node
             && cluster.table.count_of(&shard.id) > 0
             && (!is_proposed || cluster.policy.health.failover == FailoverMode::Automatic)
@@ -222,20 +209,14 @@ impl HealthChecker {
         if !policy.manages_replication() {
             return Ok(errors);
         }
-        let pending = cluster.pending_changes();
-        let is_under_review = |id: &NodeId| {
-            pending.iter().any(|change| match change {
-                PendingChange::AddNode { node, .. } => node == id,
-                PendingChange::SetState { node, to: NodeState::Draining, .. } => node == id && cluster.active.is_none(),
-                _ => false,
-            })
-        };
+        let edits = cluster.list_edits();
+        let is_new = |id: &NodeId| edits.iter().any(|edit| matches!(edit, Edit::AddNode { node, .. } if node == id));
         let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
         let departed = list_departed_servers(&cluster);
         for shard in shards {
             let (mut leaving, remaining): (Vec<&Node>, Vec<&Node>) = shard
                 .nodes()
-                .filter(|id| !is_under_review(id))
+                .filter(|id| !is_new(id))
                 .map(|id| &cluster.nodes[id].value)
                 .partition(|node| node.id != shard.primary && node.state != NodeState::Active);
             leaving.extend(departed.iter().filter(|(id, _)| **id == shard.id).map(|(_, node)| node));
@@ -339,16 +320,14 @@ impl HealthChecker {
 
     /// Withdraws a proposed failover whose nodes have all recovered.
     async fn withdraw_if_recovered(&self, cluster: &Cluster) -> Result<(), ControlError> {
-        let Some(open) = cluster.open_plan().filter(|open| open.plan.author.role == Role::System) else {
+        let Some(open) = cluster.open_failover() else {
             return Ok(());
         };
-        let has_recovered = |change: &PendingChange| match change {
-            PendingChange::SetState { node, to: NodeState::Lost, .. } => {
-                cluster.health_status(node) == HealthStatus::Healthy
-            }
+        let has_recovered = |change: &Edit| match change {
+            Edit::SetState { node, to: NodeState::Lost, .. } => cluster.health_status(node) == HealthStatus::Healthy,
             _ => false,
         };
-        if *open.changes != cluster.pending_changes() || !open.changes.iter().all(has_recovered) {
+        if !open.edits.iter().all(has_recovered) {
             return Ok(());
         }
         let caller = Caller { reason: Some("the nodes have recovered".to_owned()), ..Caller::system("failover") };

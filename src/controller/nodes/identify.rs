@@ -8,16 +8,15 @@ use slotkeeper_core::domain::{Address, NodeId, Rejection, ShardId};
 use slotkeeper_driver::NodeAdmin;
 
 use super::address::authorize_connection;
-use crate::controller::planning::desired::{self, Desired, Reconciliation};
-use crate::controller::{Caller, Cluster, ControlError, Controller};
+use crate::controller::planning::desired::{self, Reconciliation};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Desired};
 
 const CONCURRENT_QUERIES: usize = 32;
 /// The number of recently removed servers that are asked for their ID.
 const FORMER_ADDRESSES_MAX: usize = 8;
 
 impl Controller {
-    /// Returns the changes that bring `base` to the `desired` state. `base` is `cluster`, with or without its pending
-    /// changes. Changes nothing.
+    /// Returns the changes that bring `cluster` to the `desired` state. Changes nothing.
     ///
     /// # Errors
     /// Fails if a name does not resolve, an address that no node has is unreachable, a new server cannot join, or no
@@ -26,11 +25,10 @@ impl Controller {
         &self,
         caller: &Caller,
         cluster: &Cluster,
-        base: &Cluster,
         desired: &Desired,
     ) -> Result<Reconciliation, ControlError> {
         let Some(inspector) = self.inspector(cluster.driver) else {
-            return Ok(desired::reconcile(base, desired, &self.identify_by_address(cluster, desired)?)?);
+            return Ok(desired::reconcile(cluster, desired, &self.identify_by_address(cluster, desired)?)?);
         };
         let identifier = Identifier { controller: self, caller, cluster, nodes: inspector.nodes() };
         let mut listed = desired.listed();
@@ -41,15 +39,15 @@ impl Controller {
         for address in desired.drain.iter().chain(&desired.drain_shards) {
             ids.insert(address.clone(), identifier.identify_drained(address).await?);
         }
-        let mut reconciled = desired::reconcile(base, desired, &ids)?;
-        let new: Vec<Address> = listed.into_iter().filter(|at| !base.nodes.contains_key(&ids[at])).collect();
-        let topology = base.planned_topology();
+        let mut reconciled = desired::reconcile(cluster, desired, &ids)?;
+        let new: Vec<Address> = listed.into_iter().filter(|at| !cluster.nodes.contains_key(&ids[at])).collect();
+        let topology = cluster.planned_topology();
         let inspections: Vec<_> = new.iter().map(|at| inspector.nodes().inspect(&topology, at, &new)).collect();
         let candidates: Vec<_> = stream::iter(inspections).buffered(CONCURRENT_QUERIES).try_collect().await?;
         reconciled.notes.extend(candidates.into_iter().flat_map(|candidate| candidate.notes));
-        match inspector.nodes().read_resizes(&base.topology(), &reconciled.resumable).await {
+        match inspector.nodes().read_resizes(&cluster.topology(), &reconciled.resumable).await {
             Ok(resumed) => reconciled.node_actions.resumed = resumed,
-            Err(_) if has_equal_shards(base) => {}
+            Err(_) if has_equal_shards(cluster) => {}
             Err(error) => reconciled.notes.push(format!(
                 "cannot tell whether an interrupted run has left the shards uneven, which --rebalance would correct: \
                  {error}"
@@ -109,7 +107,8 @@ impl Controller {
             ids.insert(address.clone(), find_recorded(cluster, address)?);
         }
         let listed = desired.listed();
-        let mut generated = self.fresh_names_for(&cluster.name, listed.len(), &[])?.into_iter().map(|(id, _)| id);
+        let new: Vec<_> = listed.iter().filter(|address| cluster.find_at(address).is_none()).cloned().collect();
+        let mut generated = self.fresh_names_for(&cluster.name, &new, &[])?.into_iter().map(|(id, _)| id);
         for address in listed {
             let id = cluster.find_at(&address).cloned().or_else(|| generated.next());
             ids.insert(address, id.expect("one ID was generated per address"));

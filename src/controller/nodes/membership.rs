@@ -49,23 +49,21 @@ impl Controller {
     }
 }
 
-/// Refuses a request that adds a server that cannot join, or removes one that cannot leave. Such a request must not
-/// supersede the open plan.
+/// Refuses a request that adds a server that cannot join, or removes one that cannot leave.
 pub(in crate::controller) async fn check_request(
     controller: &Controller,
     before: &Cluster,
     changes: &[Change],
-    propose: Option<&Propose>,
+    propose: &Propose,
 ) -> Result<(), ControlError> {
     let joins = changes.iter().filter_map(|change| {
         let Change::AddNode { node, place } = change else { return None };
         let replica_of = if let Place::ReplicaOf { shard } = place { Some(shard.clone()) } else { None };
-        let returns = propose.is_some_and(|propose| propose.repair_options.returning.contains(&node.id));
+        let returns = propose.repair_options.returning.contains(&node.id);
         (!returns).then(|| ActionKind::Join { node: node.id.clone(), replica_of })
     });
     let mut actions: Vec<ActionKind> = joins.collect();
-    let removals = propose.map(|propose| draft::removals(before, propose)).transpose()?;
-    actions.extend(removals.into_iter().flatten());
+    actions.extend(draft::removals(before, propose)?);
     let Some(inspector) = controller.inspector(before.driver).filter(|_| !actions.is_empty()) else { return Ok(()) };
     let after = before.with_changes(changes)?;
     let errors = inspector.nodes().check_membership(&after.topology(), &after.planned_topology(), &actions).await;

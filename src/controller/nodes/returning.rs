@@ -23,7 +23,7 @@ impl Controller {
         cluster: &Cluster,
         request: &Request,
     ) -> Result<Option<Request>, ControlError> {
-        let Some(propose) = request.propose.as_ref().filter(|propose| propose.repair && !propose.clean_up) else {
+        let Some(propose) = Some(&request.propose).filter(|propose| propose.repair && !propose.clean_up) else {
             return Ok(None);
         };
         let (Some(inspector), Target::Edits { changes: drains, done }) =
@@ -74,7 +74,7 @@ impl Controller {
             ));
             lost.extend(shard.nodes().filter(|id| Address::from(&cluster.nodes[*id].value).is_placeholder()).cloned());
         }
-        // An earlier repair has added these, and has not run.
+        // An aborted repair has added these.
         let waiting = cluster.plans.values().flat_map(|record| record.plan.list_returning_servers());
         for node in waiting.filter(|node| cluster.unjoined.contains_key(*node)) {
             changes.push(Change::UndrainNode { node: node.clone() });
@@ -88,7 +88,7 @@ impl Controller {
         changes.extend_from_slice(drains);
         let changes = make_room(cluster, changes);
         options.changes_topology = true;
-        let propose = Some(Propose { repair: false, repair_options: options, ..propose.clone() });
+        let propose = Propose { repair: false, repair_options: options, ..propose.clone() };
         Ok(Some(Request { target: Target::Edits { changes, done: done.clone() }, propose, ..request.clone() }))
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sha2::{Digest as _, Sha256};
 use slotkeeper_core::domain::{
     Action, ActionKind, ActionState, Base, CheckName, DriftKind, Goal, HealthStatus, Instant, Intent, Invalid, Limits,
     Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Resizes, SLOT_COUNT, Shard, ShardId,
@@ -11,12 +10,11 @@ use slotkeeper_core::domain::{
 use slotkeeper_driver::drift::COVERED_MAX;
 use slotkeeper_planner::{self as planner, AssemblyInput, EtaInput, Facts, Input, PlanError, ReviewInput, Roles};
 
-use super::independent::{find_superseded, is_independent};
 use super::scope::find_scope;
 use super::{history, recovery};
 use crate::controller::{Caller, Change, Cluster, ControlError, NodeActions, PlanRecord, Propose, Switchover, ids};
 use crate::raft::run_blocking;
-use crate::state::PendingChange;
+use crate::state::Edit;
 
 /// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
 const PLAN_BASE_BYTES: usize = 512 * 1024;
@@ -108,11 +106,11 @@ pub fn draft(
         returning: &cluster.returning_nodes(),
         facts,
     });
-    checks.retain(|check| is_relevant(cluster, propose, check.name));
+    checks.retain(|check| is_relevant(propose, check.name));
     let auto_approved = cluster.policy.is_small(&body, cluster.driver) && !checks.iter().any(|check| check.needs_ack);
     let plan = Plan {
-        id: new_plan_id(cluster, changes, random),
-        supersedes: find_superseded(cluster, propose, &caller.principal.name)?,
+        id: new_plan_id(cluster, random),
+        supersedes: propose.superseded().cloned(),
         reverts: propose.reverts.clone(),
         intent: Intent { remove, move_slots, ..intent(cluster, changes, propose, scope.shards) },
         base: Base {
@@ -127,7 +125,7 @@ pub fn draft(
         limits,
         approvals_required: if auto_approved { 0 } else { cluster.policy.approvals },
         author_may_approve: cluster.policy.author_may_approve,
-        author: cluster.find_open_author(propose.supersedes.as_ref()).unwrap_or(&caller.principal).clone(),
+        author: cluster.find_predecessor(propose).map_or(&caller.principal, |old| &old.plan.author).clone(),
         created_at: now,
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };
@@ -140,10 +138,10 @@ fn resolve_move(cluster: &Cluster, propose: &Propose) -> Result<Option<SlotMove>
 }
 
 /// Returns whether a check is about something that the request can change.
-fn is_relevant(cluster: &Cluster, propose: &Propose, check: CheckName) -> bool {
+const fn is_relevant(propose: &Propose, check: CheckName) -> bool {
     match check {
         CheckName::NotEmptied | CheckName::SingleNodeShard | CheckName::ZoneSingle | CheckName::HostSingle => {
-            !is_independent(cluster, propose)
+            !propose.repair && propose.switchover.is_none()
         }
         CheckName::OffBalance => !propose.repair_options.changes_topology && propose.move_slots.is_none(),
         _ => true,
@@ -324,16 +322,14 @@ pub fn will_join(cluster: &Cluster, node: &NodeId) -> bool {
     rank(cluster, node) == 2 || shard.primary == *node && shard.state == ShardState::Active
 }
 
-/// Returns the actions that remove the nodes of `propose` and of the open plan, replicas first. Skips the nodes that
+/// Returns the actions that remove the nodes of `propose`, replicas first. Skips the nodes that
 /// are already gone.
 ///
 /// # Errors
 /// Fails if slots or replicas depend on one of the nodes.
 pub fn removals(cluster: &Cluster, propose: &Propose) -> Result<Vec<ActionKind>, Rejection> {
-    let open = cluster.open_plan().filter(|open| open.plan.body.is_removal() && !propose.remove.is_empty());
-    let inherited = open.into_iter().flat_map(|open| open.plan.body.removed_nodes());
     let is_primary = |node: &NodeId| cluster.shard_of(node).is_some_and(|shard| shard.value.primary == *node);
-    let nodes = inherited.chain(&propose.remove).filter(|node| cluster.has_joined(node));
+    let nodes = propose.remove.iter().filter(|node| cluster.has_joined(node));
     let nodes: BTreeSet<(bool, &NodeId)> = nodes.map(|node| (is_primary(node), node)).collect();
     cluster.check_removals(nodes.iter().map(|(_, node)| *node))?;
     Ok(nodes.into_iter().map(|(_, node)| ActionKind::Remove { node: node.clone() }).collect())
@@ -570,37 +566,9 @@ fn missing_primary_reason(cluster: &Cluster, record: &PlanRecord) -> Option<Stri
     })
 }
 
-/// Returns the desired-state changes that `propose` implies, in addition to the requested ones. A proposal that
-/// continues an aborted plan reapplies the changes that the abort discarded. A proposal that reverts a plan undrains
-/// the shards and nodes that the plan drained.
-pub fn implied_changes(cluster: &Cluster, propose: &Propose) -> Result<Vec<Change>, Rejection> {
-    let mut changes = Vec::new();
-    if let Some(id) = &propose.supersedes {
-        let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
-        match (record.state, cluster.open_plan().filter(|_| !is_independent(cluster, propose))) {
-            (PlanState::Proposed | PlanState::Approved, _) => {}
-            (PlanState::Aborted, None) => changes = cluster.remaining_changes(record),
-            (PlanState::Aborted, Some(open)) => {
-                let open = &open.plan.id;
-                let reason = format!("cannot continue plan {id} while plan {open} is open: run or withdraw it first");
-                return Err(Rejection::conflict(reason));
-            }
-            (state, _) => {
-                let plan = id.to_string();
-                let state = state.as_str().to_owned();
-                return Err(Rejection::PlanState { plan, state, verb: "refresh".to_owned() });
-            }
-        }
-    }
-    if let Some(reverted) = &propose.reverts {
-        changes.extend(undrains(cluster, reverted)?);
-    }
-    Ok(changes)
-}
-
-/// Returns the changes that undrain the shards and primaries that a plan drained. Shards whose nodes are all lost are
-/// skipped.
-fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
+/// Returns the changes that a revert needs: it undrains the shards and primaries that its plan drained. Shards whose
+/// nodes are all lost are skipped.
+pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
     let record = revertible_record(cluster, reverted)?;
     let drained = &record.plan.intent.drain;
     let shards = drained.iter().filter_map(|id| cluster.shards.get(id)).map(|shard| &shard.value);
@@ -610,9 +578,9 @@ fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejecti
     // A replica placement or a switchover can replace a primary without draining it. If a later request drained that
     // node, the revert must not undrain it.
     let was_drained = |id: &NodeId| {
-        let drains = |change: &PendingChange| matches!(change, PendingChange::SetState { node, .. } if node == id);
+        let drains = |change: &Edit| matches!(change, Edit::SetState { node, .. } if node == id);
         let intent = &record.plan.intent;
-        intent.placement.is_none() && !intent.switchover || record.changes.iter().any(drains)
+        intent.placement.is_none() && !intent.switchover || record.edits.iter().any(drains)
     };
     let primaries = current_promotions(cluster, record).map(|(_, from, _)| from);
     let primaries = primaries.filter(|&node| rank(cluster, node) == 1 && was_drained(node));
@@ -690,7 +658,7 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
 /// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
 fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Option<Resizes>) -> Intent {
     let goal = propose.goal.unwrap_or(Goal::EXACT_BALANCE);
-    let reason = reason(cluster, propose);
+    let reason = propose.reason.clone();
     let switchover = propose.switchover.is_some();
     if propose.repair || !propose.remove.is_empty() || switchover {
         // Such a plan adds, drains and reweights no shards, so leave those lists empty.
@@ -706,7 +674,6 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
             reason,
             placement,
             switchover,
-            independent: is_independent(cluster, propose),
             roll: None,
         };
     }
@@ -714,9 +681,9 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
     let slots = |shard: &Shard| counts.get(&shard.id).copied().unwrap_or(0);
     let shards = || cluster.shards.values().map(|shard| &shard.value);
     let empty = |shard: &&Shard| shard.state == ShardState::Active && shard.weight.get() > 0 && slots(shard) == 0;
-    let pending = cluster.pending_changes();
-    let added = pending.iter().filter_map(|change| match change {
-        PendingChange::AddNode { node, .. } => Some(node),
+    let edits = cluster.list_edits();
+    let added = edits.iter().filter_map(|change| match change {
+        Edit::AddNode { node, .. } => Some(node),
         _ => None,
     });
     let added: BTreeSet<&NodeId> = added.chain(cluster.unjoined.keys()).collect();
@@ -731,15 +698,11 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
             })
     };
     let leaving = |shard: &&Shard| shard.state == ShardState::Draining && slots(shard) > 0;
-    let inherited = pending.iter().filter_map(|change| match change {
-        PendingChange::SetShard { shard, from, to } if from.weight != to.weight => Some((shard.clone(), to.weight)),
-        _ => None,
-    });
     let requested = changes.iter().filter_map(|change| match change {
         Change::SetShard { shard, weight: Some(weight), .. } => Some((shard.clone(), *weight)),
         _ => None,
     });
-    let reweight: BTreeMap<ShardId, Weight> = inherited.chain(requested).collect();
+    let reweight: BTreeMap<ShardId, Weight> = requested.collect();
     Intent {
         goal,
         scope,
@@ -762,41 +725,12 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose, scope: Optio
         reason,
         placement: propose.placement,
         switchover,
-        independent: false,
         roll: None,
     }
 }
 
-/// Returns the reason of the request. Without one, a plan that continues the work of the open plan keeps its reason.
-/// A switchover continues nothing.
-fn reason(cluster: &Cluster, propose: &Propose) -> String {
-    let kind = (propose.repair, !propose.remove.is_empty(), &propose.reverts);
-    let open = cluster.open_plan().map(|open| &open.plan);
-    let open = open.filter(|open| !open.intent.switchover && propose.switchover.is_none());
-    let continued = open.filter(|open| (open.body.is_repair(), open.body.is_removal(), &open.reverts) == kind);
-    continued.filter(|_| propose.reason.is_empty()).map_or(&propose.reason, |open| &open.intent.reason).clone()
-}
-
-/// Returns whether `changes` is non-empty and only drains or undrains. Such changes are idempotent.
-fn only_drains(changes: &[Change]) -> bool {
-    use Change as C;
-    let is_drain = |change: &Change| {
-        matches!(change, C::DrainNode { .. } | C::DrainShard { .. } | C::UndrainNode { .. } | C::UndrainShard { .. })
-    };
-    !changes.is_empty() && changes.iter().all(is_drain)
-}
-
-/// Returns an unused plan id. If `changes` only drain or undrain, the id is a hash of the changes and the cluster
-/// version. Identical concurrent requests then get the same id, and only the first is committed.
-fn new_plan_id(cluster: &Cluster, changes: &[Change], random: &dyn Fn() -> ids::Bits) -> PlanId {
-    let bits = |number: u64| {
-        if !only_drains(changes) {
-            return random();
-        }
-        let seed = serde_json::to_vec(&(&cluster.id, cluster.version(), changes, number));
-        Sha256::digest(seed.expect("changes serialize to JSON: all map keys are strings")).into()
-    };
-    let mut candidates = (0..).map(|number| ids::plan_id(&bits(number)));
+fn new_plan_id(cluster: &Cluster, random: &dyn Fn() -> ids::Bits) -> PlanId {
+    let mut candidates = std::iter::repeat_with(|| ids::plan_id(&random()));
     candidates.find(|id| !cluster.plans.contains_key(id)).expect("an endless sequence of plan ids has an unused one")
 }
 

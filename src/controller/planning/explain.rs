@@ -48,7 +48,7 @@ impl Controller {
 
 fn explain(cluster: &Cluster, slot: Slot) -> Explanation {
     let owner = cluster.table.owner(slot).cloned();
-    let record = cluster.active_plan().or_else(|| cluster.open_plan());
+    let record = cluster.active_plan().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence));
     let mut because = vec![match &owner {
         None => format!("slot {slot} has no owner"),
         Some(owner) => {

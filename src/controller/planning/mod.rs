@@ -6,5 +6,4 @@ pub(super) mod explain;
 mod history;
 mod scope;
 pub(super) mod recovery;
-pub mod independent;
 pub(super) mod slot_move;

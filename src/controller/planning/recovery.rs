@@ -33,7 +33,7 @@ pub fn add_node_repairs(
     found: &NodeFindings,
     facts: &Facts,
 ) -> PlanBody {
-    let is_full = propose.repair && !propose.clean_up || propose.repair_options.changes_topology;
+    let is_full = propose.is_full_repair();
     let promoted: BTreeSet<&NodeId> = body
         .actions
         .iter()

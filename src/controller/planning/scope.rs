@@ -6,7 +6,7 @@ use slotkeeper_core::domain::{NodeId, NodeState, Plan, PlanState, Resize, Resize
 use slotkeeper_planner::{self as planner, Input, PlanError};
 
 use crate::controller::{Change, Cluster, Propose};
-use crate::state::{PendingChange, ShardSettings};
+use crate::state::{Edit, ShardSettings};
 
 /// The limit on the moves of a plan.
 #[derive(Default)]
@@ -59,7 +59,9 @@ pub fn find_scope(
 /// Returns the resizes of the plan that the request refreshes, or repeats after an abort. An abort makes the addition
 /// of a partly filled shard permanent, so only the plan remembers it.
 fn find_continued(cluster: &Cluster, propose: &Propose, requested: &Resizes) -> Resizes {
-    let refreshed = propose.supersedes.as_ref().and_then(|id| cluster.plans.get(id)).map(|record| &*record.plan);
+    let aborted = propose.superseded().and_then(|id| cluster.plans.get(id)).filter(|record| !record.is_open());
+    let refreshed =
+        aborted.or_else(|| cluster.find_predecessor(propose).filter(|old| old.is_open())).map(|record| &*record.plan);
     let is_leaving = |id| cluster.shards.get(id).is_none_or(|shard| shard.value.state == ShardState::Draining);
     let repeated = find_last_abort(cluster).filter(|plan| plan.intent.drain.iter().all(is_leaving));
     let Some(plan) = refreshed.or(repeated) else { return Resizes::new() };
@@ -84,9 +86,9 @@ fn find_last_abort(cluster: &Cluster) -> Option<&Plan> {
 fn is_beside_unfinished_shards(cluster: &Cluster, input: &Input<'_>, propose: &Propose) -> bool {
     let Some(actions) = propose.node_actions.as_ref().filter(|actions| !actions.named.is_empty()) else { return false };
     let mut named = actions.named.clone();
-    named.extend(cluster.pending_changes().into_iter().filter_map(|change| match change {
-        PendingChange::AddNode { node, .. } | PendingChange::SetState { node, .. } => Some(node),
-        PendingChange::SetShard { .. } => None,
+    named.extend(cluster.list_edits().into_iter().filter_map(|change| match change {
+        Edit::AddNode { node, .. } | Edit::SetState { node, .. } => Some(node),
+        Edit::SetShard { .. } => None,
     }));
     let wants_slots = |shard: &Shard| shard.state == ShardState::Active && shard.weight.get() > 0;
     let counted = input.shards.iter().zip(cluster.table.counts());
@@ -102,16 +104,16 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
     let mut former = BTreeMap::new();
     let mut formerly_inactive = BTreeSet::new();
     let mut formerly_active = BTreeSet::new();
-    for change in cluster.pending_changes() {
+    for change in cluster.list_edits() {
         match change {
-            PendingChange::SetShard { shard, from, .. } => {
+            Edit::SetShard { shard, from, .. } => {
                 let ShardSettings { weight, min_slots, max_slots, pinned } = from;
                 let pinned = pinned.iter().flat_map(|range| range.slots()).collect();
                 let current = cluster.shards[&shard].value.clone();
                 former.insert(shard, Shard { weight, min_slots, max_slots, pinned, ..current });
             }
-            PendingChange::SetState { node, from: NodeState::Active, .. } => _ = formerly_active.insert(node),
-            PendingChange::SetState { node, .. } | PendingChange::AddNode { node, .. } => {
+            Edit::SetState { node, from: NodeState::Active, .. } => _ = formerly_active.insert(node),
+            Edit::SetState { node, .. } | Edit::AddNode { node, .. } => {
                 formerly_inactive.insert(node);
             }
         }
@@ -130,7 +132,7 @@ fn list_former_shards(cluster: &Cluster, changes: &[Change]) -> Vec<Shard> {
 }
 
 /// Returns the shards that `changes` undrain after the last rollout was aborted while draining them. The abort has
-/// already made them active, so no change is pending.
+/// already made them active, so the undo log does not show them.
 fn find_half_drained(cluster: &Cluster, changes: &[Change]) -> Vec<ShardId> {
     let aborted = find_last_abort(cluster);
     let undrained = changes.iter().filter_map(|change| match change {

@@ -1,17 +1,8 @@
 //! A request to move named slots.
 
-use slotkeeper_core::domain::{Address, Plan, Rejection, SlotMove, SlotRange};
+use slotkeeper_core::domain::{Plan, Rejection, SlotMove};
 
-use crate::controller::Cluster;
-
-/// Slots to move to one shard.
-#[derive(Clone, Debug)]
-pub enum RequestedMove {
-    /// To a shard whose ID is known.
-    ToShard(SlotMove),
-    /// To the shard of a server that the same request adds.
-    ToNewServer(Vec<SlotRange>, Address),
-}
+use crate::controller::{Cluster, RequestedMove};
 
 impl RequestedMove {
     /// Finds the shard in `cluster`, to which the request's changes must already be applied.

@@ -1,66 +1,79 @@
 //! The one way in which users change a cluster. Every route that adds, drains or plans builds a [`Request`].
 //!
-//! `waiting` decides how a request relates to the plan that is open or running, and `start` starts plans once they are
-//! approved. See decision 0060.
+//! `relate` compares a request with the other plans, `refresh` plans it again, and `verdict` judges its result. On the
+//! leader, `queue` takes these steps for the requests that wait. See decision 0060.
 
-pub(super) mod start;
-mod waiting;
+pub(super) mod queue;
+mod refresh;
+mod relate;
+mod verdict;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, NodeId, Rejection};
+use slotkeeper_core::domain::{ClusterName, NodeId};
 
-use self::waiting::Progress;
-use super::change::{Basis, is_concurrent_change};
-use super::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Desired, Op, Propose, Reconciliation};
+use self::relate::Progress;
+use super::change::Commit;
+use super::{
+    Caller, Change, ChangeResult, Cluster, ControlError, Controller, Desired, Expectation, FollowUp, Op, Previous,
+    Propose, Reconciliation, ResolvedRequest,
+};
 
-/// How often a request starts over because another one came first.
-const ATTEMPTS_MAX: u32 = 16;
+/// How often a request starts over because a rollout has started or ended meanwhile.
+const ATTEMPTS_MAX: u32 = 4;
 
 /// What a user asks of a cluster.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// The nodes and shards to change.
     pub target: Target,
-    /// The options of the plan. `None` leaves the changes pending for the caller's next plan.
-    pub propose: Option<Propose>,
+    /// The options of the plan.
+    pub propose: Propose,
     /// Whether the drained nodes stay in the cluster.
     pub keep: bool,
     /// Whether the plan starts once it is approved.
     pub start: bool,
     /// Whether to compute the result without committing it.
     pub dry_run: bool,
+    /// What remains to be planned after the rollout, as far as the caller knows.
+    pub follow_up: Option<FollowUp>,
 }
 
 /// The two ways to state a change.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// Edits that add to the caller's open plan.
+    /// Changes to the present state.
     Edits {
         /// The edits.
         changes: Vec<Change>,
         /// The nodes that the request would add or drain, but that an earlier one has added or removed.
         done: Vec<NodeId>,
     },
-    /// A whole goal, which replaces the caller's open plan.
+    /// A whole goal.
     Desired(Desired),
 }
 
 impl Request {
     /// Creates a request for `changes` with the default options.
     #[must_use]
-    pub const fn new(changes: Vec<Change>, propose: Option<Propose>) -> Self {
-        Self { target: Target::Edits { changes, done: Vec::new() }, propose, keep: false, start: false, dry_run: false }
+    pub const fn new(changes: Vec<Change>, propose: Propose) -> Self {
+        Self {
+            target: Target::Edits { changes, done: Vec::new() },
+            propose,
+            keep: false,
+            start: false,
+            dry_run: false,
+            follow_up: None,
+        }
     }
 }
 
 impl Controller {
-    /// Commits the changes of `request` with their plan. Returns the result, and what the comparison with the cluster
-    /// has found. A request that is repeated gets the same plan, or none once that has run.
+    /// Proposes the plan for `request`. Returns the result, and what the comparison with the cluster has found. A
+    /// request that is repeated gets the same plan, or none once that has run.
     ///
     /// # Errors
-    /// Returns [`ControlError::PlanOpen`] if the request conflicts with an open plan, and otherwise the errors of
-    /// [`Self::change`]. If it returns those of [`Self::start`], the plan stays open.
+    /// Returns the errors of [`Self::change`]. If it returns those of [`Self::start`], the plan stays open.
     pub async fn request(
         &self,
         caller: &Caller,
@@ -72,9 +85,9 @@ impl Controller {
             attempts += 1;
             self.linearize_for(&caller.principal).await?;
             let seen = self.cluster(name)?;
-            let is_overtaken = || self.cluster(name).is_ok_and(|now| !now.has_same_work(&seen));
-            match Box::pin(self.attempt(caller, &seen, request)).await {
-                Err(error) if attempts < ATTEMPTS_MAX && may_be_race(&error) && is_overtaken() => {}
+            let is_overtaken = || self.cluster(name).is_ok_and(|now| now.active != seen.active);
+            match Box::pin(self.attempt(caller, &seen, request, Commit::unless(request.dry_run))).await {
+                Err(ControlError::Rejected(_)) if attempts < ATTEMPTS_MAX && is_overtaken() => {}
                 result => break result?,
             }
         };
@@ -89,81 +102,94 @@ impl Controller {
         caller: &Caller,
         seen: &Arc<Cluster>,
         request: &Request,
+        commit: Commit,
     ) -> Result<(ChangeResult, Reconciliation), ControlError> {
-        let name = &seen.name;
-        if let Some(receipt) = self.previous_receipt(caller, name)? {
-            return Ok((self.change_result(name, receipt, None, None)?, Reconciliation::default()));
+        if let Some(receipt) = self.previous_receipt(caller, &seen.name)? {
+            return Ok((self.change_result(&seen.name, receipt, None, None)?, Reconciliation::default()));
         }
-        let expanded = Box::pin(self.expand_repair(caller, seen, request)).await?;
-        let request = expanded.as_ref().unwrap_or(request);
-        let mut propose = request.propose.clone();
-        if propose.as_ref().is_some_and(|propose| propose.repair || propose.switchover.is_some()) {
-            let changed = self.change(caller, name, Vec::new(), propose, request.dry_run).await?;
-            return Ok((changed, Reconciliation::default()));
-        }
-        if let Some(precondition) = &caller.precondition {
-            precondition.check(seen)?;
-        }
-        let mut found = match &request.target {
-            Target::Edits { changes, done } => waiting::describe_edits(seen, changes, done),
-            Target::Desired(desired) => self.reconcile(caller, seen, seen, desired).await?,
+        caller.precondition.iter().try_for_each(|precondition| precondition.check(seen))?;
+        let (resolved, mut found) = self.resolve(caller, seen, request).await?;
+        let changed = match relate::find_progress(seen, &resolved, &found) {
+            Some(Progress::Running) => ChangeResult::uncommitted(Arc::clone(seen), seen.active_plan().cloned()),
+            Some(Progress::Done) => {
+                let no_plan_reason = Some("the cluster is already as requested".to_owned());
+                ChangeResult { no_plan_reason, ..ChangeResult::uncommitted(Arc::clone(seen), None) }
+            }
+            None => Box::pin(self.propose_if_idle(caller, seen, resolved.clone(), commit)).await?,
         };
-        if let Target::Edits { done, .. } = &request.target
-            && let Some(reason) = waiting::describe_aborted_growth(seen, &done.iter().cloned().collect())
-        {
-            return Err(Rejection::conflict(reason).into());
+        if changed.plan.is_none() {
+            self.finish_without_plan(caller, &changed.cluster, &resolved, commit, &mut found).await?;
         }
-        if let Some(progress) = waiting::find_progress(seen, request, &found) {
-            return Ok(report_progress(seen, progress, found));
-        }
-        if seen.active.is_none() {
-            waiting::check_owner(seen, caller, request)?;
-        } else if !seen.is_interrupted_by(&found.changes) {
-            seen.ensure_no_rollout()?;
-        }
-        let mut discards = Vec::new();
-        match (&request.target, &mut propose) {
-            (Target::Desired(desired), Some(propose)) => {
-                discards = waiting::list_discards(seen);
-                if !discards.is_empty() {
-                    found = self.reconcile(caller, seen, &seen.with_changes(&discards)?, desired).await?;
-                }
-                found.node_actions.removals.retain(|_| !request.keep);
-                found.node_actions.named.clone_from(&found.named);
-                propose.node_actions = Some(found.node_actions.clone());
-            }
-            (Target::Edits { .. }, Some(propose)) => waiting::extend(seen, request, propose, &mut found)?,
-            (_, None) if request.keep || request.start => {
-                return Err(Rejection::invalid("propose", &"must be true for keep and start").into());
-            }
-            (_, None) => {}
-        }
-        if propose.is_some() {
-            self.probe_new_nodes(caller, seen, [&discards[..], &found.changes].concat()).await?;
-        }
-        let basis = Basis { seen: Some(seen), discards: &discards };
-        let changed = self.change_on(basis, caller, name, found.changes.clone(), propose, request.dry_run).await?;
-        if changed.plan.is_none() && request.propose.is_some() {
-            self.finish_without_plan(caller, &changed.cluster, request, &mut found).await?;
-            if let Some(open) = seen.open_plan().filter(|_| !discards.is_empty()) {
-                found.notes.push(format!("this request withdraws your plan {}", open.plan.id));
-                found.acts_at_once = true;
-            }
-        }
+        found.notes.extend(relate::describe_other_plans(seen, caller, &resolved, &changed, &found.named));
         Ok((changed, found))
     }
 
-    /// Removes the nodes that the request drains and that need no plan, such as a cache's replica.
+    /// Derives the changes of a request from the present state.
+    async fn resolve(
+        &self,
+        caller: &Caller,
+        seen: &Cluster,
+        request: &Request,
+    ) -> Result<(ResolvedRequest, Reconciliation), ControlError> {
+        let expanded = Box::pin(self.expand_repair(caller, seen, request)).await?;
+        let Request { target, propose: mut options, keep, start, mut follow_up, .. } =
+            expanded.unwrap_or_else(|| request.clone());
+        if let Some(Previous::Amended(id)) = &options.previous {
+            seen.check_amendment(id, &caller.principal)?;
+        }
+        let found = match &target {
+            Target::Edits { changes, done } => relate::describe_edits(seen, changes, done)?,
+            Target::Desired(desired) => self.reconcile(caller, seen, desired).await?,
+        };
+        if let (Target::Desired(desired), false) = (target, found.rejoining.is_empty()) {
+            follow_up = Some(FollowUp::Rejoin(desired));
+        }
+        let actions = options.node_actions.insert(found.node_actions.clone());
+        actions.removals.retain(|_| !keep);
+        actions.named.clone_from(&found.named);
+        let mut changes = found.changes.clone();
+        self.complete_changes(caller, seen, &mut changes, Some(&options)).await?;
+        let is_observed = seen.driver.capabilities().observes_nodes || seen.policy.health.is_enabled();
+        let expectation = (is_observed && !options.clean_up).then(|| Expectation {
+            nodes: found.listed.clone(),
+            follow_up,
+            starts_follow_up: start,
+            ..Expectation::default()
+        });
+        Ok((ResolvedRequest { changes, options, expectation }, found))
+    }
+
+    async fn propose_if_idle(
+        &self,
+        caller: &Caller,
+        seen: &Cluster,
+        request: ResolvedRequest,
+        commit: Commit,
+    ) -> Result<ChangeResult, ControlError> {
+        if !seen.is_interrupted_by(&request.changes) {
+            seen.ensure_no_rollout()?;
+        }
+        self.propose(caller, seen, request, commit).await
+    }
+
+    /// Ends a request that needs no plan: removes the nodes that it drains, such as a cache's replica, judges the result,
+    /// and closes the plan that the request supersedes.
     async fn finish_without_plan(
         &self,
         caller: &Caller,
         cluster: &Cluster,
-        request: &Request,
+        request: &ResolvedRequest,
+        commit: Commit,
         found: &mut Reconciliation,
     ) -> Result<(), ControlError> {
-        found.notes.extend(waiting::describe_aborted_growth(cluster, &found.named));
-        let removals = found.node_actions.removals.iter().filter(|_| !request.keep);
-        let mut nodes: Vec<NodeId> = removals.cloned().collect();
+        let name = || cluster.name.clone();
+        let submit = async |op| match commit {
+            Commit::Nothing => Ok(()),
+            _ => self.submit(&caller.for_later_command(), op).await.map(drop),
+        };
+        found.notes.extend(relate::describe_aborted_growth(cluster, &found.named));
+        let mut nodes: Vec<NodeId> =
+            request.options.node_actions.iter().flat_map(|actions| actions.removals.clone()).collect();
         nodes.retain(|node| cluster.is_drained(node) && !cluster.needs_plan_to_remove(node));
         nodes.sort_by_cached_key(|node| (cluster.is_primary(node), node.clone()));
         nodes.dedup();
@@ -171,33 +197,20 @@ impl Controller {
             found.notes.push(format!("this request removes {}, which needs no plan", cluster.nodes[node].value));
             found.acts_at_once = true;
         }
-        if !nodes.is_empty() && !request.dry_run {
-            self.submit(&caller.for_later_command(), Op::RemoveDrained { cluster: cluster.name.clone(), nodes })
-                .await?;
+        if !nodes.is_empty() {
+            submit(Op::RemoveDrained { cluster: name(), nodes }).await?;
         }
-        Ok(())
+        found.shortfalls = Box::pin(self.find_shortfalls(&cluster.name, request.expectation.as_ref(), false)).await?;
+        let superseded = request.options.superseded().and_then(|id| cluster.plans.get(id));
+        let Some(plan) = superseded.filter(|old| old.is_open()).map(|old| old.plan.id.clone()) else { return Ok(()) };
+        found.notes.push(format!("this request withdraws plan {plan}"));
+        found.acts_at_once = true;
+        submit(match request.options.previous {
+            Some(Previous::Amended(_)) => Op::Withdraw { cluster: name(), plan },
+            _ => Op::Conclude { cluster: name(), plan, shortfalls: found.shortfalls.clone() },
+        })
+        .await
     }
-}
-
-fn may_be_race(error: &ControlError) -> bool {
-    is_concurrent_change(error) || matches!(error, ControlError::Rejected(Rejection::RolloutActive { .. }))
-}
-
-fn report_progress(
-    cluster: &Arc<Cluster>,
-    progress: Progress,
-    mut found: Reconciliation,
-) -> (ChangeResult, Reconciliation) {
-    let (plan, no_plan_reason) = match progress {
-        Progress::Running => (cluster.active_plan().cloned(), None),
-        Progress::Done => {
-            let other = cluster.active_plan().or_else(|| cluster.open_plan()).map(|record| &record.plan);
-            found.notes.extend(other.map(|plan| format!("plan {} of {} stays as it is", plan.id, plan.author.name)));
-            (None, Some("the cluster is already as requested".to_owned()))
-        }
-    };
-    let version = cluster.version();
-    (ChangeResult { receipt: None, cluster: Arc::clone(cluster), version, plan, no_plan_reason }, found)
 }
 
 impl Caller {

@@ -104,7 +104,7 @@ async fn only_routine_changes_of_the_same_cluster_wait_for_the_interval() {
 
     let is_delayed = async |cluster: &ClusterName, change: Change| {
         let (before, started) = (controller.cluster(cluster).unwrap().version(), tokio::time::Instant::now());
-        fixture.submit(Op::Change { cluster: cluster.clone(), changes: vec![change], plan: None }).await.unwrap();
+        fixture.submit(Op::Change { cluster: cluster.clone(), changes: vec![change] }).await.unwrap();
         controller.publisher().wait_newer(cluster, before, DEADLINE).await.unwrap();
         started.elapsed() > Duration::from_millis(10)
     };

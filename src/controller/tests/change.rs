@@ -68,7 +68,7 @@ async fn concurrent_change_causes_replanning() {
         max_slots: None,
         pinned: None,
     };
-    fixture.group.inject_before_next(command(0, Op::Change { cluster: main(), changes: vec![weight], plan: None }));
+    fixture.group.inject_before_next(command(0, Op::Change { cluster: main(), changes: vec![weight] }));
     let changed = fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
     let body = &changed.plan.unwrap().plan.body;
     let a = body.shards.iter().find(|shard| shard.id == id("a")).unwrap();
@@ -237,7 +237,7 @@ async fn concurrent_proposal_is_superseded() {
     let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-16383"), ("b", "")]).await;
     let other = draft::draft(&fixture.cluster(), &[], &balance(), &admin(), Instant(START_MS), &|| [7; 32], None);
     let other = Arc::new(other.unwrap().plan.unwrap());
-    let propose = Op::Change { cluster: main(), changes: Vec::new(), plan: Some(Arc::clone(&other)) };
+    let propose = Op::propose(main(), Vec::new(), Arc::clone(&other));
     fixture.group.inject_before_next(command(0, propose));
     let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
     assert_eq!(record.plan.supersedes.as_ref(), Some(&other.id));

@@ -103,7 +103,7 @@ fn observe_rollback(mut state: State, plan: Plan) -> Rollback {
     let roll_back = |acks| Op::Steer { cluster: id("main"), plan: id("p-1"), verb: SteerVerb::RollBack, acks };
 
     let before = layout(&state);
-    submit(&mut state, Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(plan)) });
+    submit(&mut state, Op::propose(id("main"), Vec::new(), Arc::new(plan)));
     for op in [Op::Start { cluster: id("main"), plan: id("p-1") }, begin(), finish()] {
         submit(&mut state, op);
     }

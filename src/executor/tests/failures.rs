@@ -346,7 +346,7 @@ async fn driver_receives_acknowledgements() {
     let second = plan(&fixture.cluster(), "p-2", &moves);
     let second = Arc::new(Plan { checks, created_at: now, expires_at: now.plus_ms(60_000), ..second });
     let (cluster, plan, digest) = (main_cluster(), id::<PlanId>("p-2"), Digest::of_plan(&second));
-    fixture.submit(Op::Change { cluster: cluster.clone(), changes: Vec::new(), plan: Some(second) }).await;
+    fixture.submit(Op::propose(cluster.clone(), Vec::new(), second)).await;
     let acks = ["data-loss", "big-key"].map(id).into();
     let reviewer = Caller { principal: principal("rev", Role::Admin), ..admin() };
     let approve = Op::Approve { cluster: cluster.clone(), plan: plan.clone(), digest, acks };
@@ -374,13 +374,13 @@ async fn rejected_promotion_does_not_delay_other_shards() {
     let failover = Failover { shard: id("a"), from, to: promoted };
     let submit = async |op| controller.submit(&admin(), op).await.unwrap();
     submit(create("main", DriverKind::Redis)).await;
-    submit(Op::Change { cluster, changes, plan: None }).await;
+    submit(Op::Change { cluster, changes }).await;
     let (now, current) = (controller.now(), controller.cluster(&main_cluster()).unwrap());
     let moves = [("c", "a", "9000-9003"), ("a", "c", "0-3"), ("b", "c", "8192-8195")];
     let mut plan = Plan { created_at: now, expires_at: now.plus_ms(60_000), ..plan(&current, "p-1", &moves) };
     plan.body.actions[0].kind = ActionKind::Promote { shard: id("a"), from: id("node-a"), to: id("node-1") };
     plan.base.fingerprint = current.fingerprint(&plan.body.moved_slots());
-    submit(Op::Change { cluster: main_cluster(), changes: Vec::new(), plan: Some(Arc::new(plan)) }).await;
+    submit(Op::propose(main_cluster(), Vec::new(), Arc::new(plan))).await;
     submit(Op::Start { cluster: main_cluster(), plan: id("p-1") }).await;
     let followed = Op::Observe { cluster: main_cluster(), failovers: vec![failover] };
     controller.submit(&Caller::system("observer"), followed).await.unwrap();

@@ -91,7 +91,7 @@ impl Fixture {
             ..plan(&fixture.cluster(), "p-1", &moves)
         };
         let changes: Vec<Change> = Vec::new();
-        fixture.submit(Op::Change { cluster: main_cluster(), changes, plan: Some(Arc::new(plan)) }).await;
+        fixture.submit(Op::propose(main_cluster(), changes, Arc::new(plan))).await;
         fixture.submit(Op::Start { cluster: main_cluster(), plan: id("p-1") }).await;
         fixture
     }

@@ -40,11 +40,15 @@ impl App {
         name: &ClusterName,
         attempt: impl Fn() -> BoxFuture<'a, Result<T, ApiError>>,
     ) -> Result<T, ApiError> {
-        let list_nodes = || self.controller.cluster(name).ok().map(|cluster| cluster.nodes.clone());
+        let list_nodes =
+            || self.controller.cluster(name).ok().map(|cluster| (cluster.nodes.clone(), cluster.plans_proposed));
         for _ in 0..RETRIES_MAX {
             let before = list_nodes();
             match attempt().await {
-                Err(error) if error.status() == StatusCode::CONFLICT && list_nodes() != before => {}
+                Err(error)
+                    if error.status() == StatusCode::CONFLICT
+                        && error.problem().plan.is_none()
+                        && list_nodes() != before => {}
                 result => return result,
             }
         }
@@ -57,7 +61,8 @@ impl App {
         name: &ClusterName,
         request: &Request,
     ) -> Result<(ChangeResult, Reconciliation), ApiError> {
-        self.controller.request(caller, name, request).await.map_err(|error| self.cluster_error(name, error))
+        let result = self.controller.request(caller, name, request).await;
+        result.map_err(|error| self.cluster_error(name, error))
     }
 }
 
@@ -179,7 +184,7 @@ impl Edits<'_> {
         Ok(id)
     }
 
-    pub fn to_request(&self, propose: Option<Propose>) -> Request {
+    pub fn to_request(&self, propose: Propose) -> Request {
         let target = Target::Edits { changes: self.changes.clone(), done: self.done.clone() };
         Request { target, ..Request::new(Vec::new(), propose) }
     }

@@ -12,6 +12,7 @@ mod maintenance;
 mod members;
 mod nodes;
 mod node_spec;
+mod outcome;
 mod plans;
 mod review;
 mod rollouts;
@@ -90,6 +91,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(maintenance::end_maintenance))
         .routes(routes!(plans::list_plans, plans::propose_plan))
         .routes(routes!(plans::show_plan))
+        .routes(routes!(outcome::show_outcome))
         .routes(routes!(plans::compare_plans))
         .routes(routes!(plans::explain_plan))
         .routes(routes!(review::approve_plan))

@@ -23,8 +23,9 @@ impl App {
         let names = requested.iter().filter_map(|(spec, _)| spec.name.as_ref()).map(NodeId::as_str);
         let shards = requested.iter().filter_map(|(spec, _)| spec.shard.as_ref()).map(ShardId::as_str);
         let taken: Vec<&str> = names.chain(shards).collect();
-        let unnamed = requested.iter().filter(|(spec, _)| spec.name.is_none()).count();
-        let mut generated_ids = self.controller.fresh_names_for(cluster, unnamed, &taken)?.into_iter();
+        let unnamed: Vec<_> =
+            requested.iter().filter(|(spec, _)| spec.name.is_none()).map(|(spec, _)| spec.address()).collect();
+        let mut generated_ids = self.controller.fresh_names_for(cluster, &unnamed, &taken)?.into_iter();
         let mut changes = Vec::new();
         let mut replicas = Vec::new();
         let mut new_shards = BTreeMap::new();
@@ -59,7 +60,10 @@ impl App {
                 }
             };
             let shard = shard.map_err(|missing| {
-                let detail = format!("{missing} does not exist: expected a shard ID or the HOST:PORT of a node");
+                let detail = format!(
+                    "{missing} does not exist: expected a shard ID, or the HOST:PORT of a node that the cluster has \
+                     or that the same request adds"
+                );
                 ApiError::new(StatusCode::NOT_FOUND, "not-found", detail).field(format!("{prefix}replica_of"))
             })?;
             changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard } });

@@ -19,8 +19,8 @@ use utoipa::IntoParams;
 use super::edits::Edits;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, shard_id, with_etag};
 use crate::controller::{
-    Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredShard, Members, PlanRecord, Propose,
-    Reconciliation, Request, RequestedMove, Resource, Subject, Switchover, Target,
+    Caller, Change, ChangeResult, Choice, Cluster, ControlError, Desired, DesiredNodes, DesiredShard, FollowUp,
+    PlanRecord, Previous, Propose, Reconciliation, Request, RequestedMove, Resource, Subject, Switchover, Target,
 };
 use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
@@ -117,9 +117,9 @@ fn convert_desired(desired: &DesiredState, has_history: bool) -> Desired {
     let members = if desired.nodes.is_empty() {
         let shards =
             desired.shards.iter().map(|shard| DesiredShard { nodes: shard.nodes.clone(), weight: shard.weight });
-        Members::Shards(shards.collect())
+        DesiredNodes::Shards(shards.collect())
     } else {
-        Members::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
+        DesiredNodes::Pool { nodes: desired.nodes.clone(), replicas: desired.replicas.unwrap_or(0) }
     };
     let zones = desired.zones.iter().flat_map(|(zone, nodes)| nodes.iter().map(|node| (node.clone(), zone.clone())));
     Desired {
@@ -138,9 +138,7 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
     let goal = match request.goal {
         // With nothing else to plan, the request can only mean a rebalance.
         // A script with empty lists must not start one.
-        None => {
-            (request.has_only_options() && !request.start && cluster.undo.is_empty()).then_some(Goal::EXACT_BALANCE)
-        }
+        None => (request.has_only_options() && !request.start).then_some(Goal::EXACT_BALANCE),
         Some(goal) => Goal::try_from(goal)
             .map(Some)
             .map_err(|invalid: Invalid| FieldError::in_field(format!("goal.{}", invalid.what), &invalid))?,
@@ -166,7 +164,20 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
         Some(requested) => Some(convert_switchover(requested, cluster)?),
         None => request.balance_primaries.then_some(Switchover::Balance),
     };
-    Ok(Propose { goal, reason, limits, choice, reverts, placement, repair, clean_up, switchover, ..Propose::default() })
+    let previous = request.replaces.clone().map(Previous::Amended);
+    Ok(Propose {
+        goal,
+        reason,
+        limits,
+        choice,
+        previous,
+        reverts,
+        placement,
+        repair,
+        clean_up,
+        switchover,
+        ..Propose::default()
+    })
 }
 
 fn convert_switchover(request: &SwitchoverRequest, cluster: &Cluster) -> Result<Switchover, ApiError> {
@@ -219,12 +230,7 @@ fn find_missing_reference(error: &ControlError, request: &PlanRequest) -> Option
 fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanResponse {
     let cluster = &changed.cluster;
     let version = changed.version;
-    let mut document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
-    if let Some(plan) = &mut document {
-        // Report the cluster's committed epoch. A dry run plans on a modified copy of the cluster, whose epoch may be
-        // higher.
-        plan.freshness.epoch = version.epoch.0;
-    }
+    let document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
     PlanResponse {
         generation: version.generation.0,
         epoch: version.epoch.0,
@@ -232,6 +238,7 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
         document,
         no_plan_reason: changed.no_plan_reason.clone(),
         acts_at_once: false,
+        shortfalls: Vec::new(),
         notes: Vec::new(),
         unlisted: Vec::new(),
         rejoining: Vec::new(),
@@ -240,8 +247,10 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
 pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Reconciliation) -> Response {
+    let shortfalls = reconciled.shortfalls.iter().map(Into::into).collect();
     let Reconciliation { acts_at_once, notes, unlisted, rejoining, .. } = reconciled;
-    let body = PlanResponse { acts_at_once, notes, unlisted, rejoining, ..plan_response(app, changed, dry_run) };
+    let body =
+        PlanResponse { acts_at_once, shortfalls, notes, unlisted, rejoining, ..plan_response(app, changed, dry_run) };
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
@@ -253,9 +262,8 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool, reconciled: Rec
 
 /// Propose a plan.
 ///
-/// The request adds to the caller's open plan, or replaces it if it has `desired`. It fails with `plan-open` if another
-/// principal's plan is open. The changes are discarded if the plan expires or is rejected, withdrawn or rolled back. No
-/// server changes until the plan is approved and started.
+/// Neither the topology nor a server changes until the plan is approved and started. Each request gets a plan of its
+/// own, and a repeated request gets the same plan. Wait for the result at the plan's `outcome`.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
     params(ClusterPath, ProposeQuery, ConditionalHeaders), request_body = PlanRequest,
     responses(
@@ -295,7 +303,9 @@ async fn try_proposal(
         propose.repair_options.servers.push((spec.address(), shard));
     }
     let PlanRequest { keep, start, .. } = *request;
-    let mut typed = Request { keep, start, dry_run: input.query.dry_run, ..edits.to_request(Some(propose)) };
+    let mut typed = Request { keep, start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
+    // The topology of a local controller is only a reading of the servers, which `apply` repeats between repairs.
+    typed.follow_up = (request.repair && !app.config.is_local).then_some(FollowUp::Repair);
     if let Some(desired) = &request.desired {
         typed.target = Target::Desired(convert_desired(desired, !app.config.is_local));
     }

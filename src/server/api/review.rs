@@ -3,15 +3,12 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use slotkeeper_core::domain::{ClusterName, Plan, PlanId, PlanState, Rejection};
+use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
 use slotkeeper_core::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 use super::plans::{ProposeQuery, respond};
 use super::{ConditionalHeaders, PlanPath, with_etag};
-use crate::controller::{
-    Caller, Choice, Cluster, ControlError, NodeActions, Op, PlanRecord, Propose, Receipt, Reconciliation,
-    RepairOptions, RequestedMove, Resource, Switchover,
-};
+use crate::controller::{Caller, ControlError, Op, PlanRecord, Receipt, Resource};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
@@ -48,6 +45,7 @@ impl App {
         let version = views::version_after(receipt, &cluster);
         let response = PlanResponse {
             acts_at_once: false,
+            shortfalls: Vec::new(),
             generation: version.generation.0,
             epoch: version.epoch.0,
             plan: Some(views::plan_summary(&self.config, &cluster, &record)),
@@ -80,7 +78,7 @@ fn is_in_effect(record: &PlanRecord, caller: &Caller, op: &Op) -> bool {
         Op::Approve { digest, acks, .. } => {
             let mut own = record.approvals.iter().filter(|approval| approval.by.name == caller.principal.name);
             let is_open = matches!(record.state, PlanState::Proposed | PlanState::Approved);
-            (is_open || has_started) && own.any(|approval| approval.digest == *digest) && acks.is_subset(&record.acks)
+            (is_open || has_started) && own.next().is_some() && record.digest == *digest && acks.is_subset(&record.acks)
         }
         Op::Reject { .. } => record.state == PlanState::Rejected,
         Op::Withdraw { .. } => record.state == PlanState::Withdrawn,
@@ -109,7 +107,7 @@ pub async fn approve_plan(
     app.review(&input.caller_for(Resource::Plan(path.plan.clone()), approval.reason.as_ref()), &path, op).await
 }
 
-/// Reject a plan and discard its changes.
+/// Reject a plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rejection", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "Rejected.", body = PlanResponse, headers(("ETag" = String)))))]
@@ -121,7 +119,7 @@ pub async fn reject_plan(
     app.end(&path, &input, |cluster, plan| Op::Reject { cluster, plan }).await
 }
 
-/// Withdraw a plan and discard its changes.
+/// Withdraw a plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/withdrawal", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "Withdrawn.", body = PlanResponse, headers(("ETag" = String)))))]
@@ -135,7 +133,8 @@ pub async fn withdraw_plan(
 
 /// Start a plan as soon as it is approved.
 ///
-/// This has the effect of `start` in the request that proposed the plan. An approved plan starts before the response.
+/// This has the effect of `start` in the request that proposed the plan. An approved plan starts before the response,
+/// unless it must wait for its turn.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/schedule", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "The plan has started, or will.", body = PlanResponse,
@@ -156,8 +155,9 @@ pub async fn schedule_plan(
 
 /// Refresh a plan.
 ///
-/// Computes a new plan from the cluster's current state to replace this one. If this plan was aborted, the new plan
-/// covers its unfinished changes. An open plan keeps its author. The new plan needs its own approvals and start.
+/// Plans the request again from the cluster's current state. An open plan keeps its author and its scheduled start. It
+/// keeps its approvals if the same slots move, the same servers change and no new risk needs an acknowledgement. If the
+/// plan was aborted, the new plan covers its unfinished changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
     params(PlanPath, ProposeQuery, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
@@ -171,37 +171,8 @@ pub async fn refresh_plan(
     input: ConditionalWrite<MaybeJson<ReasonRequest>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
-    app.controller.linearize().await?;
-    let (cluster, record) = app.plan(&path)?;
-    let propose = refresh_proposal(&cluster, &record.plan);
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
-    let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), input.query.dry_run).await;
-    let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(respond(&app, &changed, input.query.dry_run, Reconciliation::default()))
-}
-
-/// Returns the proposal that replaces `plan` and keeps its options.
-pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
-    // The original plan's per-slot statistics were not stored. If planning fails without them, the operator must
-    // propose a new plan and supply them again.
-    let objective = plan.body.figures.objective();
-    let choice = Choice { objective, statistics: None };
-    let mut actions = NodeActions::of(plan);
-    let remove = if plan.body.is_removal() { std::mem::take(&mut actions.removals) } else { Vec::new() };
-    Propose {
-        goal: plan.requested_goal(),
-        move_slots: plan.intent.move_slots.clone().map(RequestedMove::ToShard),
-        reason: plan.intent.reason.clone(),
-        limits: Some(plan.limits.within(&cluster.policy.limits)),
-        choice,
-        supersedes: Some(plan.id.clone()),
-        reverts: plan.reverts.clone(),
-        placement: plan.intent.placement,
-        repair: plan.body.is_repair(),
-        clean_up: false,
-        repair_options: RepairOptions::of(plan),
-        remove,
-        node_actions: Some(actions),
-        switchover: plan.intent.switchover.then(|| Switchover::of(plan.body.actions.iter().map(|action| &action.kind))),
-    }
+    let result = app.controller.refresh(&caller, &path.cluster, &path.plan, input.query.dry_run).await;
+    let (changed, found) = result.map_err(|error| app.cluster_error(&path.cluster, error))?;
+    Ok(respond(&app, &changed, input.query.dry_run, found))
 }

@@ -13,7 +13,6 @@ use slotkeeper_core::wire::{
 };
 use utoipa::{IntoParams, ToSchema};
 
-use super::waiting::{STALE_MAX, WAIT_MAX};
 use super::{ConditionalHeaders, PlanPath};
 use crate::controller::{Caller, Controller, Op, PlanRecord, Receipt, Resource, SteerVerb};
 use crate::server::conn::context::Context;
@@ -169,17 +168,7 @@ pub async fn show_rollout(
     Read(query): Read<RolloutQuery>,
     Extension(context): Extension<Context>,
 ) -> Result<Json<RolloutView>, ApiError> {
-    if let Some(wait) = query.wait {
-        let _permit = app.watchers.admit()?;
-        // End the wait with an error if this member's state becomes stale. A member that is cut off from the leader
-        // sees no updates, so it would wrongly report that the rollout has not changed.
-        let max_stale = (query.consistency != Consistency::Local).then_some(STALE_MAX);
-        tokio::select! {
-            changed = app.wait_for_state_change(&path, query.known_state) => changed?,
-            interrupt = app.wait_for_interrupt(&context, max_stale) => interrupt?,
-            () = tokio::time::sleep(wait.min(WAIT_MAX)) => {}
-        }
-    }
+    app.long_poll(&context, query.wait, query.consistency, app.wait_for_state_change(&path, query.known_state)).await?;
     let (cluster, record) = app.plan(&path)?;
     // Topologies are published after a short delay. A client that learns that the rollout has finished must not read an
     // intermediate topology from this member afterwards.

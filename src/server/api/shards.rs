@@ -7,7 +7,7 @@ use axum::response::Response;
 use slotkeeper_core::domain::{ClusterName, Rejection, ShardId};
 use slotkeeper_core::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
-use super::nodes::{UndrainQuery, default_proposal};
+use super::nodes::{ReasonQuery, default_proposal};
 use super::plans::ProposeQuery;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, shard_id, with_etag};
 use crate::controller::{Caller, Change, Request, Resource};
@@ -36,6 +36,7 @@ impl App {
             shard,
             plan: changed.plan.as_ref().map(|record| views::plan_summary(&self.config, cluster, record)),
             no_plan_reason: changed.no_plan_reason,
+            shortfalls: found.shortfalls.iter().map(Into::into).collect(),
             notes: found.notes,
         })
     }
@@ -74,11 +75,11 @@ pub async fn show_shard(
 
 /// Change a shard's weight, slot count limits or pinned slots.
 ///
-/// By default, a plan is proposed.
+/// Proposes a plan if slots must move. Otherwise, the change applies at once.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards",
     params(ShardPath, ProposeQuery, ConditionalHeaders), request_body = ShardPatch,
     responses(
-        (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse,
+        (status = 200, description = "The plan, or why none is needed.", body = ShardResponse,
             headers(("ETag" = String))),
     ))]
 pub async fn change_shard(
@@ -87,30 +88,30 @@ pub async fn change_shard(
     input: ConditionalWrite<Body<ShardPatch>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let Body(update) = &input.body;
-    let if_match = input.if_match;
     update.validate()?;
     let shard = app.edit(&path.cluster).await?.resolve_shard(&input.caller(None), &path.shard).await?;
     let change = Change::SetShard {
         shard: shard.clone(),
-        if_match,
+        if_match: None,
         weight: update.weight,
         min_slots: update.min_slots,
         max_slots: update.max_slots,
         pinned: update.pinned.clone(),
     };
-    let propose = default_proposal(update.propose, update.reason.as_ref());
+    let propose = default_proposal(update.reason.as_ref());
     let request = Request { start: update.start, dry_run: input.query.dry_run, ..Request::new(vec![change], propose) };
-    let response = app.change_shard(&input.caller(update.reason.as_ref()), &path.cluster, &shard, &request).await?;
+    let caller = input.caller_for(Resource::Shard(shard.clone()), update.reason.as_ref());
+    let response = app.change_shard(&caller, &path.cluster, &shard, &request).await?;
     Ok(with_etag(StatusCode::OK, response.shard.revision.0, response))
 }
 
 /// Drain a shard.
 ///
-/// By default, proposes a plan that moves all of the shard's slots and then removes its nodes. If a plan has already
+/// Proposes a plan that moves all of the shard's slots and then removes its nodes. If a plan has already
 /// removed them, the response describes the former shard.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
     params(ShardPath, ProposeQuery, ConditionalHeaders), request_body = Option<ShardDrainRequest>,
-    responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = ShardResponse)))]
+    responses((status = 200, description = "The plan, or why none is needed.", body = ShardResponse)))]
 pub async fn drain_shard(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
@@ -119,7 +120,7 @@ pub async fn drain_shard(
     let MaybeJson(drain) = &input.body;
     let mut edits = app.edit(&path.cluster).await?;
     let shard = edits.drain_shard(&input.caller(drain.reason.as_ref()), &path.shard).await?;
-    let propose = default_proposal(drain.propose, drain.reason.as_ref());
+    let propose = default_proposal(drain.reason.as_ref());
     let request =
         Request { keep: drain.keep, start: drain.start, dry_run: input.query.dry_run, ..edits.to_request(propose) };
     let caller = input.caller_for(Resource::Shard(shard.clone()), drain.reason.as_ref());
@@ -128,19 +129,19 @@ pub async fn drain_shard(
 
 /// Cancel a shard's drain.
 ///
-/// By default, proposes a plan if slots have already moved.
+/// Proposes a plan if slots have already moved. To cancel a drain that has not started, withdraw its plan.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
-    params(ShardPath, UndrainQuery, ConditionalHeaders),
-    responses((status = 200, description = "The drain was cancelled.", body = ShardResponse)))]
+    params(ShardPath, ReasonQuery, ConditionalHeaders),
+    responses((status = 200, description = "The plan, or why none is needed.", body = ShardResponse)))]
 pub async fn undrain_shard(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
-    input: ConditionalWrite<NoBody, UndrainQuery>,
+    input: ConditionalWrite<NoBody, ReasonQuery>,
 ) -> Result<Json<ShardResponse>, ApiError> {
     let query = &input.query;
     let shard = app.edit(&path.cluster).await?.resolve_shard(&input.caller(None), &path.shard).await?;
     let change = Change::UndrainShard { shard: shard.clone() };
-    let propose = default_proposal(query.propose, query.reason.as_ref());
+    let propose = default_proposal(query.reason.as_ref());
     let caller = input.caller_for(Resource::Shard(shard.clone()), query.reason.as_ref());
     let request = Request { dry_run: query.dry_run, ..Request::new(vec![change], propose) };
     app.change_shard(&caller, &path.cluster, &shard, &request).await.map(Json)

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use crate::server::App;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
+use crate::server::extract::query::Consistency;
 use crate::server::middleware::auth;
 
 /// Maximum duration of a long poll. Many proxies close a connection after 60 s without data.
@@ -45,6 +46,25 @@ impl WaiterLimit {
 }
 
 impl App {
+    /// Waits for `event` for at most `wait`. A member that is cut off from the leader would wrongly report that nothing
+    /// has changed, so the wait fails once its state is stale.
+    pub(super) async fn long_poll(
+        &self,
+        context: &Context,
+        wait: Option<Duration>,
+        consistency: Consistency,
+        event: impl Future<Output = Result<(), ApiError>>,
+    ) -> Result<(), ApiError> {
+        let Some(wait) = wait else { return Ok(()) };
+        let _permit = self.watchers.admit()?;
+        let max_stale = (consistency != Consistency::Local).then_some(STALE_MAX);
+        tokio::select! {
+            result = event => result,
+            interrupt = self.wait_for_interrupt(context, max_stale) => interrupt,
+            () = sleep(wait.min(WAIT_MAX)) => Ok(()),
+        }
+    }
+
     /// Resolves when a waiting request must end: with `Ok` at shutdown, and with an error when its token becomes
     /// invalid or this member's staleness exceeds `max_stale`.
     pub(super) async fn wait_for_interrupt(

@@ -1,8 +1,8 @@
 //! The form that previews and proposes a plan.
 
 use serde_json::{Map, Value, json};
-use slotkeeper_core::domain::{Address, PlanState, SlotRange, Tolerance};
-use slotkeeper_core::wire::{self, PlanItem, PlanResponse};
+use slotkeeper_core::domain::{Address, SlotRange, Tolerance};
+use slotkeeper_core::wire::PlanResponse;
 use slotkeeper_render::html::{Mode, NewPlan, Page, Review};
 
 use super::{PageRequest, Reply, Result, invalid};
@@ -20,12 +20,8 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
     let document = response.and_then(|response| response.document.as_ref());
-    let newest: wire::Page<PlanItem> = request.rest.read(&format!("/v1/clusters/{cluster}/plans?limit=200")).await?;
     let page = NewPlan {
-        open_plan: newest
-            .items
-            .iter()
-            .find(|plan| !plan.independent && matches!(plan.state, PlanState::Proposed | PlanState::Approved)),
+        notes: response.map_or(&[], |response| &response.notes),
         dry_run,
         user: &request.user,
         form: &request.form,

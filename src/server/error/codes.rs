@@ -39,7 +39,6 @@ pub const CODES: &[(&str, u16, &str, &str)] = &[
         "Resolve the risk that `detail` describes, or retry later.",
     ),
     ("node-unreachable", 409, "Node unreachable", "Restore access to the data node and retry."),
-    ("plan-open", 409, "Another plan is open", "Wait until `plan` has run, or withdraw it."),
     ("plan-stale", 409, "Plan is stale", "Refresh the plan and review it again. `changes` lists the causes."),
     ("rollout-active", 409, "Rollout in progress", "Wait for the rollout of `plan` to end, or abort it."),
     ("sign-in-failed", 409, "Sign-in failed", "Sign in again once the provider and the group's leader are available."),

@@ -145,7 +145,6 @@ impl ApiError {
     }
 
     /// Returns the error body, which has no request ID yet.
-    #[cfg(test)]
     pub const fn problem(&self) -> &Problem {
         &self.problem
     }
@@ -225,11 +224,6 @@ impl From<ControlError> for ApiError {
     fn from(error: ControlError) -> Self {
         match error {
             ControlError::Rejected(rejection) => rejection.into(),
-            ControlError::PlanOpen { plan, reason } => {
-                let mut error = Self::new(StatusCode::CONFLICT, "plan-open", reason);
-                error.problem.plan = plan.map(|plan| plan.to_string());
-                error
-            }
             ControlError::Planning(error) => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "infeasible", error.to_string()).field(error.field())
             }

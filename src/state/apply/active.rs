@@ -4,7 +4,7 @@ use slotkeeper_core::domain::{
     ActionState, Evidence, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb,
 };
 
-use super::discard::resolve_pending;
+use super::discard::close_undo_log;
 use super::review::plan_outcome;
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome};
@@ -55,7 +55,7 @@ pub(super) fn finish_rollout(
     rollout.evidence = Evidence::default();
     rollout.cause = None;
     cluster.active = None;
-    std::iter::once(event).chain(resolve_pending(cluster, id)).collect()
+    std::iter::once(event).chain(close_undo_log(cluster, id)).collect()
 }
 
 /// Returns the plan's rollout. Fails if it has not started or has ended.

@@ -1,5 +1,4 @@
-//! Keeps or discards the pending changes when their plan ends. Pending changes are the edits to nodes and shards, such
-//! as additions and drains, that are waiting for a rollout. Nothing here can fail, so a plan can always be closed.
+//! Keeps or discards the changes of a plan when its rollout ends. Nothing here can fail, so a rollout can always end.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,15 +6,11 @@ use std::sync::Arc;
 use slotkeeper_core::domain::{NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
 
 use super::{ChangeLog, nodes};
-use crate::state::{AuditEvent, Cluster, PendingChange, ShardSettings, UndoLog};
+use crate::state::{AuditEvent, Cluster, Edit, ShardSettings, UndoLog};
 
-/// Keeps the pending changes permanently if plan `id` completed, and discards them otherwise. A repair or a removal
-/// leaves them pending. The plan must have just ended.
-pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
+/// Keeps the changes of plan `id` if it has completed, and discards them otherwise. Its rollout must have just ended.
+pub(super) fn close_undo_log(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
-    if !cluster.plans[id].owns_pending_changes() {
-        return Vec::new();
-    }
     if matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss) {
         cluster.undo = UndoLog::default();
         let mut log = ChangeLog::default();
@@ -26,12 +21,12 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
         return log.audit;
     }
     let aborted = state == PlanState::Aborted;
-    let caps = if aborted { slot_caps(cluster, id, &cluster.pending_changes()) } else { Vec::new() };
-    let changes = discard_pending(cluster, aborted, caps);
+    let caps = if aborted { slot_caps(cluster, id, &cluster.list_edits()) } else { Vec::new() };
+    let changes = discard_edits(cluster, aborted, caps);
     record_discarded(cluster, id, changes)
 }
 
-pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<PendingChange>) -> Vec<AuditEvent> {
+pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<Edit>) -> Vec<AuditEvent> {
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
@@ -40,17 +35,17 @@ pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<
 /// Returns a `max_slots` cap for each shard to which the aborted plan `id` had begun to move slots. The cap holds a
 /// partly filled shard at its current slot count. Without it, any later plan would include the remaining moves of the
 /// aborted plan.
-fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(ShardId, Option<u16>)> {
+fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[Edit]) -> Vec<(ShardId, Option<u16>)> {
     // Set no caps while slots are unassigned, because a later plan must be able to assign them.
     if cluster.table.unassigned_count() > 0 {
         return Vec::new();
     }
     let shards = &cluster.plans[id].plan.body.shards;
-    let cap = |change: &PendingChange| {
+    let cap = |change: &Edit| {
         let (shard, old_limit) = match change {
-            PendingChange::AddNode { shard, .. } => (shard, 0),
-            PendingChange::SetState { node, .. } => (cluster.shards.containing(node)?, 0),
-            PendingChange::SetShard { shard, from, .. } => (shard, u32::from(from.max_slots?)),
+            Edit::AddNode { shard, .. } => (shard, 0),
+            Edit::SetState { node, .. } => (cluster.shards.containing(node)?, 0),
+            Edit::SetShard { shard, from, .. } => (shard, u32::from(from.max_slots?)),
         };
         let planned = shards.iter().find(|planned| planned.id == *shard && planned.before <= old_limit)?;
         let count = cluster.table.count_of(shard);
@@ -62,11 +57,11 @@ fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(
 
 /// Edits `changes` so that undoing them sets the shard's `max_slots` to `cap`. If an operator later runs `plan refresh`
 /// on the aborted plan, the changes are applied again, which removes the cap.
-fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: ShardId, cap: Option<u16>) {
+fn discard_growth(cluster: &Cluster, changes: &mut Vec<Edit>, shard: ShardId, cap: Option<u16>) {
     let to = ShardSettings::from(&cluster.shards[&shard].value);
     let mut from = to.clone();
     changes.retain(|change| match change {
-        PendingChange::SetShard { shard: id, from: original, .. } if *id == shard => {
+        Edit::SetShard { shard: id, from: original, .. } if *id == shard => {
             from.clone_from(original);
             false
         }
@@ -74,18 +69,14 @@ fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: Sh
     });
     from.max_slots = cap.map(|cap| cap.max(from.min_slots.unwrap_or(0)));
     if from != to {
-        changes.push(PendingChange::SetShard { shard, from, to });
+        changes.push(Edit::SetShard { shard, from, to });
     }
 }
 
-/// Undoes the pending changes that have not taken effect yet and returns them. Changes that have taken effect are kept
+/// Undoes the edits that have not taken effect yet and returns them. Changes that have taken effect are kept
 /// permanently. Also sets `max_slots` for each shard in `caps`. `aborted` is true if an abort ended the plan's rollout.
-pub(super) fn discard_pending(
-    cluster: &mut Cluster,
-    aborted: bool,
-    caps: Vec<(ShardId, Option<u16>)>,
-) -> Vec<PendingChange> {
-    let mut changes = cluster.pending_changes();
+pub(super) fn discard_edits(cluster: &mut Cluster, aborted: bool, caps: Vec<(ShardId, Option<u16>)>) -> Vec<Edit> {
+    let mut changes = cluster.list_edits();
     cluster.undo = UndoLog::default();
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
@@ -107,14 +98,14 @@ pub(super) fn discard_pending(
 
 /// Whether `change` must be kept, because undoing it would drop a copy of data or contradict the completed actions of
 /// an aborted rollout. `owners` holds the shards that own at least one slot.
-fn has_taken_effect(cluster: &Cluster, change: &PendingChange, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
+fn has_taken_effect(cluster: &Cluster, change: &Edit, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
     match change {
-        PendingChange::AddNode { node, shard, .. } => {
+        Edit::AddNode { node, shard, .. } => {
             let is_cache_replica =
                 !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
             owners.contains(shard) && cluster.has_joined(node) && (aborted || !is_cache_replica)
         }
-        PendingChange::SetState { node, to, .. } if aborted => {
+        Edit::SetState { node, to, .. } if aborted => {
             let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
             let is_replaced = shard.state == ShardState::Active && shard.primary != *node;
             match to {
@@ -123,16 +114,16 @@ fn has_taken_effect(cluster: &Cluster, change: &PendingChange, owners: &BTreeSet
                 NodeState::Lost => true,
             }
         }
-        PendingChange::SetState { .. } | PendingChange::SetShard { .. } => false,
+        Edit::SetState { .. } | Edit::SetShard { .. } => false,
     }
 }
 
-fn undo(cluster: &mut Cluster, change: &PendingChange) {
+fn undo(cluster: &mut Cluster, change: &Edit) {
     match change {
-        PendingChange::AddNode { node, .. } if cluster.nodes[node].value.state == NodeState::Lost => {}
-        PendingChange::AddNode { node, .. } => nodes::set_node_state(cluster, node, NodeState::Draining),
-        PendingChange::SetState { node, from, .. } => nodes::set_node_state(cluster, node, *from),
-        PendingChange::SetShard { shard, from, .. } => {
+        Edit::AddNode { node, .. } if cluster.nodes[node].value.state == NodeState::Lost => {}
+        Edit::AddNode { node, .. } => nodes::set_node_state(cluster, node, NodeState::Draining),
+        Edit::SetState { node, from, .. } => nodes::set_node_state(cluster, node, *from),
+        Edit::SetShard { shard, from, .. } => {
             let value = Shard {
                 weight: from.weight,
                 min_slots: from.min_slots,
@@ -147,9 +138,9 @@ fn undo(cluster: &mut Cluster, change: &PendingChange) {
 
 /// Removes the added nodes, replicas first. An added node that is now the primary of a pre-existing replica is kept in
 /// the draining state.
-fn remove_added_nodes(cluster: &mut Cluster, changes: &[PendingChange]) {
+fn remove_added_nodes(cluster: &mut Cluster, changes: &[Edit]) {
     let added = changes.iter().filter_map(|change| match change {
-        PendingChange::AddNode { node, shard, .. } => Some((cluster.shards[shard].value.primary == *node, node)),
+        Edit::AddNode { node, shard, .. } => Some((cluster.shards[shard].value.primary == *node, node)),
         _ => None,
     });
     for (_, id) in added.collect::<BTreeSet<_>>() {

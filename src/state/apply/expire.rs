@@ -3,7 +3,6 @@
 
 use slotkeeper_core::domain::{Instant, PlanVerb};
 
-use super::discard::resolve_pending;
 use super::review::plan_outcome;
 use super::{Context, Outcome, actions};
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
@@ -64,15 +63,12 @@ impl State {
             let ended = self.update_cluster(context, name, |cluster| {
                 let record = cluster.record_mut(id)?;
                 record.state = record.state.after(PlanVerb::Expire).expect("open plans can expire");
-                let mut audit = vec![AuditEvent::PlanExpired { cluster: name.clone(), plan: id.clone() }];
-                audit.extend(resolve_pending(cluster, id));
+                let audit = vec![AuditEvent::PlanExpired { cluster: name.clone(), plan: id.clone() }];
                 Ok(plan_outcome(cluster, id, audit))
             });
             let ended = ended.expect("the cluster and the plan exist");
             outcome.events.extend(ended.events);
-            // If several plans expire at once, audit only their `PlanExpired` events. Each plan's own record still
-            // lists its discarded changes.
-            outcome.audit.extend(ended.audit.into_iter().take(if expired.len() == 1 { usize::MAX } else { 1 }));
+            outcome.audit.extend(ended.audit);
         }
         if let [(cluster, plan)] = expired.as_slice() {
             outcome.cluster = Some(cluster.clone());

@@ -8,9 +8,10 @@ use slotkeeper_core::domain::{
     SharedMap,
 };
 
-use super::discard::discard_pending;
-use super::{Context, Outcome, active, change, review, rollout};
-use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport, NodeHealth};
+use super::{Context, Outcome, active, change, propose, review, rollout};
+use crate::state::{
+    Approval, AuditEvent, Change, Cluster, Edit, HealthReport, NodeHealth, PlanRecord, ResolvedRequest,
+};
 
 /// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
 const STABLE_MS: u64 = 600_000;
@@ -23,16 +24,14 @@ impl Cluster {
     }
 
     /// Whether so many nodes are down that failover must be suspended. A node is down if it is lost or unhealthy, or if
-    /// `is_failing` returns true for it. Fully drained nodes are not counted. Node additions and state changes count
-    /// only once their plan has started.
+    /// `is_failing` returns true for it. Fully drained nodes are not counted.
     #[must_use]
     pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
         let mut total = 0_usize;
         let mut down = 0_usize;
         for (shard, slots) in self.shards.values().zip(self.table.counts()) {
-            for id in shard.value.nodes().filter(|id| self.active.is_some() || !self.undo.added.contains_key(*id)) {
-                let original = self.undo.states.get(id).filter(|_| self.active.is_none());
-                let state = original.copied().unwrap_or(self.nodes[id].value.state);
+            for id in shard.value.nodes() {
+                let state = self.nodes[id].value.state;
                 if state != NodeState::Draining || slots > 0 {
                     let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
                     total += 1;
@@ -51,14 +50,31 @@ impl Cluster {
         policy.is_enabled() && policy.failover != FailoverMode::Report && self.exceeds_ejection_limit(|_| false)
     }
 
-    /// Whether the cluster has neither an unfinished plan nor pending changes.
+    /// Returns the open plan with which the leader proposes a failover or a return. There is at most one.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.active.is_none() && self.open_plan().is_none() && self.undo.is_empty()
+    pub fn open_failover(&self) -> Option<&Arc<PlanRecord>> {
+        self.open_plans().find(|open| open.plan.author.role == Role::System)
     }
 
-    /// Returns a copy of the cluster on which to plan a failover, with its unfinished plan ended and its pending
-    /// changes discarded.
+    /// Whether the cluster has neither a rollout nor an open failover.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.active.is_none() && self.open_failover().is_none()
+    }
+
+    /// If plan `id` is a failover, has the leader return its nodes to service once they recover.
+    pub(super) fn mark_ejected(&mut self, id: &PlanId) {
+        let record = &self.plans[id];
+        for edit in record.edits.iter().filter(|_| record.plan.author.role == Role::System) {
+            if let Edit::SetState { node, from: NodeState::Active, to: NodeState::Lost } = edit
+                && let Some(health) = self.health.get_mut(node)
+            {
+                health.ejected = true;
+            }
+        }
+    }
+
+    /// Returns a copy of the cluster on which to plan a failover, without its rollout and its open failover.
     ///
     /// # Errors
     /// Returns the rejection that the failover would produce.
@@ -111,7 +127,7 @@ pub(super) fn report_health(cluster: &mut Cluster, context: &Context<'_>, report
     outcome
 }
 
-/// Marks unhealthy nodes as lost and proposes `plan`. With automatic failover, also executes the plan.
+/// Proposes `plan`, which marks unhealthy nodes as lost. With automatic failover, also executes the plan.
 pub(super) fn eject(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -126,21 +142,24 @@ pub(super) fn eject(
     if cluster.is_failover_suspended() {
         return Err(Rejection::conflict("failover is suspended: too many nodes are unhealthy or lost".to_owned()));
     }
-    // `ejected` lists the nodes to return to service once they recover. It excludes nodes that an operator was
+    // `ejected` tells which nodes return to service once they recover. It excludes nodes that a rollout was
     // draining. If this failover cancels a plan that was returning nodes to service, it includes those nodes too.
-    let unfinished = cluster.active_plan().or_else(|| cluster.open_plan());
-    let mut ejected = nodes.to_vec();
-    if unfinished.is_some_and(|record| record.plan.author.role == Role::System && cluster.undo.authors.len() == 1) {
-        ejected.extend(cluster.returning_nodes());
+    let is_active = |id: &NodeId| cluster.nodes[id].value.state == NodeState::Active;
+    let mut ejected: Vec<_> = nodes.iter().map(|id| (id.clone(), is_active(id))).collect();
+    ejected.retain(|(id, _)| cluster.nodes[id].value.state != NodeState::Lost);
+    let running = cluster.active_plan().filter(|record| record.plan.author.role == Role::System);
+    for edit in running.into_iter().chain(cluster.open_failover()).flat_map(|record| record.edits.iter()) {
+        if let Edit::SetState { node, from: NodeState::Lost, .. } = edit {
+            ejected.push((node.clone(), true));
+        }
     }
-    ejected.retain(|id| cluster.nodes[id].value.state == NodeState::Active);
 
     let mut outcome = make_idle(cluster, context)?;
     if !nodes.is_empty() {
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         outcome.append(match plan {
-            Some(_) => change::change(cluster, context, &changes, plan)?,
-            None => change::settle(cluster, context, &changes, cluster.version())?,
+            Some(plan) => propose::propose(cluster, context, &Arc::new(ResolvedRequest::of(plan, changes)), plan)?,
+            None => change::change(cluster, context, &changes)?,
         });
     }
     if let Some(plan) = plan.filter(|_| cluster.policy.health.failover == FailoverMode::Automatic) {
@@ -154,15 +173,15 @@ pub(super) fn eject(
             rollout::interrupt(cluster, context)?
         });
     }
-    for id in &ejected {
+    for (id, returns) in &ejected {
         if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
-            health.ejected = node.value.state == NodeState::Lost;
+            health.ejected = *returns && node.value.state == NodeState::Lost;
         }
     }
     Ok(outcome)
 }
 
-/// Reactivates recovered nodes that a failover had marked as lost, and proposes `plan` to give them slots again. With
+/// Proposes `plan`, which reactivates the recovered nodes of a failover and gives them slots again. With
 /// automatic failover, also starts the plan if the nodes cannot serve old values and no other shard receives slots.
 pub(super) fn readmit(
     cluster: &mut Cluster,
@@ -180,7 +199,11 @@ pub(super) fn readmit(
         outcome.audit.extend(nodes.iter().map(|node| AuditEvent::NodeFlushed { node: node.clone() }));
     }
     let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
-    outcome.append(change::change(cluster, context, &changes, Some(plan))?);
+    outcome.append(propose::propose(cluster, context, &Arc::new(ResolvedRequest::of(plan, changes)), plan)?);
+    // A return that is rejected must not be proposed again.
+    for node in nodes {
+        cluster.health.get_mut(node).expect("the node is healthy").ejected = false;
+    }
     let mut targets = plan.body.actions.iter().map(|action| action.kind.target());
     let only_returns = targets.all(|to| to.is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)));
     let is_safe = flushed || !cluster.can_revive_values();
@@ -200,23 +223,17 @@ fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatu
     }
 }
 
-/// Ends the unfinished plan and discards all pending changes, so that the next plan inherits none.
+/// Ends the rollout and the open failover. The plans of users stay open.
 fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
-    let mut outcome = match cluster.open_plan().map(|open| open.plan.id.clone()) {
-        Some(open) => {
-            let mut outcome = review::end(cluster, context, &open, review::Decision::Withdrawn)?;
-            outcome.audit.insert(0, AuditEvent::PlanPreempted { plan: open });
-            outcome
-        }
-        None => rollout::interrupt(cluster, context)?,
-    };
-    let discarded = discard_pending(cluster, false, Vec::new());
-    outcome.audit.extend(discarded.into_iter().map(|change| AuditEvent::ChangeDiscarded { change }));
+    let mut outcome = rollout::interrupt(cluster, context)?;
+    if let Some(open) = cluster.open_failover().map(|open| open.plan.id.clone()) {
+        outcome.audit.push(AuditEvent::PlanPreempted { plan: open.clone() });
+        outcome.append(review::end(cluster, context, &open, review::Decision::Withdrawn)?);
+    }
     Ok(outcome)
 }
 
-/// Approves a plan on behalf of the failover policy and starts it. The cluster must have had no other plan or pending
-/// changes when the plan was proposed.
+/// Approves a plan on behalf of the failover policy and starts it.
 fn approve_and_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
     review::check_acks(&record.plan, &record.acks)?;

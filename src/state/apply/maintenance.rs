@@ -12,7 +12,7 @@ use slotkeeper_core::domain::{
 };
 
 use super::{Context, Outcome, propose, review, roll, rollout};
-use crate::state::{AuditEvent, Cluster, MaintenanceStep, PlanRecord};
+use crate::state::{AuditEvent, Cluster, MaintenanceStep, PlanRecord, ResolvedRequest};
 
 /// The longest expected duration of a maintenance.
 const DURATION_MAX_MS: u64 = 365 * 24 * 3_600_000;
@@ -269,10 +269,7 @@ fn run_plan(cluster: &mut Cluster, context: &Context<'_>, plan: &Arc<Plan>) -> R
     if !promotes || !plan.intent.switchover || plan.supersedes.is_some() {
         return Err(Rejection::invalid("plan", &"must only switch primaries over"));
     }
-    let mut events = Vec::new();
-    let proposed = propose::propose(cluster, context, plan, &mut events)?;
-    let mut outcome = Outcome { audit: vec![proposed], events, ..Outcome::default() };
-    outcome.receipt.plan = Some(plan.id.clone());
+    let mut outcome = propose::propose(cluster, context, &Arc::new(ResolvedRequest::of(plan, Vec::new())), plan)?;
     outcome.audit.extend(roll::approve_if_covered(cluster, plan, context.now)?);
     if cluster.plans[&plan.id].state == PlanState::Approved {
         outcome.append(rollout::start(cluster, context, &plan.id)?);

@@ -10,10 +10,12 @@ mod active;
 mod change;
 mod clusters;
 mod discard;
+mod edit;
 mod effect;
 mod expire;
 mod failover;
 mod import;
+mod inherit;
 mod maintenance;
 mod members;
 mod nodes;
@@ -150,16 +152,20 @@ impl State {
                 clusters::configure(cluster, *if_match, *driver, policy.as_ref())
             }),
             Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
-            Op::Change { cluster, changes, plan } => self
-                .update_cluster(context, cluster, |cluster| change::change(cluster, context, changes, plan.as_ref())),
+            Op::Change { cluster, changes } => {
+                self.update_cluster(context, cluster, |cluster| change::change(cluster, context, changes))
+            }
+            Op::Propose { cluster, request, plan } => {
+                self.update_cluster(context, cluster, |cluster| propose::propose(cluster, context, request, plan))
+            }
             Op::RemoveDrained { cluster, nodes } => {
                 self.update_cluster(context, cluster, |cluster| change::remove_drained(cluster, context, nodes))
             }
             Op::Approve { cluster, plan, digest, acks } => {
                 self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
             }
-            Op::Settle { cluster, changes, base } => {
-                self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
+            Op::Conclude { cluster, plan, shortfalls } => {
+                self.update_cluster(context, cluster, |cluster| review::conclude(cluster, context, plan, shortfalls))
             }
             Op::ImportTopology { cluster, predecessor, nodes, shards, table } => {
                 let import = Change::Import {

@@ -186,7 +186,7 @@ fn return_address(cluster: &mut Cluster, address: Address) {
     }
 }
 
-/// Removes a node whose server has left the Redis cluster, together with its pending changes.
+/// Removes a node whose server has left the Redis cluster, together with its entries in the undo log.
 pub(super) fn remove_departed(cluster: &mut Cluster, node: &NodeId) -> Result<(), Rejection> {
     let before = cluster.clone();
     remove(cluster, node, None, &mut ChangeLog::default())?;

@@ -3,24 +3,63 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Action, ActionKind, Plan, PlanState, PlanVerb, Rejection, SlotSet};
+use slotkeeper_core::domain::{
+    Action, ActionKind, Address, Plan, PlanId, PlanState, PlanVerb, Principal, Rejection, Role, SlotSet,
+};
 
-use super::Context;
+use super::edit::apply_changes;
+use super::inherit::inherit;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
-use crate::state::{AuditEvent, Cluster, Event, PlanRecord, ProposedPlan};
+use super::{Context, Outcome, change};
+use crate::state::{
+    AuditEvent, Change, Cluster, PlanRecord, Previous, ProposedPlan, Receipt, ResolvedRequest, Verdict,
+};
 
-/// Maximum number of open independent plans that one principal has in a cluster.
-const INDEPENDENT_PLANS_MAX: usize = 16;
+/// Maximum number of open plans that one principal has in a cluster.
+const OPEN_PLANS_MAX: usize = 16;
 
-/// Validates and stores a plan. Unless it is independent, it supersedes [`Cluster::open_plan`], and inherits the
-/// cluster's pending changes.
+/// Validates and stores a plan. The nodes, the shards and the epoch stay as they are.
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
+    request: &Arc<ResolvedRequest>,
     plan: &Arc<Plan>,
-    events: &mut Vec<Event>,
-) -> Result<AuditEvent, Rejection> {
+) -> Result<Outcome, Rejection> {
+    let mut outcome = change::admit(cluster, context, &request.changes)?;
+    let mut planned = cluster.clone();
+    let log = apply_changes(&mut planned, &request.changes)?;
+    check_plan(&planned, context, plan)?;
+    let auto_approved = check_policy(cluster, plan)?;
+    let state = if auto_approved { PlanState::Approved } else { PlanState::Proposed };
+    let mut record = PlanRecord { state, ..PlanRecord::new(&planned, Arc::clone(plan), Arc::clone(request)) };
+    check_author(cluster, context, &record)?;
+    outcome.audit.push(AuditEvent::PlanProposed(ProposedPlan {
+        plan: plan.id.clone(),
+        auto_approved,
+        actions: plan.body.actions.len(),
+        slots: plan.body.touched(),
+        base_epoch: plan.base.version.epoch,
+        supersedes: plan.supersedes.clone(),
+        digest: record.digest,
+    }));
+    outcome.audit.extend(record.edits.iter().map(|edit| AuditEvent::ChangeRequested { change: edit.clone() }));
+    if let Some(predecessor) = cluster.find_predecessor(&request.options) {
+        outcome.audit.extend(inherit(&mut record, predecessor, context.now));
+    }
+    let closed = close_previous(cluster, &mut record)?;
+    outcome.events.extend(closed.map(|id| cluster.plan_changed(&id)));
+    check_other_plans(cluster, &record)?;
+    cluster.plans_proposed += 1;
+    cluster.plans.insert(plan.id.clone(), Arc::new(record));
+    outcome.events.push(cluster.plan_changed(&plan.id));
+    outcome.subject = Some(plan.id.to_string());
+    outcome.receipt = Receipt { plan: Some(plan.id.clone()), node: log.node, shard: log.shard, ..Receipt::default() };
+    Ok(outcome)
+}
+
+/// Checks that `plan` can run on `cluster`, which has its changes.
+fn check_plan(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(), Rejection> {
     cluster.ensure_no_rollout()?;
     if cluster.plans.contains_key(&plan.id) {
         return Err(Rejection::Exists { what: "plan".to_owned(), id: plan.id.to_string() });
@@ -34,77 +73,72 @@ pub(super) fn propose(
     if !changes.is_empty() {
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    check_author(cluster, context, plan)?;
-    let approved = check_policy(cluster, plan)?;
+    if plan.expires_at <= context.now || plan.expires_at > plan.created_at.plus_ms(cluster.policy.ttl_ms) {
+        return Err(Rejection::invalid("plan.expires_at", &"must be in the future and within the policy's TTL"));
+    }
     if let Some(reverts) = &plan.reverts {
         let state = cluster.record(reverts)?.state;
         if !matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted) {
             return Err(invalid_plan_state(reverts, state, "revert"));
         }
     }
-    supersede(cluster, plan, events)?;
-    if plan.intent.independent {
-        check_independent(cluster, plan)?;
-    }
-    let state = if approved { PlanState::Approved } else { PlanState::Proposed };
-    let record = PlanRecord { state, ..PlanRecord::new(cluster, Arc::clone(plan)) };
-    let digest = record.digest;
-    cluster.plans_proposed += 1;
-    cluster.plans.insert(plan.id.clone(), Arc::new(record));
-    events.push(cluster.plan_changed(&plan.id));
-    Ok(AuditEvent::PlanProposed(ProposedPlan {
-        plan: plan.id.clone(),
-        auto_approved: approved,
-        actions: plan.body.actions.len(),
-        slots: plan.body.touched(),
-        base_epoch: plan.base.version.epoch,
-        supersedes: plan.supersedes.clone(),
-        digest,
-    }))
-}
-
-/// Checks that `plan` can wait and run beside the plan that owns the pending changes.
-fn check_independent(cluster: &Cluster, plan: &Plan) -> Result<(), Rejection> {
-    let is_allowed = |action: &Action| match action.kind {
-        ActionKind::Promote { .. } => plan.intent.switchover,
-        _ => action.kind.is_repair(),
-    };
-    if !plan.body.actions.iter().all(is_allowed) || !cluster.driver.capabilities().observes_nodes {
-        return Err(Rejection::invalid("plan", &"only a repair or a switchover with the redis driver is independent"));
-    }
-    let own =
-        cluster.open_plans().filter(|open| open.plan.intent.independent && open.plan.author.name == plan.author.name);
-    if own.count() >= INDEPENDENT_PLANS_MAX {
-        let what = format!("open repairs and switchovers of {}", plan.author.name);
-        return Err(Rejection::LimitExceeded { what, limit: INDEPENDENT_PLANS_MAX as u64 });
-    }
     Ok(())
 }
 
-/// Marks the plan named by `plan.supersedes` as superseded. A plan that is not independent must name
-/// [`Cluster::open_plan`], if any. Otherwise, an aborted plan may be named: it stays aborted, and the new plan
-/// inherits its authors.
-fn supersede(cluster: &mut Cluster, plan: &Plan, events: &mut Vec<Event>) -> Result<(), Rejection> {
-    let open = cluster.open_plan().filter(|_| !plan.intent.independent);
-    if let Some(open) = open.filter(|open| plan.supersedes.as_ref() != Some(&open.plan.id)) {
-        let changes = vec![format!("plan {} was proposed first", open.plan.id)];
+/// Checks that a new plan can wait beside the open ones.
+fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejection> {
+    let author = &new.plan.author.name;
+    let own = || cluster.open_plans().filter(|open| open.plan.author.name == *author);
+    if own().count() >= OPEN_PLANS_MAX {
+        return Err(Rejection::LimitExceeded { what: format!("open plans of {author}"), limit: OPEN_PLANS_MAX as u64 });
+    }
+    let is_twin = |open: &&Arc<PlanRecord>| {
+        open.request == new.request
+            && open.plan.base == new.plan.base
+            && open.plan.body.actions == new.plan.body.actions
+    };
+    if let Some(twin) = own().find(is_twin) {
+        let changes = vec![format!("plan {} was proposed first for the same request", twin.plan.id)];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    let Some(old) = &plan.supersedes else { return Ok(()) };
-    let record = Arc::clone(cluster.record(old)?);
-    if record.state == PlanState::Aborted {
-        if !plan.intent.independent || cluster.undo.is_empty() {
-            cluster.undo.authors.extend(record.authors.iter().cloned());
-        }
+    // A generated ID must stay free for its plan. The ID of a Redis server is the same under all of its addresses.
+    if cluster.driver.capabilities().observes_nodes {
         return Ok(());
     }
-    let state = record.state.after(PlanVerb::Supersede);
-    let state = state.ok_or_else(|| invalid_plan_state(old, record.state, "supersede"))?;
-    let record = cluster.record_mut(old)?;
-    record.state = state;
-    record.superseded_by = Some(plan.id.clone());
-    events.push(cluster.plan_changed(old));
+    let planned: BTreeMap<_, _> = cluster.list_planned_nodes().map(|(plan, node)| (&node.id, (plan, node))).collect();
+    for node in new.request.changes.iter().flat_map(Change::new_nodes) {
+        if let Some((plan, other)) = planned.get(&node.id).filter(|(_, other)| Address::from(*other) != node.into()) {
+            return Err(Rejection::conflict(format!(
+                "cannot add {node} as {}: plan {plan} gives that ID to {other}",
+                node.id
+            )));
+        }
+    }
     Ok(())
+}
+
+/// Ends the plan from which `new` follows, and returns its ID. An aborted plan stays as it is.
+fn close_previous(cluster: &mut Cluster, new: &mut PlanRecord) -> Result<Option<PlanId>, Rejection> {
+    let Some(previous) = &new.request.options.previous else { return Ok(None) };
+    let (Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)) = previous;
+    let old = cluster.record(id)?;
+    match previous {
+        Previous::Refreshed(_) if old.state == PlanState::Aborted => {
+            new.authors.extend(old.authors.iter().cloned());
+            return Ok(None);
+        }
+        Previous::Finished(_) if old.awaits_verdict() => {
+            cluster.record_mut(id)?.verdict = Some(Verdict::Continued(new.plan.id.clone()));
+        }
+        Previous::Finished(_) => return Err(invalid_plan_state(id, old.state, "continue")),
+        Previous::Refreshed(_) | Previous::Amended(_) => {
+            let old = cluster.record_mut(id)?;
+            old.state =
+                old.state.after(PlanVerb::Supersede).ok_or_else(|| invalid_plan_state(id, old.state, "supersede"))?;
+            old.superseded_by = Some(new.plan.id.clone());
+        }
+    }
+    Ok(Some(id.clone()))
 }
 
 /// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.
@@ -164,15 +198,50 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that the plan's expiry time is valid, and that its author is its submitter or the author of the plan that it
-/// refreshes. A submitter who named someone else could approve their own plan.
-fn check_author(cluster: &Cluster, context: &Context<'_>, plan: &Plan) -> Result<(), Rejection> {
-    if plan.author.name != context.by.name && cluster.find_open_author(plan.supersedes.as_ref()) != Some(&plan.author) {
-        let reason = format!("must be the submitter {}, not {}", context.by.name, plan.author.name);
-        return Err(Rejection::invalid("plan.author", &reason));
+/// Checks that the author has asked for the changes of the plan. A submitter who named someone else could approve
+/// their own plan.
+fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> Result<(), Rejection> {
+    let ResolvedRequest { changes, options, .. } = &*new.request;
+    if new.plan.supersedes.as_ref() != options.superseded() {
+        return Err(Rejection::invalid("plan.supersedes", &"differs from the request"));
     }
-    if plan.expires_at <= context.now || plan.expires_at > plan.created_at.plus_ms(cluster.policy.ttl_ms) {
-        return Err(Rejection::invalid("plan.expires_at", &"must be in the future and within the policy's TTL"));
+    let is_authorized = |old: &&Arc<PlanRecord>| {
+        let mut asked = old.request.changes.iter();
+        context.by.role == Role::System || changes.iter().all(|change| asked.any(|other| other == change))
+    };
+    let author = match (&options.previous, cluster.find_predecessor(options).filter(is_authorized)) {
+        (_, Some(old)) => &old.plan.author,
+        (Some(Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)), None) => {
+            if cluster.record(id)?.state != PlanState::Aborted {
+                cluster.check_amendment(id, context.by)?;
+            }
+            context.by
+        }
+        (None, None) => context.by,
+    };
+    if new.plan.author.name != author.name {
+        return Err(Rejection::invalid(
+            "plan.author",
+            &format!("must be {}, not {}", author.name, new.plan.author.name),
+        ));
     }
     Ok(())
+}
+
+impl Cluster {
+    /// Checks that `by` may replace plan `id` with another request.
+    ///
+    /// # Errors
+    /// Fails if the plan is not open, or has another author.
+    pub fn check_amendment(&self, id: &PlanId, by: &Principal) -> Result<(), Rejection> {
+        let old = self.record(id)?;
+        if !old.is_open() {
+            return Err(invalid_plan_state(id, old.state, "supersede"));
+        }
+        if old.plan.author.name != by.name {
+            let action = format!("replace plan {id}, because its author is {}", old.plan.author.name);
+            return Err(Rejection::Forbidden { role: by.role.to_string(), action });
+        }
+        Ok(())
+    }
 }

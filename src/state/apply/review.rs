@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{Ack, Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
+use slotkeeper_core::domain::{Ack, Digest, Plan, PlanId, PlanState, PlanVerb, Rejection, Shortfall};
 
-use super::discard::resolve_pending;
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome};
-use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, Receipt};
+use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, Receipt, Verdict};
 
 const FAILURE_CHARS_MAX: usize = 1024;
 
@@ -41,7 +40,7 @@ pub(super) fn approve(
     if record.authors.contains(who) && !plan.author_may_approve {
         return Err(Rejection::SelfApproval { plan: id.to_string(), author: who.to_string() });
     }
-    check_startable(cluster, plan, context.now, "approve")?;
+    check_startable(cluster, record, context.now, "approve")?;
     let mut all_acks = record.acks.clone();
     all_acks.extend(acks.iter().cloned());
     check_acks(plan, &all_acks)?;
@@ -61,8 +60,7 @@ pub(super) fn approve(
 /// Checks the approvers' acknowledgements. Every entry of `acks` must be `hidden-keys` or one of the plan's checks,
 /// and every check that requires acknowledgement must be listed.
 pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Rejection> {
-    let applies = |ack: &Ack| *ack == Ack::HiddenKeys || matches!(ack, Ack::Check(name) if plan.has_check(*name));
-    if let Some(ack) = acks.iter().find(|ack| !applies(ack)) {
+    if let Some(ack) = acks.iter().find(|ack| !applies_to(ack, plan)) {
         return Err(Rejection::invalid("acks", &format!("plan {} has no check \"{ack}\"", plan.id)));
     }
     let missing: Vec<Ack> = plan.required_acks().filter(|ack| !acks.contains(ack)).collect();
@@ -73,7 +71,32 @@ pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<Ack>) -> Result<(), Reject
     }
 }
 
-/// Rejects or withdraws a plan and discards its changes.
+pub(super) fn applies_to(ack: &Ack, plan: &Plan) -> bool {
+    *ack == Ack::HiddenKeys || matches!(ack, Ack::Check(name) if plan.has_check(*name))
+}
+
+/// Records the verdict on a request. Withdraws its plan if that is still open.
+pub(super) fn conclude(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    shortfalls: &[Shortfall],
+) -> Result<Outcome, Rejection> {
+    let mut audit = Vec::new();
+    if !cluster.record(id)?.awaits_verdict() {
+        let context = Context { reason: Some("the plan is no longer needed"), ..*context };
+        end(cluster, &context, id, Decision::Withdrawn)?;
+        audit.push(AuditEvent::PlanObsolete { plan: id.clone() });
+    }
+    cluster.record_mut(id)?.verdict = Some(Verdict::Ended(shortfalls.to_vec()));
+    audit.push(match shortfalls.first() {
+        None => AuditEvent::RequestFulfilled,
+        Some(first) => AuditEvent::RequestUnfulfilled { reason: first.message.clone() },
+    });
+    Ok(plan_outcome(cluster, id, audit))
+}
+
+/// Rejects or withdraws a plan.
 pub(super) fn end(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -88,8 +111,7 @@ pub(super) fn end(
     record.state = record.state.after(verb).ok_or_else(|| invalid_plan_state(id, record.state, name))?;
     let reason = context.reason.map(str::to_owned);
     record.ended = Some(PlanClosure { by: context.by.clone(), at: context.now, reason });
-    let audit = std::iter::once(event).chain(resolve_pending(cluster, id)).collect();
-    Ok(plan_outcome(cluster, id, audit))
+    Ok(plan_outcome(cluster, id, vec![event]))
 }
 
 /// Records that the submitter wants an open plan started once it is approved, or why that has failed.
@@ -100,7 +122,8 @@ pub(super) fn schedule_start(
     failure: Option<&str>,
 ) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
-    if !matches!(record.state, PlanState::Proposed | PlanState::Approved) {
+    // After the start, a revocation still cancels the start of a follow-up.
+    if !record.is_open() && (failure.is_none() || record.start_by.is_none()) {
         return Err(invalid_plan_state(id, record.state, "start"));
     }
     record.start_by = failure.is_none().then(|| context.by.clone());

@@ -3,7 +3,6 @@
 //! The Redis driver uses the same credentials for all clusters. A token that is limited to some clusters may therefore
 //! add only servers whose identity the driver has verified and that belong to no other cluster.
 
-use std::slice;
 use std::sync::Arc;
 
 use slotkeeper_core::domain::{Node, Policy, ProbeKind, Rejection};
@@ -26,13 +25,12 @@ impl State {
         if let Some(action) = self.find_unverified_servers(op).filter(|_| !scope.is_all()) {
             return forbidden(action);
         }
-        let (Op::Change { changes, .. } | Op::Settle { changes, .. }) = op else { return Ok(()) };
         let is_protected =
             |other: &&Arc<Cluster>| !scope.allows(&other.name) && other.driver.capabilities().observes_nodes;
         for other in self.clusters.values().filter(is_protected) {
             let is_taken =
                 |node: &&Node| other.nodes.contains_key(&node.id) || other.nodes.at(&node.host, node.port).is_some();
-            if let Some(node) = changes.iter().flat_map(new_nodes).find(is_taken) {
+            if let Some(node) = op.changes().iter().flat_map(Change::new_nodes).find(is_taken) {
                 return forbidden(&format!("add server {node}, which belongs to another cluster"));
             }
         }
@@ -53,9 +51,11 @@ impl State {
         let cluster = self.clusters.get(op.cluster()?);
         // With `flush_on_return`, the leader erases a cache node's data when the node recovers. A cache server has no
         // identity to verify, so anyone who can choose an address could have an unrelated server erased.
-        if let Op::Change { changes, .. } | Op::Settle { changes, .. } = op
-            && let Some(cluster) = cluster.filter(|cluster| cluster.policy.health.flush_on_return)
-            && changes.iter().any(|change| !new_nodes(change).is_empty() || unverified_move(cluster, change).is_some())
+        if let Some(cluster) = cluster.filter(|cluster| cluster.policy.health.flush_on_return)
+            && op
+                .changes()
+                .iter()
+                .any(|change| !change.new_nodes().is_empty() || unverified_move(cluster, change).is_some())
         {
             return Some("choose node addresses while flush_on_return is enabled");
         }
@@ -67,21 +67,11 @@ impl State {
             (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {
                 driver.capabilities().observes_nodes.then_some("select the redis driver")
             }
-            (Op::Change { changes, .. } | Op::Settle { changes, .. }, Some(cluster)) => {
-                changes.iter().find_map(|change| match change {
-                    Change::Import { .. } => Some("import Redis servers"),
-                    _ => unverified_move(cluster, change).map(|_| "set an address that the driver could not verify"),
-                })
-            }
+            (_, Some(cluster)) => op.changes().iter().find_map(|change| match change {
+                Change::Import { .. } => Some("import Redis servers"),
+                _ => unverified_move(cluster, change).map(|_| "set an address that the driver could not verify"),
+            }),
             _ => None,
         }
-    }
-}
-
-fn new_nodes(change: &Change) -> &[Node] {
-    match change {
-        Change::Import { nodes, .. } => nodes,
-        Change::AddNode { node, .. } => slice::from_ref(node),
-        _ => &[],
     }
 }

@@ -15,29 +15,53 @@ use crate::state::{Cluster, PlanRecord};
 const REASONS_MAX: usize = 20;
 
 impl Cluster {
-    /// Returns the reasons why `plan` is stale, or an empty list if it is still valid. Only meaningful before the
+    /// Returns the reasons why a plan is stale, or an empty list if it is still valid. Only meaningful before the
     /// rollout starts.
     #[must_use]
-    pub fn stale_reasons(&self, plan: &Plan) -> Vec<String> {
-        let mut changes = self.base_changes(plan);
-        let reviewed = self.plans.get(&plan.id).filter(|record| changes.is_empty() && record.owns_pending_changes());
-        if reviewed.is_some_and(|record| *record.changes != self.pending_changes()) {
-            changes.push("a node or shard was changed after the proposal".to_owned());
+    pub fn stale_reasons(&self, record: &PlanRecord) -> Vec<String> {
+        let plan = &record.plan;
+        let planned = match self.with_plan(record) {
+            Ok(planned) => planned,
+            Err(rejection) => return vec![format!("the request no longer applies: {rejection}")],
+        };
+        let mut changes = planned.base_changes(plan);
+        if changes.is_empty() {
+            changes.extend(
+                planned
+                    .find_other_members(plan)
+                    .or_else(|| planned.find_other_count(plan))
+                    .or_else(|| planned.find_other_edit(record)),
+            );
         }
-        changes.extend(reviewed.and_then(|record| self.find_repaired_shard(record)));
         // A stricter policy also applies to plans that were proposed earlier.
         changes.extend(check_policy(self, plan).err().map(|reason| format!("the policy is stricter now: {reason}")));
         changes
     }
 
-    /// Describes a shard to which an independent repair has assigned slots. A drain would leave them behind.
-    fn find_repaired_shard(&self, waiting: &PlanRecord) -> Option<String> {
-        let mut started = self.plans.values().filter(|record| record.rollout.is_some());
-        if !started.any(|record| record.plan.intent.independent && record.plan.body.is_repair()) {
-            return None;
-        }
-        let shard = waiting.plan.body.shards.iter().find(|shard| self.table.count_of(&shard.id) > shard.before)?;
-        Some(format!("shard {} has received slots since the proposal", shard.id))
+    /// Describes a node that has joined or left a shard. The checks of the plan have counted the former copies.
+    fn find_other_members(&self, plan: &Plan) -> Option<String> {
+        plan.nodes.iter().find_map(|(id, known)| {
+            let left = known.iter().find(|node| self.shards.containing(&node.id) != Some(id));
+            let joined = self.shards.get(id)?.value.nodes().find(|id| known.iter().all(|node| node.id != **id));
+            let left = left.map(|node| format!("{} has left shard {id}", node.address));
+            left.or_else(|| Some(format!("{} has joined shard {id}", self.nodes[joined?].value)))
+        })
+    }
+
+    /// Describes a shard whose slot count another plan has changed. A drain would leave new slots behind.
+    fn find_other_count(&self, plan: &Plan) -> Option<String> {
+        let mut counted = plan.body.shards.iter().zip(self.table.counts()).filter(|_| plan.implements_desired_state());
+        let (shard, count) = counted.find(|(shard, count)| shard.before != *count)?;
+        Some(format!("the slot count of shard {} changed from {} to {count}", shard.id, shard.before))
+    }
+
+    /// Describes a node or shard on which the changes of a plan no longer have the effect that its reviewers saw.
+    fn find_other_edit(&self, record: &PlanRecord) -> Option<String> {
+        let edits = Some(self.list_edits()).filter(|edits| *edits != *record.edits)?;
+        let new = edits.iter().find(|edit| !record.edits.contains(edit));
+        let done = || record.edits.iter().find(|edit| !edits.contains(edit));
+        new.map(|edit| format!("the request would now {edit}"))
+            .or_else(|| Some(format!("there is no need to {} any more", done()?)))
     }
 
     /// Describes the changes to shards and slots that invalidate `plan`.
@@ -244,11 +268,17 @@ impl Cluster {
 }
 
 /// Checks that a plan can be approved or started: it is not expired or stale, and none of its checks failed.
-pub(super) fn check_startable(cluster: &Cluster, plan: &Plan, now: Instant, verb: &str) -> Result<(), Rejection> {
+pub(super) fn check_startable(
+    cluster: &Cluster,
+    record: &PlanRecord,
+    now: Instant,
+    verb: &str,
+) -> Result<(), Rejection> {
+    let plan = &record.plan;
     if now >= plan.expires_at {
         return Err(invalid_plan_state(&plan.id, PlanState::Expired, verb));
     }
-    let changes = cluster.stale_reasons(plan);
+    let changes = cluster.stale_reasons(record);
     if !changes.is_empty() {
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }

@@ -34,7 +34,7 @@ impl State {
         let generation = Generation((highest.max(now) + SKIPPED_NUMBERS).max(self.generation_high.0 + 1));
         let outcome = self.update_cluster(context, name, |cluster| {
             check_successor(cluster, predecessor)?;
-            let mut outcome = change::change(cluster, context, &[import], None)?;
+            let mut outcome = change::change(cluster, context, &[import])?;
             outcome.audit.push(AuditEvent::GenerationRaised {
                 cluster: name.clone(),
                 from: cluster.generation,

@@ -28,7 +28,7 @@ impl Fixture {
         fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
         let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
         let plan = Arc::new(plan(cluster, "p-1", &[("a", "b", "0-9")]));
-        fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(plan) });
+        fixture.accept(Op::propose(id("main"), Vec::new(), plan));
         fixture.accept(Op::Start { cluster: id("main"), plan: id("p-1") });
         fixture
     }
@@ -79,7 +79,7 @@ fn scale_out_completes_with_cache_and_manual_drivers() {
         let preview =
             fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")].with_changes(&changes).unwrap();
         let plan = Arc::new(plan(&preview, "p-1", &[("a", "c", "0-9"), ("b", "c", "8192-8201")]));
-        fixture.accept(Op::Change { cluster: id("main"), changes, plan: Some(plan) });
+        fixture.accept(Op::propose(id("main"), changes, plan));
         assert_eq!((fixture.epoch(), preview.epoch), (Epoch(3), Epoch(3)));
 
         let (cluster, plan) = (id("main"), id("p-1"));
@@ -174,7 +174,7 @@ fn withdrawal_keeps_an_empty_shard_that_the_plan_did_not_add() {
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let mut plan = plan(cluster, "p-1", &[("a", "c", "0-9")]);
     plan.intent.add = vec![(id("c"), Weight::ONE)];
-    fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(plan)) });
+    fixture.accept(Op::propose(id("main"), Vec::new(), Arc::new(plan)));
     fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1") });
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     assert_eq!(cluster.shards.len(), 3);
@@ -189,7 +189,7 @@ fn import_adopts_an_unjoined_node() {
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("node-c"), host, port: 7002, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::NewShard { shard: id("c"), weight: Weight::ONE } }];
-    fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
+    fixture.accept(Op::Change { cluster: id("main"), changes });
     assert_eq!((cluster(&fixture).topology().shards.len(), cluster(&fixture).planned_topology().shards.len()), (1, 2));
 
     let mut op = import("main", &[("a", "0-16383"), ("c", "")]);
@@ -208,11 +208,11 @@ fn only_failovers_during_an_action_are_reported() {
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("r1"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
-    fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
+    fixture.accept(Op::Change { cluster: id("main"), changes });
     fixture.accept(use_redis());
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let plan = Arc::new(plan(cluster, "p-1", &[("a", "b", "0-9"), ("a", "b", "10-19")]));
-    fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(plan) });
+    fixture.accept(Op::propose(id("main"), Vec::new(), plan));
     fixture.accept(Op::Start { cluster: id("main"), plan: id("p-1") });
     let begin = |number| Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(number)] };
     let fails_over = |from: &str, to: &str| {
@@ -251,7 +251,7 @@ fn with_replicas() -> Fixture {
         Change::AddNode { node, place: Place::ReplicaOf { shard: id(shard) } }
     };
     let changes = [("ra", "a", 7100), ("rb", "b", 7101)].map(add).into();
-    fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
+    fixture.accept(Op::Change { cluster: id("main"), changes });
     fixture
 }
 
@@ -298,7 +298,7 @@ fn failover_to_a_lost_node_clears_its_lost_state() {
         let mut fixture = with_replicas();
         fixture.accept(use_redis());
         let changes = std::iter::once(Change::DrainNode { node: id("ra"), lost: true }).chain(also).collect();
-        fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
+        fixture.accept(Op::Change { cluster: id("main"), changes });
         let failovers = vec![Failover { shard: id("a"), from: id("node-a"), to: id("ra") }];
         fixture.accept(Op::Observe { cluster: id("main"), failovers });
         let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];

@@ -103,7 +103,9 @@ impl State {
         let is_revoked = |by: &Principal| by.name == *name && !by.token.as_ref().is_none_or(is_valid);
         let mut cancelled = Vec::new();
         for cluster in self.clusters.values() {
-            let records = cluster.open_plans().filter(|record| record.start_by.as_ref().is_some_and(is_revoked));
+            let unfinished =
+                cluster.plans.values().filter(|record| !record.state.is_final() || record.awaits_verdict());
+            let records = unfinished.filter(|record| record.start_by.as_ref().is_some_and(is_revoked));
             cancelled.extend(records.map(|record| (cluster.name.clone(), record.plan.id.clone())));
         }
         let failure = format!("the access of {name} was revoked");
@@ -112,7 +114,7 @@ impl State {
             let outcome = self.update_cluster(context, &name, |cluster| {
                 review::schedule_start(cluster, context, &plan, Some(&failure))
             });
-            events.extend(outcome.expect("the plan is open").events);
+            events.extend(outcome.expect("the plan has a scheduled start").events);
         }
         events
     }

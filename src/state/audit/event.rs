@@ -17,7 +17,7 @@ use slotkeeper_core::domain::{
     SlotSet, Version, Weight, Zone,
 };
 
-use crate::state::{AccountId, PendingChange, ShardSettings, Source, SteerVerb};
+use crate::state::{AccountId, Edit, ShardSettings, Source, SteerVerb};
 
 /// One effect of a command. The `Display` implementation renders it for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,8 +59,11 @@ pub enum AuditEvent {
     PlanPreempted { plan: PlanId },
     FailoverApproved,
     RollContinued { reviewed: PlanId },
-    ChangesSettled,
-    ChangeDiscarded { change: PendingChange },
+    ApprovalsCarriedOver { reviewed: PlanId },
+    RequestFulfilled,
+    RequestUnfulfilled { reason: String },
+    ChangeRequested { change: Edit },
+    ChangeDiscarded { change: Edit },
 
     RolloutStarted { actions: usize, slots: usize },
     RolloutControlled { command: SteerVerb, in_flight: usize },
@@ -122,6 +125,7 @@ impl AuditEvent {
                 | Self::KeysMigrated { .. }
                 | Self::RolloutWaiting { .. }
                 | Self::OverlapEnded { .. }
+                | Self::RequestFulfilled
         )
     }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 use slotkeeper_core::domain::{NodeId, NodeState, SLOT_COUNT, ShardId, Zone, plural};
 
 use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
-use crate::state::{PendingChange, SteerVerb};
+use crate::state::{Edit, SteerVerb};
 
 impl Display for AuditEvent {
     #[expect(clippy::too_many_lines, reason = "one match arm per event")]
@@ -87,7 +87,10 @@ impl Display for AuditEvent {
             Self::PlanPreempted { plan } => write!(f, "a lost node takes priority over plan {plan}"),
             Self::RollContinued { reviewed } => write!(f, "approved with the roll of plan {reviewed}"),
             Self::FailoverApproved => f.write_str("approved by the failover policy"),
-            Self::ChangesSettled => f.write_str("the pending changes need no plan and are final"),
+            Self::ApprovalsCarriedOver { reviewed } => write!(f, "keeps the approvals of plan {reviewed}"),
+            Self::RequestFulfilled => f.write_str("the request is fulfilled"),
+            Self::RequestUnfulfilled { reason } => write!(f, "the request is not fulfilled: {reason}"),
+            Self::ChangeRequested { change } => write!(f, "requested: {change}"),
             Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
 
             Self::RolloutStarted { actions, slots } => {
@@ -201,7 +204,7 @@ impl Display for ActionBatch {
     }
 }
 
-impl PendingChange {
+impl Edit {
     /// Describes the change, and calls each node and shard what `name_node` and `name_shard` return for it.
     pub fn describe(&self, name_node: impl Fn(&NodeId) -> String, name_shard: impl Fn(&ShardId) -> String) -> String {
         match self {
@@ -224,7 +227,7 @@ impl PendingChange {
     }
 }
 
-impl Display for PendingChange {
+impl Display for Edit {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.describe(ToString::to_string, ToString::to_string))
     }

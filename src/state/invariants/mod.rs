@@ -151,7 +151,8 @@ fn assert_undo_log(cluster: &Cluster) {
     let undo = &cluster.undo;
     let has_nodes = undo.added.keys().chain(undo.states.keys()).all(|node| cluster.nodes.contains_key(node));
     let has_shards = undo.settings.keys().all(|shard| cluster.shards.contains_key(shard));
-    assert!(has_nodes && has_shards, "a pending change of {} refers to a removed node or shard", cluster.name);
+    assert!(has_nodes && has_shards, "the undo log of {} refers to a removed node or shard", cluster.name);
+    assert!(cluster.active.is_some() || undo.is_empty(), "{} has an undo log without a rollout", cluster.name);
 }
 
 /// Checks that no slot and no joined replica depends on a node that has not joined.
@@ -201,9 +202,6 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
 fn assert_plan_counts(cluster: &Cluster) {
     let name = &cluster.name;
     let finished = cluster.plans.values().filter(|record| record.state.is_final()).count();
-    let open =
-        cluster.plans.values().filter(|record| !record.state.is_final() && !record.plan.intent.independent).count();
-    assert!(open <= 1, "more than one unfinished plan in {name}");
     assert!(finished <= FINISHED_PLANS_MAX, "more than {FINISHED_PLANS_MAX} finished plans in {name}");
     if let Some(active) = &cluster.active {
         assert!(cluster.plans.contains_key(active), "the active plan {active} of {name} does not exist");

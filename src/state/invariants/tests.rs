@@ -32,7 +32,7 @@ fn mid_rollout_with(driver: DriverKind, others: &[String]) -> (State, Cluster) {
     accept(&mut state, import("main", &replicated.collect::<Vec<_>>()));
     let moves = [("a", "b", "0-9"), ("a", "b", "10-19"), ("a", "b", "20-29")];
     let plan = plan(&state.clusters[&name], "p-1", &moves);
-    accept(&mut state, Op::Change { cluster: name.clone(), changes: Vec::new(), plan: Some(Arc::new(plan)) });
+    accept(&mut state, Op::propose(name.clone(), Vec::new(), Arc::new(plan)));
     let (cluster, plan) = (name.clone(), id::<PlanId>("p-1"));
     accept(&mut state, Op::Start { cluster: cluster.clone(), plan: plan.clone() });
     for action in [1, 2] {

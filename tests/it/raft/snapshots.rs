@@ -157,7 +157,7 @@ async fn cluster_of_4096_shards_is_transferred_in_a_snapshot() {
 
     let ImportedCluster { nodes, shards, table, .. } = adopt(nodes_text::generate(4096).as_bytes(), None).unwrap();
     let changes = vec![Change::Import { nodes, shards, table, replaces: None }];
-    let op = Op::Change { cluster: "large".parse().unwrap(), changes, plan: None };
+    let op = Op::Change { cluster: "large".parse().unwrap(), changes };
     let index = must_submit(&members[0].raft, &Command { op, ..create("large") }).await.index;
     let is_purged = |config: &Config| first_entry(&config.data_dir).is_some_and(|first| first > index);
     eventually("the import is purged from both logs", || async {

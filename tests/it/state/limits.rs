@@ -131,7 +131,7 @@ fn clearing_a_field_survives_the_encoding() {
                 Change::SetNode { node, if_match: None, host: None, port: None, zone: zone.clone(), verified: false },
                 Change::SetShard { shard, if_match: None, weight: None, min_slots, max_slots, pinned: None },
             ];
-            let op = Op::Change { cluster: id("main"), changes, plan: None };
+            let op = Op::Change { cluster: id("main"), changes };
             let json = serde_json::to_string(&op).unwrap();
             assert_eq!(serde_json::from_str::<Op>(&json).unwrap(), op, "{json}");
         }

@@ -208,7 +208,7 @@ fn unshared_json(state: &State, other: &State) -> String {
 
 /// Checks that `with_changes` predicts the result of `apply`.
 fn check_preview(before: &State, after: &State, op: &Op) {
-    if let Op::Change { cluster, changes, plan: None } = op {
+    if let Op::Change { cluster, changes } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
         preview.undo.authors.clone_from(&after.clusters[cluster].undo.authors);
         // Only a commit renews ownership numbers.

@@ -465,7 +465,6 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
             scope: None,
             move_slots: None,
             switchover: false,
-            independent: false,
             roll: None,
             goal,
             add: Vec::new(),

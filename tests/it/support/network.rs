@@ -66,7 +66,7 @@ struct ProxyState {
     faults: Arc<watch::Sender<Faults>>,
     recording: Arc<Mutex<Option<Vec<RecordedRequest>>>>,
     trigger: Arc<Mutex<Option<Trigger>>>,
-    /// Number of [`Network::discard_pending`] calls per sender.
+    /// Number of [`Network::discard_edits`] calls per sender.
     discards: Arc<Mutex<BTreeMap<usize, u64>>>,
 }
 
@@ -134,7 +134,7 @@ impl Network {
     }
 
     /// Discards a member's data that is pending on cut links, as if its host had crashed.
-    pub fn discard_pending(&self, from: usize) {
+    pub fn discard_edits(&self, from: usize) {
         *self.state.discards.lock().unwrap().entry(from).or_default() += 1;
     }
 

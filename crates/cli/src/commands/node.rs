@@ -75,9 +75,6 @@ pub struct AddArgs {
     /// Add as a replica of this shard, given by id or by a node's HOST:PORT
     #[arg(long, value_name = "SHARD")]
     pub replica_of: Option<String>,
-    /// Leave the change pending for the next plan
-    #[arg(long)]
-    pub no_propose: bool,
     #[command(flatten)]
     pub reason: ReasonArgs,
 }
@@ -132,7 +129,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
                 );
                 (question, "is marked as lost")
             } else {
-                (format!("Drain node {label} of cluster {cluster_name}?"), "is draining")
+                (format!("Drain node {label} of cluster {cluster_name}?"), "is drained")
             };
             confirm(settings, &question)?;
             let reason = args.reason.text()?;
@@ -181,7 +178,7 @@ fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let mut body = add_request(args)?;
     body.replica_of = args.replica_of.as_deref().map(|text| api.shard(text).map(Into::into)).transpose()?;
     let response = api.call_while(PLANNING, api.cluster.add_node(&body))?;
-    print_response(api, &response, if response.node.unjoined { "joins when its plan runs" } else { "added" }, settings)
+    print_response(api, &response, "is added", settings)
 }
 
 fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
@@ -202,7 +199,6 @@ fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
         shard: parse_optional(args.shard.as_deref())?,
         replica_of: None,
         start: false,
-        propose: if args.no_propose { Some(false) } else { None },
         reason: args.reason.text()?,
     })
 }
@@ -224,14 +220,12 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
 fn print_response(api: &Api, response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
         let settings = &api.name_servers(settings);
-        let node = settings.addresses.name_node(response.node.id.as_str());
+        let id = response.node.id.as_str();
+        let node = if is_redis_id(id) { response.node.address().to_string() } else { id.to_owned() };
         let shard = settings.addresses.name_shard(response.shard.as_str());
-        let shard = if shard == node { String::new() } else { format!(" of shard {shard}") };
-        let head = format!(
-            "Node {node}{shard} {outcome}; epoch {}.
-",
-            response.epoch
-        );
+        let shard = if shard == node || shard == id { String::new() } else { format!(" of shard {shard}") };
+        let head =
+            proposal::describe_effect(&format!("Node {node}{shard} {outcome}"), response.plan.as_ref(), response.epoch);
         let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
         settings.prose(&(head + &notes(&response.notes) + &plan))?;
     } else {
@@ -342,7 +336,6 @@ mod tests {
             weight: None,
             shard: None,
             replica_of: None,
-            no_propose: false,
             reason,
         };
         let Err(CliError::Exit(_, message)) = add_request(&args) else { panic!("expected an invalid address") };

@@ -130,7 +130,6 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
         max_slots: bound("--max-slots", args.max_slots)?,
         pinned,
         start: false,
-        propose: None,
         reason: args.reason.text()?,
     };
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
@@ -143,7 +142,11 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
 fn print_response(api: &Api, response: &ShardResponse, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
         let settings = &api.name_servers(settings);
-        let head = format!("Shard {} updated; epoch {}.\n", response.shard.id, response.epoch);
+        let head = proposal::describe_effect(
+            &format!("Shard {} is updated", response.shard.id),
+            response.plan.as_ref(),
+            response.epoch,
+        );
         let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
         settings.prose(&(head + &notes(&response.notes) + &plan))?;
     } else {

@@ -20,9 +20,7 @@ pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, setting
             plan.id,
             plan.state.as_str(),
             moves(plan),
-            plan.supersedes.as_ref().map_or_else(String::new, |old| {
-                format!("It supersedes {old} and includes its changes. Approvals do not carry over.\n")
-            }),
+            plan.supersedes.as_ref().map_or_else(String::new, |old| { format!("It supersedes {old}.\n") }),
             failing(&plan.checks, settings),
             review_url(plan, settings),
             settings.global_flags(),
@@ -31,6 +29,11 @@ pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, setting
         (None, Some(message)) => format!("No plan is needed: {}.\n", escape(message)),
         (None, None) => String::new(),
     }
+}
+
+/// Completes the sentence `effect` with the time at which it holds.
+pub fn describe_effect(effect: &str, plan: Option<&PlanSummary>, epoch: u64) -> String {
+    if plan.is_some() { format!("{effect} when its plan runs.\n") } else { format!("{effect}; epoch {epoch}.\n") }
 }
 
 /// Fails with exit code 3 if any of a plan's checks has failed.

@@ -195,7 +195,7 @@ impl Session {
         }
     }
 
-    /// Withdraws the plan that an earlier run has stored but not started, and thereby discards its changes.
+    /// Withdraws the plan that an earlier run has stored but not started.
     fn withdraw_open_plan(&self) -> Result<(), CliError> {
         let Self { api, .. } = self;
         for plan in api.call(api.cluster.plans())?.iter().filter(|plan| is_open(plan.state)) {

@@ -2,8 +2,8 @@
 
 use slotkeeper_core::domain::{ActionId, PlanId, ShardId, Slot};
 use slotkeeper_core::wire::{
-    ApprovalRequest, DoneRequest, FailedRequest, PlanDiff, PlanExplainView, PlanResponse, PlanView, ReasonRequest,
-    RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ApprovalRequest, DoneRequest, FailedRequest, OutcomeView, PlanDiff, PlanExplainView, PlanResponse, PlanView,
+    ReasonRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
 use super::{Cluster, Request};
@@ -117,6 +117,14 @@ impl PlanHandle {
     /// Returns [`ClientError`] if the request fails.
     pub async fn schedule(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/schedule"), body).with_nodes_timeout()).await
+    }
+
+    /// Fetches the outcome of the plan's request, which includes its refreshes and follow-ups.
+    ///
+    /// # Errors
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn outcome(&self) -> Result<OutcomeView, ClientError> {
+        self.cluster.client.call(Request::get(self.path("/outcome"))).await
     }
 
     /// Starts the rollout.

@@ -262,7 +262,6 @@ fn golden_plan() -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
-            independent: false,
             roll: None,
             goal: Goal::Balance { tolerance: Tolerance(5000) },
             add: vec![(b, Weight::new(2).unwrap())],

@@ -41,11 +41,6 @@ pub struct ClusterView {
     /// ID of the plan being rolled out, if any.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
     pub active_plan: Option<PlanId>,
-    /// Node and shard changes that are waiting for a rollout, such as additions and drains. They belong to the
-    /// unfinished plan or, if there is none, to the next plan proposed. They are discarded if that plan does not
-    /// complete.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub pending_changes: Vec<String>,
     /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutBrief>,

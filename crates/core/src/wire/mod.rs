@@ -26,6 +26,7 @@ mod plan_summary;
 mod policy;
 mod problem;
 mod propose;
+mod outcome;
 mod review;
 mod revision;
 mod remedy;
@@ -60,6 +61,7 @@ pub use member::{
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoval, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
 pub use node_ref::{NodeRef, ShardRef};
 pub use node_status::{LoadHistoryView, LoadSample, NodeStatusView, ServerView, ShardStatusView};
+pub use outcome::{OutcomeView, ShortfallView};
 pub use plan::{FieldDiff, PlanDiff, PlanView, ShardCount};
 pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};

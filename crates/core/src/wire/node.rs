@@ -132,11 +132,8 @@ node_request! {
 }
 
 node_request! {
-    /// Adds a node and optionally proposes a plan.
+    /// Proposes a plan that adds a node.
     NodeAdd {
-        /// Whether to also propose a plan. Defaults to `true`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub propose: Option<bool>,
         /// Whether to start the plan as soon as it is approved.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         #[cfg_attr(feature = "openapi", schema(required = false))]
@@ -185,9 +182,6 @@ pub struct DrainRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub start: bool,
-    /// Whether to also propose a plan. Defaults to `true`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub propose: Option<bool>,
     /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
@@ -201,16 +195,19 @@ pub struct NodeResponse {
     pub generation: u64,
     /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The node.
+    /// The node as it is now. A new node appears as its plan would add it.
     pub node: NodeView,
     /// Shard that the node belongs to.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub shard: ShardId,
-    /// The proposed plan, or `null` if none was requested or no action is needed.
+    /// The proposed plan, or `null` if no action is needed.
     pub plan: Option<PlanSummary>,
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
+    /// Why a request that gets no plan is not fulfilled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortfalls: Vec<super::ShortfallView>,
     /// Warnings about the server and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -229,7 +226,7 @@ pub struct NodeRemoval {
     pub node: NodeId,
     /// The plan that removes the node, or `null` if the node was removed at once.
     pub plan: Option<PlanSummary>,
-    /// What happened to the open plan, if it included the node.
+    /// Warnings about the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -280,7 +277,7 @@ impl NodeSpec {
 
 impl From<NodeAdd> for NodeSpec {
     fn from(add: NodeAdd) -> Self {
-        let NodeAdd { name, host, port, zone, weight, shard, replica_of, propose: _, start: _, reason: _ } = add;
+        let NodeAdd { name, host, port, zone, weight, shard, replica_of, start: _, reason: _ } = add;
         Self { name, host, port, zone, weight, shard, replica_of }
     }
 }

@@ -40,7 +40,7 @@ pub struct PlanSummary {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub starts_on_approval: bool,
-    /// The plan that this one replaces. Its approvals do not carry over.
+    /// The plan that this one replaces.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub supersedes: Option<PlanId>,
     /// Size, duration and minimality of the plan.
@@ -64,7 +64,4 @@ pub struct PlanSummary {
     /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
-    /// Changes that were undone when the plan ended.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub discarded: Vec<String>,
 }

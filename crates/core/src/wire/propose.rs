@@ -15,14 +15,14 @@ use crate::domain::{
     Address, Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, SlotRange, SlotSet, Weight,
 };
 
-/// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.
+/// A request for one plan. Its changes have no effect until the plan starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "one field per JSON field")]
 pub struct PlanRequest {
     /// The state that the cluster should reach. Cannot be combined with `add`, `drain`, `drain_shards`, `reweight` or
-    /// `placement`. It replaces the caller's open plan, unless that is equivalent and so keeps its approvals.
+    /// `placement`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub desired: Option<DesiredState>,
     /// Nodes to add.
@@ -49,6 +49,10 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub start: bool,
+    /// An open plan of the caller that this request corrects. Nothing carries over from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
+    pub replaces: Option<PlanId>,
     /// New weights, by the shard's ID or the `HOST:PORT` of one of its nodes.
     #[serde(
         default,
@@ -62,7 +66,7 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_slots: Option<SlotMoveRequest>,
     /// Asks for a rebalance of all shards. Without it, slots move only onto new or empty shards, off draining ones, and
-    /// to or from those whose settings change. If no change is requested or pending, it defaults to `balance`,
+    /// to or from those whose settings change. If no change is requested, it defaults to `balance`,
     /// except with `start`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<GoalView>,
@@ -175,6 +179,9 @@ pub struct PlanResponse {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub acts_at_once: bool,
+    /// Why a request that gets no plan is not fulfilled, such as a listed node that is down.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortfalls: Vec<super::ShortfallView>,
     /// Warnings about the servers and the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -183,7 +190,7 @@ pub struct PlanResponse {
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unlisted: Vec<Address>,
     /// The `HOST:PORT` of each listed server that must leave the cluster before it can take its place in `desired`.
-    /// This plan drains and removes them. Send the same request again after it has succeeded, to add them.
+    /// This plan drains and removes them. The controller then proposes a follow-up that adds them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub rejoining: Vec<Address>,
@@ -218,10 +225,6 @@ pub struct PlanItem {
     pub approvals: Vec<super::plan::ApprovalView>,
     /// Number of approvals required.
     pub approvals_required: u8,
-    /// Whether this repair or switchover waits and runs beside the cluster's other open plans.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub independent: bool,
     /// Principal that proposed the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub author: PrincipalName,

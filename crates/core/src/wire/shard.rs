@@ -77,9 +77,6 @@ pub struct ShardPatch {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub start: bool,
-    /// Whether to also propose a plan. Defaults to `true`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub propose: Option<bool>,
     /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
@@ -98,9 +95,6 @@ pub struct ShardDrainRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub start: bool,
-    /// Whether to also propose a plan. Defaults to `true`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub propose: Option<bool>,
     /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
@@ -121,6 +115,9 @@ pub struct ShardResponse {
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
+    /// Why a request that gets no plan is not fulfilled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortfalls: Vec<super::ShortfallView>,
     /// Warnings about the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

@@ -33,7 +33,6 @@ fn plan_of(cluster: &Cluster, body: PlanBody) -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
-            independent: false,
             roll: None,
             goal: BALANCE,
             add: Vec::new(),

@@ -6,8 +6,8 @@ use askama::Template;
 use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::domain::{Ack, Permission};
 use slotkeeper_core::wire::{
-    AuditView, CauseView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount, Timestamp, TokenCreated,
-    TokenView, WhoAmI,
+    AuditView, CauseView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, Timestamp, TokenCreated, TokenView,
+    WhoAmI,
 };
 
 use super::form::{Button, Buttons};
@@ -86,8 +86,8 @@ pub struct Export<'a> {
 pub struct NewPlan<'a> {
     pub user: &'a WhoAmI,
     pub form: &'a Form,
-    /// The cluster's open plan, which submitting this form would supersede.
-    pub open_plan: Option<&'a PlanItem>,
+    /// The warnings about the request.
+    pub notes: &'a [String],
     pub dry_run: bool,
     pub preview: Option<Review<'a>>,
     pub no_plan_reason: Option<&'a str>,

@@ -243,6 +243,13 @@ impl Screen<'_> {
         if self.plan.starts_on_approval {
             text += "The rollout starts as soon as the plan is approved.\n";
         }
+        if let Some(next) = &self.plan.continued_by {
+            let _ = writeln!(text, "Plan {next} does the rest of the request.");
+        }
+        for shortfall in &self.plan.shortfalls {
+            let line = format!("The request is not fulfilled: {}", escape(&shortfall.message));
+            let _ = writeln!(text, "{}", wrap(&line, WIDTH).join("\n"));
+        }
         if let Some(failure) = &self.plan.start_failure {
             let failure = format!("The plan did not start on its approval: {}", escape(failure));
             let _ = writeln!(text, "{}", wrap(&failure, WIDTH).join("\n"));

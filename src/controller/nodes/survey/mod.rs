@@ -19,7 +19,6 @@ use tokio::time::{self, sleep};
 use super::hold::Lingering;
 use super::{migration, slot_stats};
 use crate::controller::planning::draft::{self, Observations};
-use crate::controller::planning::independent::is_independent;
 use crate::controller::planning::recovery::{NodeFindings, has_lost_primary};
 use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::raft::off_thread;
@@ -90,10 +89,18 @@ impl Controller {
     /// # Errors
     /// Fails if the cluster does not exist or its driver does not query nodes.
     pub async fn drift(&self, cluster: &ClusterName) -> Result<DriftReport, ControlError> {
+        self.read_drift(cluster, Depth::Keys).await
+    }
+
+    pub(in crate::controller) async fn read_drift(
+        &self,
+        cluster: &ClusterName,
+        depth: Depth,
+    ) -> Result<DriftReport, ControlError> {
         let before = self.cluster(cluster)?;
         let inspector = self.require_inspector(&before)?;
         // A rollout leaves keys outside their slots for a moment.
-        let depth = if before.active.is_some() { Depth::Full } else { Depth::Keys };
+        let depth = if before.active.is_some() { Depth::Full } else { depth };
         let mut survey = inspector.nodes().survey(&before.topology(), depth).await;
         if survey.unreachable().is_empty()
             && survey.nodes.values().any(|node| node.condition() == Condition::ReplicationDown)
@@ -138,17 +145,22 @@ impl Controller {
         let op = Op::Start { cluster: cluster.clone(), plan: id.clone() };
         // Catch up with the leader first. A lagging member might not have the plan yet, and would then skip the
         // preflight checks.
-        if self.cluster(cluster).map_or(true, |current| self.inspector(current.driver).is_some()) {
+        let has_checks =
+            |current: &Cluster| self.inspector(current.driver).is_some() || current.policy.health.is_enabled();
+        if self.cluster(cluster).map_or(true, |current| has_checks(&current)) {
             self.linearize().await?;
         }
         let current = self.cluster(cluster)?;
         // If the state machine will reject the start anyway, skip the checks and return that rejection.
-        if let Some(record) = current.plans.get(id).filter(|_| self.inspector(current.driver).is_some())
+        if let Some(record) = current.plans.get(id).filter(|_| has_checks(&current))
             && self.previous_receipt(caller, cluster)?.is_none()
             && self.dry_run_op(caller, op.clone()).is_ok()
         {
-            let _hold = self.repeat_preflight(&current, record).await?;
-            return self.submit(caller, op).await;
+            self.probe_new_nodes(&current, &record.request.changes).await?;
+            if self.inspector(current.driver).is_some() {
+                let _hold = self.repeat_preflight(&current, record).await?;
+                return self.submit(caller, op).await;
+            }
         }
         self.submit(caller, op).await
     }
@@ -160,6 +172,7 @@ impl Controller {
         record: &PlanRecord,
     ) -> Result<Lingering, ControlError> {
         let inspector = self.require_inspector(cluster)?;
+        let cluster = &cluster.with_plan(record)?;
         let refuse = |failed| Rejection::ChecksFailed { plan: record.plan.id.to_string(), failed };
         let hold = self.take_hold(cluster, Some(&record.plan.id)).await;
         let hold = hold.map_err(|holder| refuse(vec![format!("{}: {holder}", CheckName::OtherMigration)]))?;
@@ -167,9 +180,6 @@ impl Controller {
         let scope = Scope::of(Some(body), body.has_repairs());
         let mut observations = collect_observations(&inspector, cluster, scope).await;
         add_returning(cluster, record.plan.list_returning_servers(), &mut observations.facts);
-        if record.plan.intent.independent {
-            omit_unjoined(cluster, &mut observations);
-        }
         migration::probe_plan(inspector.nodes(), cluster, body, &mut observations.facts).await;
         let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
         let mut failed = planner::obstacles(body, &shards, &observations.facts);
@@ -190,9 +200,7 @@ impl Controller {
         depth: Depth,
     ) -> Result<Observations, ControlError> {
         let scope = Scope { slots: SlotSet::new(), repairs: false, depth };
-        let mut observations = collect_observations(&self.require_inspector(cluster)?, cluster, scope).await;
-        omit_unjoined(cluster, &mut observations);
-        Ok(observations)
+        Ok(collect_observations(&self.require_inspector(cluster)?, cluster, scope).await)
     }
 
     /// Adds statistics from the nodes to a request that needs them and has none. If keys cannot be sampled, the planner
@@ -225,11 +233,9 @@ impl Controller {
         let inspector = self.inspector(before.driver)?;
         // Make a trial plan to learn which slots to sample. Ignore planning errors: the caller plans again with the
         // collected data and reports them then.
-        let mut changes = changes.to_vec();
-        changes.extend(draft::implied_changes(before, propose).ok()?);
-        let after = before.with_changes(&changes).ok()?;
+        let after = before.with_changes(changes).ok()?;
         let try_plan = |observations: Option<&Observations>| {
-            draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, observations).ok()?.plan
+            draft::draft(&after, changes, propose, caller, self.now(), &*self.inner.random, observations).ok()?.plan
         };
         let first = try_plan(None);
         let repairs = propose.repair || propose.repair_options.changes_topology || has_lost_primary(&after);
@@ -241,9 +247,6 @@ impl Controller {
                 memory.shares.clear();
                 observations.facts.sample.unexplained.entry(address).or_insert(memory);
             }
-        }
-        if is_independent(&after, propose) {
-            omit_unjoined(&after, &mut observations);
         }
         add_returning(&after, &propose.repair_options.returning, &mut observations.facts);
         // Only the observations show which repairs the plan has.
@@ -330,11 +333,6 @@ fn add_returning<'a>(cluster: &Cluster, servers: impl IntoIterator<Item = &'a No
             node.foreign_slots = Slot::all().collect();
         }
     }
-}
-
-/// Drops the servers that another plan joins, so that their state cannot hold up a repair or a switchover.
-fn omit_unjoined(cluster: &Cluster, observations: &mut Observations) {
-    observations.facts.nodes.retain(|node, _| !cluster.unjoined.contains_key(node));
 }
 
 /// Queries the new servers that the next plan joins.

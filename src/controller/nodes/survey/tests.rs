@@ -19,12 +19,12 @@ fn replica_move_is_not_drift_in_any_overlapping_survey() {
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("r"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
-    let cluster = apply(&mut state, Op::Change { cluster: id("main"), changes, plan: None });
+    let cluster = apply(&mut state, Op::Change { cluster: id("main"), changes });
     let mut moves = plan(&cluster, "p-1", &[]);
     let kind = ActionKind::SetReplicaOf { node: id("r"), shard: id("b") };
     moves.body.actions = vec![Action { id: ActionId(1), kind }];
     moves.body.waves = vec![vec![ActionId(1)]];
-    apply(&mut state, Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(moves)) });
+    apply(&mut state, Op::propose(id("main"), Vec::new(), Arc::new(moves)));
     let pending = apply(&mut state, Op::Start { cluster: id("main"), plan: id("p-1") });
     let actions = vec![ActionId(1)];
     let begun = apply(&mut state, Op::Begin { cluster: id("main"), plan: id("p-1"), actions: actions.clone() });

@@ -10,53 +10,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use slotkeeper_core::domain::{
-    Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Weight, Zone, plural,
+    Address, Node, NodeId, NodeState, PlanState, Rejection, Shard, ShardId, Shortfall, Weight, plural,
 };
 
 use crate::controller::ids::name_shard;
-use crate::controller::{Change, Cluster, NodeActions, Place};
-
-/// The servers that a cluster should and should not have.
-#[derive(Clone, Debug)]
-pub struct Desired {
-    /// The servers that it should have.
-    pub members: Members,
-    /// The zones of some of the members.
-    pub zones: BTreeMap<Address, Zone>,
-    /// Whether to drain every node that is not among the members, and the members that must rejoin.
-    pub prune: bool,
-    /// Nodes to drain. One that is also in a [`DesiredShard`] only names the shard that the other servers join.
-    pub drain: Vec<Address>,
-    /// Shards to drain, by the address of one of their nodes.
-    pub drain_shards: Vec<Address>,
-    /// Whether to mark the drained nodes as lost.
-    pub lost: bool,
-    /// Whether the controller would know of an earlier attempt. One that runs inside a command may have no state.
-    pub has_history: bool,
-}
-
-/// The servers that a cluster should have.
-#[derive(Clone, Debug)]
-pub enum Members {
-    /// Servers that are already grouped.
-    Shards(Vec<DesiredShard>),
-    /// Servers to group into shards of equal size.
-    Pool {
-        /// The servers. Their number is a multiple of `replicas + 1`.
-        nodes: Vec<Address>,
-        /// The number of replicas in each shard.
-        replicas: u8,
-    },
-}
-
-/// Servers that should form one shard.
-#[derive(Clone, Debug)]
-pub struct DesiredShard {
-    /// The servers. Not empty.
-    pub nodes: Vec<Address>,
-    /// The weight, or `None` to keep it.
-    pub weight: Option<Weight>,
-}
+use crate::controller::{Change, Cluster, Desired, DesiredNodes, DesiredShard, NodeActions, Place};
 
 /// The difference between a cluster and its desired state.
 #[derive(Clone, Debug, Default)]
@@ -69,6 +27,10 @@ pub struct Reconciliation {
     pub resumable: Vec<ShardId>,
     /// The servers that the request names.
     pub named: BTreeSet<NodeId>,
+    /// The servers that the cluster should have.
+    pub listed: BTreeSet<NodeId>,
+    /// Why a request that gets no plan is not fulfilled.
+    pub shortfalls: Vec<Shortfall>,
     /// Whether the request removes a node or withdraws a plan, although it gets no plan.
     pub acts_at_once: bool,
     /// Warnings for the operator.
@@ -83,8 +45,8 @@ impl Desired {
     /// Returns the addresses of the members.
     pub(in crate::controller) fn listed(&self) -> Vec<Address> {
         match &self.members {
-            Members::Shards(shards) => shards.iter().flat_map(|shard| &shard.nodes).cloned().collect(),
-            Members::Pool { nodes, .. } => nodes.clone(),
+            DesiredNodes::Shards(shards) => shards.iter().flat_map(|shard| &shard.nodes).cloned().collect(),
+            DesiredNodes::Pool { nodes, .. } => nodes.clone(),
         }
     }
 }
@@ -106,15 +68,16 @@ pub(in crate::controller) fn reconcile(
     }
     let mut comparison = Comparison { cluster, desired, ids, listed };
     let mut groups = match &desired.members {
-        Members::Shards(shards) => {
+        DesiredNodes::Shards(shards) => {
             for address in &desired.drain {
                 comparison.listed.remove(&ids[address]);
             }
             comparison.match_shards(shards)?
         }
-        Members::Pool { nodes, replicas } => comparison.group(nodes, usize::from(*replicas) + 1)?,
+        DesiredNodes::Pool { nodes, replicas } => comparison.group(nodes, usize::from(*replicas) + 1)?,
     };
     let mut result = Reconciliation { named: ids.values().cloned().collect(), ..Reconciliation::default() };
+    result.listed = comparison.listed.keys().copied().cloned().collect();
     let kept: BTreeSet<&ShardId> = groups.iter().filter_map(|group| Some(&group.existing?.id)).collect();
     let mut incomplete = Vec::new();
     for group in &mut groups {

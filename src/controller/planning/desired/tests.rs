@@ -35,12 +35,12 @@ fn cluster(layout: &[&str]) -> Cluster {
     if !layout.is_empty() {
         table.assign(id("0-16383"), Some(&id("s0"))).unwrap();
         let changes = vec![Change::Import { nodes, shards, table, replaces: None }];
-        state.apply(&command(1, Op::Change { cluster: name.clone(), changes, plan: None })).outcome.unwrap();
+        state.apply(&command(1, Op::Change { cluster: name.clone(), changes })).outcome.unwrap();
     }
     Cluster::clone(&state.clusters[&name])
 }
 
-fn desired(members: Members) -> Desired {
+fn desired(members: DesiredNodes) -> Desired {
     Desired {
         members,
         zones: BTreeMap::new(),
@@ -54,11 +54,11 @@ fn desired(members: Members) -> Desired {
 
 fn shards(layout: &[&str]) -> Desired {
     let shards = layout.iter().map(|names| DesiredShard { nodes: addresses(names), weight: None });
-    desired(Members::Shards(shards.collect()))
+    desired(DesiredNodes::Shards(shards.collect()))
 }
 
 fn pool(names: &str, replicas: u8) -> Desired {
-    desired(Members::Pool { nodes: addresses(names), replicas })
+    desired(DesiredNodes::Pool { nodes: addresses(names), replicas })
 }
 
 fn pruned(desired: Desired) -> Desired {
@@ -251,7 +251,7 @@ fn two_plans_reach_any_shape_from_any_layout() {
                 let first = run_plan(layout, &desired);
                 let (mut after, continues) = if first.1 { run_plan(&first.0, &desired) } else { first };
                 assert!(!continues && after.iter().all(|nodes| nodes.len() == size), "{layout:?}: {after:?}");
-                if matches!(desired.members, Members::Pool { .. }) {
+                if matches!(desired.members, DesiredNodes::Pool { .. }) {
                     after = vec![after.concat()];
                 }
                 for nodes in &mut after {

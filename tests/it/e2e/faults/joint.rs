@@ -57,7 +57,7 @@ async fn kill_in_mid_change(
     promotion.abort();
     testbed.note(format!("{} was about to send {text}", leader + 1));
     testbed.kill(leader);
-    testbed.network().discard_pending(leader);
+    testbed.network().discard_edits(leader);
     testbed.network().heal();
     (leader, before.1)
 }

@@ -45,11 +45,12 @@ impl Apply<'_> {
         handle: &PlanHandle,
         begin: impl FnOnce() -> Result<(), CliError>,
     ) -> Result<RolloutView, CliError> {
+        let deferral = self.interrupts.defer();
+        begin()?;
+        // The cluster has the new nodes only after the start.
         let mut settings = self.api.name_servers(self.settings);
         settings.request_flags = self.args.request_flags();
         let settings = &settings;
-        let deferral = self.interrupts.defer();
-        begin()?;
         self.outcome.borrow_mut().changed = true;
         let rollout = if let Some(local) = &self.session.local {
             local.start_executor();
@@ -199,7 +200,7 @@ fn format_changes(heading: &str, changes: &[String], settings: &Settings) -> Str
     format!("{heading}\n  {}", lines.join("\n  "))
 }
 
-const fn has_started(state: PlanState) -> bool {
+pub(super) const fn has_started(state: PlanState) -> bool {
     use PlanState::{Aborted, CompletedWithDataLoss, RolledBack, Running, Succeeded};
     matches!(state, Running | Succeeded | CompletedWithDataLoss | Aborted | RolledBack)
 }

@@ -18,13 +18,14 @@ use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::Address;
 use slotkeeper_core::wire::{
-    ClusterPatch, DesiredShard, DesiredState, DriftItem, LimitsPatch, NodeSpec, NodeView, PlanRequest, PlanView,
-    PolicyPatch, RolloutView,
+    ClusterPatch, DesiredShard, DesiredState, LimitsPatch, NodeSpec, NodeView, PlanRequest, PlanView, PolicyPatch,
+    RolloutView, ShortfallView,
 };
 
 pub use self::args::ApplyArgs;
 use self::interrupts::Interrupts;
 use super::check::Health;
+use super::rollout::describe_shortfalls;
 use crate::api::{Api, PLANNING};
 use crate::error::{CliError, Exit};
 use crate::local::StartLocal;
@@ -52,6 +53,9 @@ struct Outcome {
     /// The last rollout.
     rollout: Option<RolloutView>,
     notes: Vec<String>,
+    /// Why the request is not fulfilled.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    shortfalls: Vec<ShortfallView>,
     /// The servers that the last plan removes, so that the next one can add them in another place.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rejoining: Vec<Address>,
@@ -167,7 +171,8 @@ impl Apply<'_> {
         {
             merge_entries(self.session, desired, &api.call(api.cluster.nodes())?);
         }
-        let mut no_plan_reason = match self.apply(&request) {
+        self.wait_for_probes()?;
+        let no_plan_reason = match self.apply(&request) {
             // The controller refuses to drain a dead server that is not a node, even if this rollout removed it.
             Err(CliError::Exit(Exit::NotFound, _)) if !removed.is_empty() => {
                 if let Some(desired) = &mut request.desired {
@@ -177,26 +182,20 @@ impl Apply<'_> {
             }
             result => result.inspect_err(|_| self.show_open_slots(&before))?,
         };
-        if !args.dry_run && !self.outcome.borrow().rejoining.is_empty() {
-            no_plan_reason = self.apply(&request)?;
-            if !self.outcome.borrow().rejoining.is_empty() {
-                return Err(CliError::conflict("the cluster changed between the plans: run the same command again"));
-            }
+        if !args.dry_run && no_plan_reason.is_none() {
+            self.repair_again(&request)?;
+            self.finish_request()?;
         }
-        if args.repair && !args.dry_run && no_plan_reason.is_none() {
-            self.finish_repair(&request)?;
-        }
-        self.summarize(&request, before.items(), no_plan_reason.as_deref())
+        self.summarize(no_plan_reason.as_deref())
     }
 
-    /// Repairs what only the first plan has brought to light, such as the stray keys of a promoted replica.
-    fn finish_repair(&self, request: &PlanRequest) -> Result<(), CliError> {
+    /// Repairs what only a new reading of the servers brings to light. A group proposes such follow-ups itself.
+    fn repair_again(&self, request: &PlanRequest) -> Result<(), CliError> {
         const PLANS_MAX: usize = 3;
+        let Some(local) = self.session.local.as_ref().filter(|_| request.repair) else { return Ok(()) };
         let request = PlanRequest { add: Vec::new(), drain: Vec::new(), lost: false, ..request.clone() };
         for _ in 1..PLANS_MAX {
-            if let Some(local) = &self.session.local {
-                self.read_cluster_again(&local.seed().address)?;
-            }
+            self.read_cluster_again(&local.seed().address)?;
             if Health::read(self.api)?.is_ok() {
                 break;
             }
@@ -263,13 +262,8 @@ impl Apply<'_> {
         self.session.read_cluster()
     }
 
-    /// Prints what has changed, and the problems that remain. `before` is the drift from before the plans.
-    fn summarize(
-        &self,
-        request: &PlanRequest,
-        before: &[DriftItem],
-        no_plan_reason: Option<&str>,
-    ) -> Result<(), CliError> {
+    /// Prints what has changed, and the problems that remain.
+    fn summarize(&self, no_plan_reason: Option<&str>) -> Result<(), CliError> {
         let changed = self.outcome.borrow().changed;
         let output = self.settings.output;
         if changed && self.args.dry_run {
@@ -279,8 +273,7 @@ impl Apply<'_> {
         if let Some(local) = self.session.local.as_ref().filter(|_| !changed && !self.args.dry_run) {
             local.restore_settings();
         }
-        self.wait_for_probes()?;
-        let mut health = if changed { self.verify(request, before)? } else { Health::read(self.api)? };
+        let mut health = Health::read(self.api)?;
         // The hints must suit the next run, which reads the servers again.
         if let Some(local) = self.session.local.as_ref().filter(|_| changed && !health.is_ok())
             && self.read_cluster_again(&local.seed().address).is_ok()
@@ -288,7 +281,7 @@ impl Apply<'_> {
             health = Health::read(self.api)?;
         }
         let settings = &health.name_servers(self.settings);
-        let shortfall = self.find_shortfall(request, &health)?;
+        let shortfall = describe_shortfalls(&self.outcome.borrow().shortfalls, settings);
         if !matches!(output.format, Format::Json | Format::Jsonl) {
             let verdict = match no_plan_reason.filter(|_| !changed) {
                 Some(reason) => format!("No changes: {}.", settings.describe(reason)),

@@ -1,40 +1,40 @@
 //! Shows a plan and gets it approved: by the user if the controller is local, and otherwise by the group's approvers.
 
-use std::time::{Duration, Instant};
-
-use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Ack, Address, Advice, CheckName, NextStep, PlanState};
-use slotkeeper_core::wire::{ApprovalRequest, DriftItem, PlanRequest, PlanResponse, PlanView, ReasonRequest};
-use slotkeeper_render::screen::{Screen, fails_node_check, plan_title};
+use slotkeeper_client::PlanHandle;
+use slotkeeper_core::domain::{Ack, Address, Advice, CheckName, NextStep, PlanState, RequestStatus};
+use slotkeeper_core::wire::{
+    ApprovalRequest, DriftItem, OutcomeView, PlanRequest, PlanResponse, PlanSummary, PlanView, ReasonRequest,
+};
+use slotkeeper_render::screen::{Screen, fails_node_check};
 
 use super::Apply;
+use super::execution::has_started;
 use crate::api::PLANNING;
 use crate::commands::plan::now;
-use crate::commands::rollout::{RETRY_TIMEOUT, is_transient};
+use crate::commands::rollout::{describe_shortfalls, poll_outcome};
 use crate::error::{CliError, Exit};
 use crate::shared::hints;
 use crate::shared::prompt::confirm;
 use crate::shared::proposal::review_url;
+use crate::shared::session::is_open;
 use crate::term::output::{Format, WIDTH, escape, wrap};
 
-const APPROVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A note names at most this many nodes.
 const NAMES_MAX: usize = 5;
 
 impl Apply<'_> {
     /// Plans `request`, and runs the plan unless this is a dry run. Returns the reason if no plan is needed.
     pub(super) fn apply(&self, request: &PlanRequest) -> Result<Option<String>, CliError> {
-        let Self { api, args, settings, .. } = *self;
+        let Self { args, settings, .. } = *self;
         if let Some(local) = self.session.local.as_ref().filter(|_| !args.dry_run) {
             local.start_executor();
         }
-        let review = |plan| self.review(plan);
         // Ask before anything is stored, unless the console must show the plan.
         let mut confirmed = None;
         if args.dry_run || !settings.yes && args.console.is_none() {
             let response = self.propose(request, true)?;
             match response.document {
-                Some(plan) => confirmed = Some(review(plan)?),
+                Some(plan) => confirmed = Some(self.review(plan)?),
                 None if response.acts_at_once && args.dry_run => {}
                 None if response.acts_at_once => confirm(settings, "Apply this change?")?,
                 None if args.dry_run => return Ok(Some(response.no_plan_reason.unwrap_or_default())),
@@ -49,7 +49,13 @@ impl Apply<'_> {
         let response = self.propose(request, false)?;
         self.outcome.borrow_mut().changed |= response.acts_at_once;
         let Some(summary) = &response.plan else { return Ok(Some(response.no_plan_reason.unwrap_or_default())) };
-        let handle = api.cluster.plan(&summary.id);
+        self.run_plan(summary, confirmed).map(|()| None)
+    }
+
+    /// Shows a stored plan unless the user has `confirmed` the same, gets it approved, and runs it.
+    pub(super) fn run_plan(&self, summary: &PlanSummary, confirmed: Option<PlanView>) -> Result<(), CliError> {
+        let Self { api, args, settings, .. } = *self;
+        let mut handle = api.cluster.plan(&summary.id);
         let mut plan = api.call(handle.show())?;
         match confirmed {
             Some(confirmed) if is_same_proposal(&confirmed, &plan) => {
@@ -57,9 +63,9 @@ impl Apply<'_> {
             }
             Some(_) => {
                 settings.output.note("The cluster has changed, and so has the plan.\n");
-                plan = review(plan)?;
+                plan = self.review(plan)?;
             }
-            None => plan = review(plan)?,
+            None => plan = self.review(plan)?,
         }
         if self.session.local.is_some() {
             self.approve(&handle, &plan)?;
@@ -74,9 +80,19 @@ impl Apply<'_> {
             } else {
                 settings.output.note(&format!("Review: {link}"));
             }
-            self.wait_for_approval(&handle)?;
+            let outcome = self.wait_for_approval(&handle)?;
+            handle = api.cluster.plan(&outcome.plan.id);
+            if outcome.plan.id != plan.id {
+                settings
+                    .output
+                    .note(&format!("The cluster has changed, and plan {} has replaced {}.", outcome.plan.id, plan.id));
+                self.outcome.borrow_mut().plan = Some(api.call(handle.show())?);
+            }
+            if outcome.plan.state == PlanState::Withdrawn {
+                return self.print_notes(vec!["another plan has done what this request asks for".to_owned()]);
+            }
         }
-        self.execute(&handle).map(|()| None)
+        self.execute(&handle)
     }
 
     /// Sends the request, and prints its notes.
@@ -102,6 +118,7 @@ impl Apply<'_> {
             ));
         }
         self.outcome.borrow_mut().rejoining.clone_from(&response.rejoining);
+        self.outcome.borrow_mut().shortfalls.clone_from(&response.shortfalls);
         self.print_notes(notes)?;
         Ok(response)
     }
@@ -125,12 +142,7 @@ impl Apply<'_> {
 
     /// Shows the plan and asks for confirmation, unless this is a dry run.
     fn review(&self, plan: PlanView) -> Result<PlanView, CliError> {
-        let Self { api, args, settings, .. } = *self;
-        let earlier = plan.supersedes.as_ref().map(|id| api.call(api.cluster.plan(id).show()));
-        // The controller drops superseded plans first.
-        if let Some(earlier) = earlier.and_then(Result::ok).filter(|earlier| !is_same_proposal(earlier, &plan)) {
-            self.print_notes(vec![format!("this plan replaces plan {}: {}", earlier.id, plan_title(&earlier))])?;
-        }
+        let Self { args, settings, .. } = *self;
         self.outcome.borrow_mut().plan = Some(plan.clone());
         self.show(&plan)?;
         if plan.has_failures() {
@@ -229,24 +241,18 @@ impl Apply<'_> {
         api.call(handle.approve(&ApprovalRequest { digest: plan.digest, acks, reason: None })).map(drop)
     }
 
-    /// Waits until the plan has started, or is approved and does not start by itself.
-    fn wait_for_approval(&self, handle: &PlanHandle) -> Result<(), CliError> {
+    /// Waits until the plan or its refresh has started, is no longer needed, or does not start by itself.
+    fn wait_for_approval(&self, handle: &PlanHandle) -> Result<OutcomeView, CliError> {
         let activity = format!("waiting for the approval of {} (it starts then, even after Ctrl-C)", handle.id());
-        let plan = self.api.call_while(&activity, wait_for_decision(handle))?;
-        let id = &plan.id;
-        match plan.state {
-            PlanState::Proposed => Err(CliError::conflict(format!(
-                "plan {id} is stale, so run this command again: {}",
-                self.api.name_servers(self.settings).describe(&plan.freshness.changes.join("; "))
-            ))),
-            PlanState::Rejected | PlanState::Withdrawn | PlanState::Expired | PlanState::Superseded => {
-                let by = plan.ended.iter().map(|ended| format!(" by {}", ended.by));
-                let reason = plan.ended.iter().filter_map(|ended| Some(format!(": {}", ended.reason.as_ref()?)));
-                let details: String = by.chain(reason).collect();
-                Err(CliError::conflict(format!("plan {id} was {}{details}", plan.state.as_str())))
-            }
-            _ => Ok(()),
-        }
+        let is_waiting = |outcome: &OutcomeView| {
+            is_open(outcome.plan.state)
+                && matches!(outcome.status, RequestStatus::AwaitingApproval | RequestStatus::InProgress)
+        };
+        let outcome = self.api.call_while(&activity, poll_outcome(handle, is_waiting))?;
+        let reason = describe_shortfalls(&outcome.shortfalls, &self.api.name_servers(self.settings));
+        reason
+            .filter(|_| !has_started(outcome.plan.state))
+            .map_or(Ok(outcome), |reason| Err(CliError::conflict(reason)))
     }
 }
 
@@ -254,20 +260,6 @@ fn format_addresses(addresses: &[Address]) -> String {
     let mut names: Vec<String> = addresses.iter().take(NAMES_MAX).map(ToString::to_string).collect();
     names.extend((addresses.len() > NAMES_MAX).then(|| "and more".to_owned()));
     names.join(", ")
-}
-
-/// Returns the plan once it awaits neither an approval nor the start that follows it.
-async fn wait_for_decision(handle: &PlanHandle) -> Result<PlanView, ClientError> {
-    let mut last_response = Instant::now();
-    loop {
-        match handle.show().await {
-            Ok(plan) if plan.state == PlanState::Proposed && plan.freshness.fresh => last_response = Instant::now(),
-            Ok(plan) if plan.state == PlanState::Approved && plan.starts_on_approval => last_response = Instant::now(),
-            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => {}
-            result => return result,
-        }
-        tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
-    }
 }
 
 fn required_acks(plan: &PlanView) -> impl Iterator<Item = Ack> {

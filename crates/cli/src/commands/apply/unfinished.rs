@@ -52,7 +52,8 @@ impl Apply<'_> {
         }
         let Some(local) = &self.session.local else {
             // The rollout may belong to another user, so it is neither resumed nor ended.
-            return self.require_success(&self.follow(&handle, || Ok(()))?);
+            self.require_success(&self.follow(&handle, || Ok(()))?)?;
+            return rollout::wait_for_verdict(api, &handle).map(drop);
         };
         let options = [("continue", Decision::Continue), ("abort", Decision::Abort), ("roll back", Decision::RollBack)];
         let decision = choose(settings, "Continue, abort (keep the moved slots) or roll back?", &options)?;
@@ -84,6 +85,8 @@ impl Apply<'_> {
                 self.require_same_servers(&handle, request)?;
             }
             self.require_success(&self.carry_out(decision, &handle)?)?;
+            // The import withdraws a follow-up, so that must exist by then.
+            rollout::wait_for_verdict(api, &handle)?;
         }
         self.read_cluster_again(&local.seed().address)
     }

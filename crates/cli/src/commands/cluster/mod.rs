@@ -387,7 +387,6 @@ mod tests {
     fn cluster(name: &str, driver: DriverKind) -> ClusterView {
         ClusterView {
             maintenance: Vec::new(),
-            pending_changes: Vec::new(),
             health: None,
             name: name.parse().unwrap(),
             id: "c-1".parse().unwrap(),

@@ -73,6 +73,9 @@ pub struct CreateArgs {
     /// Keep the drained nodes in the cluster
     #[arg(long, conflicts_with = "offline")]
     pub keep: bool,
+    /// Replace this open plan of yours
+    #[arg(long, value_name = "PLAN", conflicts_with = "offline")]
+    pub replaces: Option<String>,
     /// Drain a shard
     #[arg(long, value_name = "SHARD")]
     pub drain_shard: Vec<String>,

@@ -350,7 +350,6 @@ impl DesiredCluster {
                 reason,
                 placement,
                 switchover: false,
-                independent: false,
                 roll: None,
             },
             base: Base { cluster_id: self.source.cluster_id.clone(), version: self.source.version, fingerprint },

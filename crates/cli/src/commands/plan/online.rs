@@ -9,7 +9,6 @@ use slotkeeper_core::wire::plan::{GoalView, PlanView};
 use slotkeeper_core::wire::{
     ApprovalRequest, NodeRef, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
 };
-use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::screen::fit;
 
 use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
@@ -71,6 +70,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
         limits: limits_patch(&args.limits),
         placement: args.placement().map(Into::into),
+        replaces: args.replaces.as_deref().map(PlanId::new).transpose()?,
         revert: args.revert.as_deref().map(PlanId::new).transpose()?,
         reason: parse_reason(args.reason.as_deref())?,
         ..PlanRequest::default()
@@ -118,12 +118,16 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     })
 }
 
+fn print_notes(response: &PlanResponse, settings: &Settings) {
+    for note in response.notes.iter().chain(response.shortfalls.iter().map(|shortfall| &shortfall.message)) {
+        settings.output.note(&format!("note: {}", escape(note)));
+    }
+}
+
 /// Proposes a plan and shows it as `args` asks.
 pub fn propose(api: &Api, body: &PlanRequest, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let response = api.call_while(PLANNING, api.cluster.propose(body, args.dry_run))?;
-    for note in &response.notes {
-        settings.output.note(&format!("note: {}", escape(note)));
-    }
+    print_notes(&response, settings);
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let response = PlanOutput::fetch(api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
@@ -305,10 +309,6 @@ fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError
         let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
     }
     text += ".\n";
-    let settings = &settings.with_addresses(Addresses::of_plan(plan));
-    for change in &plan.discarded {
-        let _ = writeln!(text, "Discarded: {}.", escape(&settings.describe(change)));
-    }
     for line in slotkeeper_render::screen::next(plan, &settings.global_flags()) {
         let _ = writeln!(text, "{line}");
     }
@@ -319,17 +319,11 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
-    let response = PlanOutput::fetch(&api, api.call_while(PLANNING, plan.refresh(&ReasonRequest::default()))?)?;
+    let response = api.call_while(PLANNING, plan.refresh(&ReasonRequest::default()))?;
+    print_notes(&response, settings);
+    let response = PlanOutput::fetch(&api, response)?;
     show_response(&api, &response, false, true, settings)?;
-    if response.plan.is_some() || !settings.output.is_human_readable() {
-        return response.require_approvable();
-    }
-    // The refresh produced no new plan, so the old plan may still be open. Suggest withdrawing it, because an open plan
-    // blocks `cluster import` and driver changes.
-    if matches!(api.call(plan.show())?.state, PlanState::Proposed | PlanState::Approved) {
-        settings.output.text(&format!("Next: slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id()))?;
-    }
-    Ok(())
+    response.require_approvable()
 }
 
 pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {

@@ -2,6 +2,7 @@
 
 pub mod retry;
 mod pause;
+mod verdict;
 mod watch;
 
 use std::fmt::Write as _;
@@ -16,7 +17,8 @@ use slotkeeper_core::wire::{
 use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec, si, span};
 
-pub use self::watch::{RETRY_TIMEOUT, follow, is_transient, stopped_watching, watch};
+pub use self::verdict::{RETRY_TIMEOUT, describe_shortfalls, is_transient, poll_outcome, wait_for_verdict};
+pub use self::watch::{follow, stopped_watching, watch};
 use crate::api::{self, Api, CONTROLLER_WAIT, select_cluster};
 use crate::error::{CliError, Exit};
 use crate::settings::Settings;

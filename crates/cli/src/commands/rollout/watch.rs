@@ -11,6 +11,7 @@ use slotkeeper_core::wire::plan::ActionKindView;
 use slotkeeper_core::wire::{RolloutAction, RolloutView};
 use slotkeeper_render::addresses::Addresses;
 
+use super::verdict::{RETRY_TIMEOUT, describe_shortfalls, is_transient, wait_for_verdict};
 use super::{describe_progress, describe_state, format_warnings, is_failed, line, outcome, progress_counts};
 use crate::api::Api;
 use crate::error::{CliError, Exit};
@@ -23,8 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// applies for at most [`FAST_POLL_PERIOD`].
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(15);
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
-/// How long `rollout watch` keeps retrying while no controller responds. Giving up does not stop the rollout.
-pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without a terminal, progress alone gets at most one line in this time.
 const LINE_INTERVAL: Duration = Duration::from_secs(1);
 /// Assumed terminal width; the progress bar does not expose the real one.
@@ -33,7 +32,7 @@ const COLUMNS: usize = 80;
 /// Watches until the rollout ends or is blocked.
 ///
 /// # Errors
-/// [`Exit::RolloutStopped`] if the rollout did not succeed, [`Exit::Interrupted`] on Ctrl-C, and [`Exit::Unavailable`]
+/// [`Exit::RolloutStopped`] if the request is not fulfilled, [`Exit::Interrupted`] on Ctrl-C, and [`Exit::Unavailable`]
 /// if no controller responds for a minute.
 pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
     let settings = &api.name_servers(settings);
@@ -46,7 +45,13 @@ pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), 
     if settings.output.format == Format::Json {
         settings.output.json(&rollout)?;
     }
-    outcome(rollout.state).unwrap_or(Ok(()))
+    outcome(rollout.state).transpose()?;
+    let verdict = wait_for_verdict(api, handle)?;
+    if verdict.plan.id != *handle.id() {
+        settings.output.note(&format!("Plan {} does the rest of the request.", verdict.plan.id));
+    }
+    let reason = describe_shortfalls(&verdict.shortfalls, settings);
+    reason.map_or(Ok(()), |reason| Err(CliError::Exit(Exit::RolloutStopped, format!("the plan has run, but {reason}"))))
 }
 
 /// Returns the error for a watch that the user has interrupted.
@@ -83,14 +88,6 @@ pub async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<RolloutV
 fn is_finishing(rollout: &RolloutView) -> bool {
     let progress = &rollout.progress;
     rollout.state == RolloutState::Running && progress.slots_done + progress.slots_in_flight >= progress.slots_total
-}
-
-pub fn is_transient(error: &ClientError) -> bool {
-    match error {
-        ClientError::Unreachable { .. } | ClientError::Timeout { .. } => true,
-        ClientError::Problem(problem) => matches!(problem.status, 429 | 502 | 503 | 504),
-        ClientError::Protocol { .. } | ClientError::Config { .. } => false,
-    }
 }
 
 struct View<'a> {

@@ -32,7 +32,7 @@ pub struct Action {
 }
 
 /// The operation that an action performs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKind {
     /// Make a new server a member of the cluster.
@@ -485,6 +485,16 @@ impl Plan {
     pub fn migrates_keys(&self) -> bool {
         let abandons_keys = |action: &Action| matches!(action.kind, ActionKind::AssignSlots { from: Some(_), .. });
         self.driver.capabilities().moves_data && !self.body.actions.iter().any(abandons_keys)
+    }
+
+    /// Whether the plan needs an acknowledgement that the approval of `reviewed` does not include.
+    #[must_use]
+    pub fn has_risks_beyond(&self, reviewed: &Self) -> bool {
+        let is_known = |check: &Check| {
+            let mut known = reviewed.checks.iter().filter(|known| known.needs_ack && known.name == check.name);
+            known.any(|known| check.risks.is_subset(&known.risks))
+        };
+        !self.checks.iter().filter(|check| check.needs_ack).all(is_known)
     }
 
     /// Returns the acknowledgements that an approval needs.

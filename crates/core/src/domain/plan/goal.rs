@@ -172,12 +172,9 @@ pub struct Intent {
     /// The requested replica placement, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementGoal>,
-    /// Whether the plan only switches primaries over. It then ignores `goal` and the cluster's pending changes.
+    /// Whether the plan only switches primaries over. It then ignores `goal`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub switchover: bool,
-    /// Whether this repair or switchover waits and runs beside the cluster's other open plans.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub independent: bool,
     /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll: Option<String>,

@@ -6,6 +6,7 @@ mod digest;
 mod goal;
 mod limits;
 mod metrics;
+mod outcome;
 mod placement;
 mod risk;
 mod rollback;
@@ -21,6 +22,7 @@ pub use limits::Limits;
 pub use metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
 };
+pub use outcome::{RequestStatus, Shortfall, ShortfallCode};
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use risk::Risk;
 pub use rollback::Rollback;

@@ -224,20 +224,8 @@ impl Fields {
     }
 
     fn add_intent(&mut self, intent: &Intent) {
-        let Intent {
-            goal,
-            scope,
-            move_slots,
-            add,
-            drain,
-            remove,
-            reweight,
-            reason,
-            placement,
-            switchover,
-            independent: _,
-            roll,
-        } = intent;
+        let Intent { goal, scope, move_slots, add, drain, remove, reweight, reason, placement, switchover, roll } =
+            intent;
         let goal = match *goal {
             Goal::EXACT_BALANCE if scope.is_some() => "move only what the changes need".to_owned(),
             Goal::Balance { tolerance } => format!("balance slots within {}%", tolerance.percent()),

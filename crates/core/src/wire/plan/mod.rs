@@ -66,6 +66,13 @@ pub struct PlanView {
     /// Why the plan did not start after its approval, although its request asked for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_failure: Option<String>,
+    /// The follow-up that does the rest of the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub continued_by: Option<PlanId>,
+    /// Why the request is not fulfilled, although the plan has nothing left to do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortfalls: Vec<super::ShortfallView>,
     /// The plan this one reverts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
@@ -151,12 +158,11 @@ pub struct PlanView {
     /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
-    /// Principals that proposed the plan or made one of its changes. Omitted for offline plans.
+    /// The author, and those of the aborted plan that this one continues. Omitted for offline plans.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub authors: Vec<PrincipalName>,
-    /// The node and shard changes that the plan includes, such as additions and drains. Changes inherited from
-    /// superseded plans are listed too.
+    /// The node and shard changes that the start of the plan applies, such as additions and drains.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
     /// Changes that were undone when the plan ended.
@@ -190,7 +196,7 @@ pub struct PlanStatus {
     pub acks: Vec<Ack>,
     /// Details of the rejection or withdrawal, if any.
     pub ended: Option<EndedView>,
-    /// Principals that proposed the plan or made one of its changes.
+    /// The author, and those of the aborted plan that this one continues.
     pub authors: Vec<PrincipalName>,
     /// Changes to nodes and shards that the plan includes.
     pub changes: Vec<String>,
@@ -257,6 +263,8 @@ impl PlanView {
             superseded_by: status.superseded_by,
             starts_on_approval: false,
             start_failure: None,
+            continued_by: None,
+            shortfalls: Vec::new(),
             reverts: plan.reverts.clone(),
             intent: IntentView::from(&plan.intent),
             base: BaseView {

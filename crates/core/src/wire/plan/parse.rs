@@ -110,7 +110,6 @@ impl TryFrom<IntentView> for Intent {
             reason: intent.reason,
             placement: intent.placement.map(TryInto::try_into).transpose()?,
             switchover: intent.switchover,
-            independent: intent.independent,
             roll: intent.roll,
         })
     }

@@ -47,10 +47,6 @@ pub struct IntentView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub switchover: bool,
-    /// Whether this repair or switchover waits and runs beside the cluster's other open plans.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "openapi", schema(required = false))]
-    pub independent: bool,
     /// The roll that this switchover belongs to. An approval of the plan also covers the roll's later switchovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll: Option<String>,

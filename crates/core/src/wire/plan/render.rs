@@ -37,7 +37,6 @@ impl From<&Intent> for IntentView {
             reason: intent.reason.clone(),
             placement: intent.placement.map(Into::into),
             switchover: intent.switchover,
-            independent: intent.independent,
             roll: intent.roll.clone(),
         }
     }

@@ -50,7 +50,6 @@ fn example() -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
-            independent: false,
             roll: None,
             goal: Goal::Balance { tolerance: Tolerance(0) },
             add: vec![(shard("b"), Weight::ONE)],

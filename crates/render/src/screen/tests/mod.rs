@@ -57,7 +57,6 @@ fn plan() -> Plan {
             scope: None,
             move_slots: None,
             switchover: false,
-            independent: false,
             roll: None,
             goal,
             add: vec![("shard-e".parse().unwrap(), Weight::ONE)],

@@ -1,28 +1,23 @@
-//! Pending changes: edits to nodes and shards, such as additions and drains, that are waiting for a rollout.
+//! The undo log of a rollout.
 //!
-//! A change is visible in the cluster at once, and an undo log keeps the value that it replaced. The pending changes
-//! belong to the cluster's unfinished plan or, if there is none, to the next plan proposed. If that plan succeeds, they
-//! become permanent. If a new plan supersedes it, the new plan inherits them. If it ends in any other way, they are
-//! undone. See `docs/decisions/0026-pending-changes.md`.
+//! The start of a rollout applies the changes of its plan, and the undo log keeps the values that they replaced. An
+//! abort or a rollback restores them. Without a rollout, the log is empty.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use slotkeeper_core::domain::{
-    Address, NodeId, NodeState, PrincipalName, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight,
+    Address, NodeId, NodeState, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight,
 };
 
 use super::{Change, Cluster, PlanRecord};
 
-/// The values that a cluster's pending changes replaced. Every entry refers to an existing node or shard.
+/// The values that the changes of a plan replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndoLog {
     pub(super) added: SharedMap<NodeId, ()>,
     pub(super) states: SharedMap<NodeId, NodeState>,
     pub(super) settings: SharedMap<ShardId, ShardSettings>,
-    /// The principals that made the changes.
-    pub authors: BTreeSet<PrincipalName>,
 }
 
 /// The settings that determine which slots a shard should own.
@@ -38,12 +33,11 @@ pub struct ShardSettings {
     pub pinned: Vec<SlotRange>,
 }
 
-/// A change to one node or shard that is waiting for a rollout. Repeated edits of the same value count as one change,
-/// from the original value to the current one.
+/// The net effect of the changes of a plan on one node or shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
-pub enum PendingChange {
+pub enum Edit {
     /// A node was added.
     AddNode { node: NodeId, address: Address, shard: ShardId },
     /// A node was drained, undrained or marked as lost.
@@ -60,7 +54,7 @@ impl From<&Shard> for ShardSettings {
 }
 
 impl UndoLog {
-    /// Whether no change is pending.
+    /// Whether the changes have had no effect.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.added.is_empty() && self.states.is_empty() && self.settings.is_empty()
@@ -71,28 +65,28 @@ impl PlanRecord {
     /// Whether the plan adds this node or changes its state.
     #[must_use]
     pub fn changes_node(&self, id: &NodeId) -> bool {
-        self.changes.iter().any(|change| match change {
-            PendingChange::AddNode { node, .. } | PendingChange::SetState { node, .. } => node == id,
-            PendingChange::SetShard { .. } => false,
+        self.edits.iter().any(|edit| match edit {
+            Edit::AddNode { node, .. } | Edit::SetState { node, .. } => node == id,
+            Edit::SetShard { .. } => false,
         })
     }
 }
 
 impl Cluster {
-    /// Lists the pending changes: added nodes, then node states, then shard settings, each sorted by id.
+    /// Lists the edits in the undo log: added nodes, then node states, then shard settings, each sorted by id.
     #[must_use]
-    pub fn pending_changes(&self) -> Vec<PendingChange> {
-        let added = self.undo.added.keys().map(|node| PendingChange::AddNode {
+    pub fn list_edits(&self) -> Vec<Edit> {
+        let added = self.undo.added.keys().map(|node| Edit::AddNode {
             node: node.clone(),
             address: Address::from(&self.nodes[node].value),
             shard: self.shards.containing(node).expect("every node is in a shard").clone(),
         });
-        let states = self.undo.states.iter().map(|(node, from)| PendingChange::SetState {
+        let states = self.undo.states.iter().map(|(node, from)| Edit::SetState {
             node: node.clone(),
             from: *from,
             to: self.nodes[node].value.state,
         });
-        let settings = self.undo.settings.iter().map(|(shard, from)| PendingChange::SetShard {
+        let settings = self.undo.settings.iter().map(|(shard, from)| Edit::SetShard {
             shard: shard.clone(),
             from: from.clone(),
             to: ShardSettings::from(&self.shards[shard].value),
@@ -100,13 +94,13 @@ impl Cluster {
         added.chain(states).chain(settings).collect()
     }
 
-    /// Lists the lost nodes that a pending change returns to service.
+    /// Lists the lost nodes that the changes return to service.
     #[must_use]
     pub fn returning_nodes(&self) -> Vec<NodeId> {
         self.undo.states.iter().filter(|(_, from)| **from == NodeState::Lost).map(|(node, _)| node.clone()).collect()
     }
 
-    /// Whether a pending drain is incomplete: the node's shard is draining but still owns slots, for example because
+    /// Whether a drain in the undo log is incomplete: the node's shard is draining but still owns slots, for example because
     /// they are pinned to it.
     #[must_use]
     pub fn has_unfinished_drain(&self) -> bool {
@@ -118,19 +112,17 @@ impl Cluster {
     /// nodes and settings that were changed or removed since.
     #[must_use]
     pub fn remaining_changes(&self, aborted: &PlanRecord) -> Vec<Change> {
-        let restore = |change: &PendingChange| match change {
-            PendingChange::AddNode { node, address, .. } => {
+        let restore = |change: &Edit| match change {
+            Edit::AddNode { node, address, .. } => {
                 let current = &self.nodes.get(node)?.value;
                 (current.state == NodeState::Draining && Address::from(current) == *address)
                     .then(|| Change::UndrainNode { node: node.clone() })
             }
-            PendingChange::SetState { node, from, to } => {
-                (self.nodes.get(node)?.value.state == *from).then(|| match to {
-                    NodeState::Active => Change::UndrainNode { node: node.clone() },
-                    _ => Change::DrainNode { node: node.clone(), lost: *to == NodeState::Lost },
-                })
-            }
-            PendingChange::SetShard { shard, from, to } => {
+            Edit::SetState { node, from, to } => (self.nodes.get(node)?.value.state == *from).then(|| match to {
+                NodeState::Active => Change::UndrainNode { node: node.clone() },
+                _ => Change::DrainNode { node: node.clone(), lost: *to == NodeState::Lost },
+            }),
+            Edit::SetShard { shard, from, to } => {
                 let current = &self.shards.get(shard)?.value;
                 Some(Change::SetShard {
                     shard: shard.clone(),
@@ -169,9 +161,6 @@ impl Cluster {
             let Some(old) = old else { continue };
             let new = new.map(|new| ShardSettings::from(&new.value));
             keep_original(&mut undo.settings, id, ShardSettings::from(&old.value), new.as_ref());
-        }
-        if undo.is_empty() {
-            undo.authors.clear();
         }
     }
 }

@@ -1,0 +1,69 @@
+//! How far a request has come, across its review, its rollouts and the verdict.
+
+use serde::{Deserialize, Serialize};
+
+/// The progress of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RequestStatus {
+    /// The current plan needs an approval.
+    AwaitingApproval,
+    /// The current plan is approved, and an operator must start it.
+    AwaitingStart,
+    /// The plan waits for its turn or runs, or the leader verifies its result.
+    InProgress,
+    /// The plan cannot start as it is, or its rollout is paused or blocked.
+    Blocked,
+    /// The cluster is as requested.
+    Done,
+    /// The request has ended without being fulfilled.
+    Failed,
+}
+
+impl RequestStatus {
+    /// Whether the status can no longer change.
+    #[must_use]
+    pub const fn is_final(self) -> bool {
+        matches!(self, Self::Done | Self::Failed)
+    }
+}
+
+/// One reason why a request is not fulfilled.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortfall {
+    /// The kind of reason.
+    pub code: ShortfallCode,
+    /// A description that names nodes by address.
+    pub message: String,
+}
+
+/// The kinds of [`Shortfall`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ShortfallCode {
+    /// The plan is stale, fails a check, or was refused its start.
+    CannotStart,
+    /// The plan was rejected, withdrawn or replaced, or has expired.
+    PlanClosed,
+    /// The rollout is paused or blocked, or was aborted or rolled back.
+    RolloutStopped,
+    /// The rollout has reported a loss of keys, or a possible one.
+    DataLoss,
+    /// The cluster does not serve all slots.
+    NotServing,
+    /// A node that the request lists is down.
+    NodeDown,
+    /// The servers differ from the topology.
+    Drift,
+    /// The rest of the request could not be planned.
+    NoFollowUp,
+    /// The state of the servers is unknown.
+    Unverified,
+}
+
+impl ShortfallCode {
+    /// Returns a shortfall of this kind.
+    pub fn with(self, message: impl Into<String>) -> Shortfall {
+        Shortfall { code: self, message: message.into() }
+    }
+}

@@ -1,0 +1,37 @@
+//! The outcome of a request.
+
+use serde::{Deserialize, Serialize};
+
+use super::PlanSummary;
+use crate::domain::{RequestStatus, Shortfall};
+
+/// How far a request has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct OutcomeView {
+    /// `awaiting_approval`, `awaiting_start`, `in_progress` or `blocked`, and finally `done` or `failed`.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "done"))]
+    pub status: RequestStatus,
+    /// Why the request is blocked or has failed.
+    pub shortfalls: Vec<ShortfallView>,
+    /// The newest plan of the request. After a refresh or a follow-up, it is not the plan in the URL.
+    pub plan: PlanSummary,
+}
+
+/// One reason why a request is not fulfilled.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShortfallView {
+    /// `cannot-start`, `plan-closed`, `rollout-stopped`, `data-loss`, `not-serving`, `node-down`, `drift`,
+    /// `no-follow-up` or `unverified`. Later versions can add codes.
+    pub code: String,
+    /// A description. The wording may change between versions.
+    pub message: String,
+}
+
+impl From<&Shortfall> for ShortfallView {
+    fn from(shortfall: &Shortfall) -> Self {
+        let code = serde_json::json!(shortfall.code).as_str().unwrap_or_default().to_owned();
+        Self { code, message: shortfall.message.clone() }
+    }
+}

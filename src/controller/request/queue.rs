@@ -1,0 +1,194 @@
+//! The leader's work on requests: it refreshes and starts the plans that are to start on approval, one at a time, and
+//! gives the verdict after each rollout.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection, Role};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use crate::controller::change::Commit;
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord};
+
+/// The minimum time between two looks at the plans.
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long a refresh may fail. After a failover, the checks fail until the replicas follow the new primary.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The leader gives up on a request that has had this many plans.
+const PLANS_MAX: usize = 32;
+
+/// A step of a request. A cluster has at most one start and one refresh under way.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Start,
+    Refresh,
+    Conclude(PlanId),
+}
+
+impl Controller {
+    /// Starts an approved plan, or has the leader start it after its approval. Returns the updated record.
+    ///
+    /// # Errors
+    /// Fails if the plan was closed or a check fails, and with the errors of [`Self::start`].
+    pub async fn start_once_approved(
+        &self,
+        caller: &Caller,
+        name: &ClusterName,
+        record: &Arc<PlanRecord>,
+    ) -> Result<Arc<PlanRecord>, ControlError> {
+        let id = &record.plan.id;
+        let cluster = self.cluster(name)?;
+        let schedule =
+            || self.submit(caller, Op::ScheduleStart { cluster: name.clone(), plan: id.clone(), failure: None });
+        let result = match record.state {
+            // The plan must not overtake those that wait for their turn.
+            PlanState::Approved if !cluster.open_plans().any(|open| is_queued(open)) => {
+                match self.start(caller, name, id).await {
+                    Err(ControlError::Rejected(Rejection::RolloutActive { .. } | Rejection::PlanStale { .. })) => {
+                        schedule().await
+                    }
+                    result => result,
+                }
+            }
+            PlanState::Proposed if !record.plan.list_failures().is_empty() => {
+                Err(Rejection::ChecksFailed { plan: id.to_string(), failed: record.plan.list_failures() }.into())
+            }
+            _ if record.rollout.is_some() => return Ok(Arc::clone(record)),
+            _ => schedule().await,
+        };
+        let current = Arc::clone(self.cluster(name)?.plans.get(id).unwrap_or(record));
+        // A repetition of the request, or the leader, may have started the plan first.
+        if current.rollout.is_some() { Ok(current) } else { result.map(|_| current) }
+    }
+}
+
+fn is_queued(record: &PlanRecord) -> bool {
+    record.state == PlanState::Approved && record.starts_on_approval()
+}
+
+/// Returns whether the leader refreshes the open plan when it is stale.
+pub(super) fn is_kept_fresh(record: &PlanRecord) -> bool {
+    record.starts_on_approval() || record.plan.author.role == Role::System && record.start_failure.is_none()
+}
+
+/// Returns whether a step that has failed with `error` is due again later.
+pub(super) const fn is_transient(error: &ControlError) -> bool {
+    matches!(
+        error,
+        ControlError::Unavailable(_) | ControlError::Timeout | ControlError::Rejected(Rejection::RolloutActive { .. })
+    )
+}
+
+pub(in crate::controller) async fn queue_loop(controller: &Controller) {
+    let mut leading = controller.leading();
+    let mut applied = controller.applied();
+    let mut tasks = JoinSet::new();
+    let mut under_way = BTreeSet::new();
+    loop {
+        let clusters = if leading.borrow_and_update().is_some() { controller.clusters() } else { Vec::new() };
+        for cluster in clusters {
+            for (step, record) in list_due_steps(&cluster) {
+                let key = (cluster.name.clone(), step);
+                if under_way.insert(key.clone()) {
+                    let (controller, record) = (controller.clone(), Arc::clone(record));
+                    tasks.spawn(async move {
+                        take_step(&controller, &key.0, &key.1, &record).await;
+                        key
+                    });
+                }
+            }
+        }
+        sleep(SCAN_INTERVAL).await;
+        tokio::select! {
+            Some(ended) = tasks.join_next() => match ended {
+                Ok(key) => _ = under_way.remove(&key),
+                Err(error) => assert!(error.is_cancelled(), "a step of a request has panicked"),
+            },
+            Ok(()) = applied.changed() => {}
+            Ok(()) = leading.changed() => {}
+            else => return std::future::pending().await,
+        }
+    }
+}
+
+/// Returns the steps that are due, the most urgent first.
+fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
+    let is_idle = cluster.active.is_none();
+    let has_follow_up =
+        |record: &PlanRecord| record.request.expectation.as_ref().is_some_and(|expected| expected.follow_up.is_some());
+    let unjudged =
+        cluster.plans.values().filter(|record| record.awaits_verdict() && (is_idle || !has_follow_up(record)));
+    let mut steps: Vec<_> = unjudged.map(|record| (Step::Conclude(record.plan.id.clone()), record)).collect();
+    if !is_idle || !steps.is_empty() {
+        return steps;
+    }
+    let mut waiting: Vec<_> = cluster.open_plans().filter(|open| is_kept_fresh(open)).collect();
+    // A refresh changes the sequence number, but not the expiry time.
+    waiting.sort_by_key(|open| {
+        (!is_queued(open), !open.request.options.is_full_repair(), open.plan.expires_at, open.sequence)
+    });
+    for open in waiting {
+        if cluster.stale_reasons(open).is_empty() {
+            steps.extend(is_queued(open).then_some((Step::Start, open)));
+        } else if cluster.maintenance.is_empty() || open.request.options.is_full_repair() {
+            // The end of a maintenance can restore the primaries on which a plan is based.
+            steps.push((Step::Refresh, open));
+        }
+    }
+    steps.truncate(1);
+    steps
+}
+
+/// Takes one step. A refusal of a start or a refresh is final, so that no plan starts hours after anyone expected it.
+async fn take_step(controller: &Controller, name: &ClusterName, step: &Step, record: &PlanRecord) {
+    let system = Caller::system("executor");
+    let plan = &record.plan.id;
+    let result = match (step, record.start_by.clone()) {
+        (Step::Conclude(_), _) => Box::pin(controller.conclude(&system, name, record)).await,
+        (Step::Start, Some(principal)) => {
+            Box::pin(controller.start(&Caller { principal, ..system.clone() }, name, plan)).await.map(drop)
+        }
+        _ => Box::pin(refresh(controller, &system, name, record)).await,
+    };
+    let Err(error) = result else { return };
+    let Ok(cluster) = controller.cluster(name) else { return };
+    let is_unchanged = |open: &Arc<PlanRecord>| {
+        open.plan.id == *plan && cluster.stale_reasons(open).is_empty() == (*step == Step::Start)
+    };
+    if !is_transient(&error) && cluster.active.is_none() && cluster.open_plans().any(is_unchanged) {
+        warn!(cluster = %name, %plan, %error, "could not start the plan");
+        let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(error.to_string()) };
+        match controller.submit(&system, op).await {
+            Ok(_) => return,
+            Err(error) => warn!(cluster = %name, %plan, %error, "could not record the failed start"),
+        }
+    }
+    sleep(RETRY_DELAY).await;
+}
+
+async fn refresh(
+    controller: &Controller,
+    caller: &Caller,
+    name: &ClusterName,
+    record: &PlanRecord,
+) -> Result<(), ControlError> {
+    if record.earlier.len() >= PLANS_MAX {
+        return Err(Rejection::conflict(format!("the plan is stale again after {PLANS_MAX} refreshes")).into());
+    }
+    let started = Instant::now();
+    loop {
+        let result = controller.plan_again(caller, name, &record.plan.id, Commit::Passing).await.map(drop);
+        let may_pass = matches!(
+            result,
+            Err(ControlError::NodeUnreachable(_) | ControlError::Rejected(Rejection::Conflict { .. }))
+        );
+        if !may_pass || started.elapsed() >= REFRESH_TIMEOUT {
+            return result;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,208 @@
+//! Judges whether a request is fulfilled, and proposes the follow-up that it still needs.
+
+use std::time::Duration;
+
+use slotkeeper_core::domain::{
+    ClusterName, Drift, DriftKind, HealthStatus, NodeId, PlanState, Rejection, RequestStatus, RolloutState, Shortfall,
+    ShortfallCode,
+};
+use slotkeeper_driver::nodes::Depth;
+use tokio::time::{Instant, sleep};
+
+use super::{Request, Target};
+use crate::controller::change::Commit;
+use crate::controller::{
+    Caller, Cluster, ControlError, Controller, Expectation, FollowUp, Op, PlanRecord, Previous, Propose, RepairOptions,
+    Verdict,
+};
+
+/// How long a difference may last, because gossip or a failover can still resolve it.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the first probes of a new cache node may take.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const FOLLOW_UPS_MAX: usize = 2;
+const SHORTFALLS_MAX: usize = 16;
+
+impl Controller {
+    /// Observes the cluster after the rollout of `record`, and commits either a follow-up or the verdict.
+    pub(super) async fn conclude(
+        &self,
+        caller: &Caller,
+        name: &ClusterName,
+        record: &PlanRecord,
+    ) -> Result<(), ControlError> {
+        let expectation = record.request.expectation.as_ref();
+        let started = Instant::now();
+        loop {
+            let mut shortfalls = self.find_shortfalls(name, expectation, true).await?;
+            let is_unprobed = shortfalls.iter().any(|shortfall| shortfall.code == ShortfallCode::Unverified);
+            let is_late = started.elapsed() >= if is_unprobed { PROBE_TIMEOUT } else { SETTLE_TIMEOUT };
+            let is_due = |follow_up: &&FollowUp| **follow_up != FollowUp::Repair || is_late && !shortfalls.is_empty();
+            if let Some(follow_up) = expectation.and_then(|expected| expected.follow_up.as_ref()).filter(is_due) {
+                match Box::pin(self.follow_up(caller, name, record, follow_up)).await {
+                    Ok(true) => return Ok(()),
+                    Ok(false) => {}
+                    Err(error) if super::queue::is_transient(&error) => return Err(error),
+                    Err(error) => {
+                        shortfalls.push(ShortfallCode::NoFollowUp.with(format!("the rest cannot be planned: {error}")))
+                    }
+                }
+            }
+            if is_late || shortfalls.is_empty() {
+                let op = Op::Conclude { cluster: name.clone(), plan: record.plan.id.clone(), shortfalls };
+                return self.submit(caller, op).await.map(drop);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Proposes the next plan of a request. Returns whether it needs one.
+    async fn follow_up(
+        &self,
+        caller: &Caller,
+        name: &ClusterName,
+        record: &PlanRecord,
+        follow_up: &FollowUp,
+    ) -> Result<bool, ControlError> {
+        let cluster = self.cluster(name)?;
+        cluster.ensure_no_rollout()?;
+        let rollouts = record.earlier.iter().filter_map(|id| cluster.plans.get(id)?.rollout.as_ref()).count();
+        if rollouts >= FOLLOW_UPS_MAX {
+            return Err(Rejection::conflict(format!("the request has already had {FOLLOW_UPS_MAX} follow-ups")).into());
+        }
+        let asked = &record.request.options;
+        let options = Propose {
+            previous: Some(Previous::Finished(record.plan.id.clone())),
+            repair: *follow_up == FollowUp::Repair,
+            repair_options: RepairOptions {
+                discards_stray_keys: asked.repair_options.discards_stray_keys,
+                ..RepairOptions::default()
+            },
+            ..asked.clone()
+        };
+        let mut request = Request { start: record.start_by.is_some(), ..Request::new(Vec::new(), options) };
+        match follow_up {
+            FollowUp::Repair => request.follow_up = Some(FollowUp::Repair),
+            FollowUp::Rejoin(desired) => request.target = Target::Desired(desired.clone()),
+        }
+        Ok(self.attempt(caller, &cluster, &request, Commit::Passing).await?.0.plan.is_some())
+    }
+
+    /// Observes the cluster once, and returns how it falls short. New drift counts only if a plan `has_run`.
+    pub(super) async fn find_shortfalls(
+        &self,
+        name: &ClusterName,
+        expectation: Option<&Expectation>,
+        has_run: bool,
+    ) -> Result<Vec<Shortfall>, ControlError> {
+        let expectation = expectation.cloned().unwrap_or_default();
+        let is_repair = expectation.follow_up == Some(FollowUp::Repair);
+        let mut drift = Vec::new();
+        if self.inspector(self.cluster(name)?.driver).is_some() {
+            drift = self.read_drift(name, if is_repair { Depth::Keys } else { Depth::Full }).await?.drift;
+        }
+        let cluster = self.cluster(name)?;
+        let mut shortfalls = find_outages(&cluster, &expectation, &drift);
+        let harmful =
+            drift.iter().filter(|item| is_repair || has_run && breaks_goal(&cluster, &expectation, item, &drift));
+        shortfalls.extend(harmful.map(|item| ShortfallCode::Drift.with(&item.message)));
+        shortfalls.truncate(SHORTFALLS_MAX);
+        Ok(shortfalls)
+    }
+}
+
+/// Reports slots that are not served, and requested nodes that are down.
+fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -> Vec<Shortfall> {
+    use DriftKind::{ClusterDown, OtherNode, Uncovered, Unreachable};
+    let is_down = |id: &&NodeId| {
+        drift.iter().any(|item| item.node.as_ref() == Some(*id) && matches!(item.kind, Unreachable | OtherNode))
+            || cluster.health_status(id) == HealthStatus::Unhealthy
+    };
+    let mut shortfalls = Vec::new();
+    if cluster.table.unassigned_count() > 0
+        || drift.iter().any(|item| matches!(item.kind, ClusterDown | Uncovered))
+        || cluster.nodes.keys().filter(is_down).any(|id| cluster.serves_slots(id))
+    {
+        shortfalls.push(ShortfallCode::NotServing.with("the cluster does not serve all of its slots"));
+    }
+    for node in expectation.nodes.iter().filter(is_down).filter_map(|id| cluster.nodes.get(id)) {
+        shortfalls
+            .push(ShortfallCode::NodeDown.with(format!("the request lists {}, but that node is down", node.value)));
+    }
+    let mut probed = cluster.nodes.values().filter(|_| cluster.policy.health.is_enabled());
+    if let Some(node) = probed.find(|node| !cluster.health.contains_key(&node.value.id)) {
+        let message = format!("cannot tell whether the cluster serves: {} has no probe result yet", node.value);
+        shortfalls.push(ShortfallCode::Unverified.with(message));
+    }
+    shortfalls
+}
+
+/// Returns whether `item` is new, and changes who is a member, in which shard, or who owns a slot.
+fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift: &[Drift]) -> bool {
+    let has_left = |id: &NodeId| {
+        drift.iter().any(|other| other.kind == DriftKind::ReplicaElsewhere && other.node.as_ref() == Some(id))
+    };
+    // By default, the servers move spare replicas and the nodes of an emptied shard.
+    let is_needed = |id: &NodeId| {
+        let shard = cluster.shard_of(id).map(|shard| &shard.value);
+        let shard = shard.filter(|shard| shard.primary != *id && cluster.table.count_of(&shard.id) > 0);
+        shard.is_some_and(|shard| expectation.nodes.contains(id) || shard.replicas.iter().all(has_left))
+    };
+    let is_harmful = match item.kind {
+        DriftKind::ReplicaElsewhere => item.node.as_ref().is_some_and(is_needed),
+        kind => kind.affects_ownership() || kind == DriftKind::OtherNode,
+    };
+    is_harmful && !expectation.known_drift.contains(&(item.kind, item.node.clone()))
+}
+
+impl Cluster {
+    /// Returns the status of the request whose newest plan is `record`, and why it is blocked or has failed.
+    #[must_use]
+    pub fn find_outcome(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
+        use RequestStatus::{Blocked, Done, Failed, InProgress};
+        use ShortfallCode::{DataLoss, PlanClosed, RolloutStopped};
+        if let Some(Verdict::Ended(shortfalls)) = &record.verdict {
+            return (if shortfalls.is_empty() { Done } else { Failed }, shortfalls.clone());
+        }
+        if record.is_open() {
+            return self.find_open_status(record);
+        }
+        let id = &record.plan.id;
+        let explain = |reason: Option<String>| reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let Some(rollout) = &record.rollout else {
+            let reason = explain(record.ended.as_ref().and_then(|ended| ended.reason.clone()));
+            return (Failed, vec![PlanClosed.with(format!("plan {id} is {}{reason}", record.state.as_str()))]);
+        };
+        let (status, code) = match rollout.state {
+            RolloutState::Succeeded if record.request.expectation.is_none() => return (Done, Vec::new()),
+            RolloutState::CompletedWithDataLoss => (Failed, DataLoss),
+            RolloutState::Aborted | RolloutState::RolledBack => (Failed, RolloutStopped),
+            RolloutState::Paused | RolloutState::Blocked => (Blocked, RolloutStopped),
+            RolloutState::Aborting | RolloutState::RollingBack if rollout.effective_cause().is_some() => {
+                (Blocked, RolloutStopped)
+            }
+            _ => return (InProgress, Vec::new()),
+        };
+        let reason = explain(rollout.effective_cause().map(|cause| cause.message).or_else(|| rollout.reason.clone()));
+        let state = rollout.state.as_str().replace('_', " ");
+        (status, vec![code.with(format!("the rollout of plan {id} is {state}{reason}"))])
+    }
+
+    fn find_open_status(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
+        let mut obstacles =
+            record.start_failure.clone().map_or_else(|| record.plan.list_failures(), |failure| vec![failure]);
+        let stale = self.stale_reasons(record);
+        if !super::queue::is_kept_fresh(record) {
+            obstacles.extend(stale.first().map(|change| format!("the plan needs a refresh: {change}")));
+        }
+        let status = match record.state {
+            _ if !obstacles.is_empty() => RequestStatus::Blocked,
+            _ if !stale.is_empty() => RequestStatus::InProgress,
+            PlanState::Proposed => RequestStatus::AwaitingApproval,
+            _ if record.starts_on_approval() => RequestStatus::InProgress,
+            _ => RequestStatus::AwaitingStart,
+        };
+        (status, obstacles.into_iter().map(|obstacle| ShortfallCode::CannotStart.with(obstacle)).collect())
+    }
+}

@@ -1,0 +1,95 @@
+//! The handler with which a script waits for a request, from its proposal to its verdict.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use serde::Deserialize;
+use slotkeeper_core::domain::{Rejection, RequestStatus};
+use slotkeeper_core::wire::{OutcomeView, Problem};
+use utoipa::IntoParams;
+
+use super::PlanPath;
+use crate::controller::{Cluster, PlanRecord};
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
+use crate::server::{App, Shared, views};
+
+/// The minimum time between two looks at a request. A rollout can commit hundreds of times per second.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Query parameters for reading an outcome.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct OutcomeQuery {
+    /// How long to wait, such as `30s`. Capped at `55s`.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "30s")]
+    wait: Option<Duration>,
+    /// Read consistency. Defaults to `linearizable`.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+}
+
+impl HasConsistency for OutcomeQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
+impl App {
+    fn find_latest(&self, path: &PlanPath) -> Result<(Arc<Cluster>, Arc<PlanRecord>), ApiError> {
+        let cluster = self.controller.cluster(&path.cluster)?;
+        let record =
+            cluster.find_latest(&path.plan).cloned().ok_or_else(|| Rejection::not_found("plan", &path.plan))?;
+        Ok((cluster, record))
+    }
+
+    /// Waits until the request has ended, or needs a person for something new.
+    async fn wait_for_outcome(&self, path: &PlanPath) -> Result<(), ApiError> {
+        let mut applied = self.controller.applied();
+        let mut known = None;
+        loop {
+            let (cluster, record) = self.find_latest(path)?;
+            let (status, _) = cluster.find_outcome(&record);
+            let current = (record.sequence, status);
+            let is_new = known.replace(current).is_some_and(|known| known != current);
+            if status.is_final() || is_new && status != RequestStatus::InProgress || applied.changed().await.is_err() {
+                return Ok(());
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Show the outcome of a plan's request, or wait for it.
+///
+/// The outcome covers the review, the rollout and the verdict, also across refreshes and follow-ups. With `wait`, the
+/// response is sent when the request has ended, when it comes to need a person, or when the time is up. Repeat the call
+/// until `status` is `done` or `failed`.
+#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/outcome", tag = "plans",
+    params(PlanPath, OutcomeQuery),
+    responses(
+        (status = 200, description = "The outcome.", body = OutcomeView),
+        (status = 429, description = "Too many long polls.", body = Problem, content_type = "application/problem+json"),
+    ))]
+pub async fn show_outcome(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<PlanPath>,
+    Read(query): Read<OutcomeQuery>,
+    Extension(context): Extension<Context>,
+) -> Result<Json<OutcomeView>, ApiError> {
+    app.long_poll(&context, query.wait, query.consistency, app.wait_for_outcome(&path)).await?;
+    let (cluster, record) = app.find_latest(&path)?;
+    let (status, shortfalls) = cluster.find_outcome(&record);
+    // A client that learns of the end must not read an intermediate topology from this member afterwards.
+    if status.is_final() {
+        app.wait_for_version(&path.cluster, cluster.version()).await?;
+    }
+    let shortfalls = shortfalls.iter().map(Into::into).collect();
+    Ok(Json(OutcomeView { status, shortfalls, plan: views::plan_summary(&app.config, &cluster, &record) }))
+}

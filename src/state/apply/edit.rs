@@ -1,0 +1,111 @@
+//! Applies a list of changes, and checks their combined result.
+
+use slotkeeper_core::domain::{Rejection, SLOT_COUNT, Shard, ShardState};
+
+use super::{ChangeLog, import, nodes};
+use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
+use crate::state::{Change, Cluster, UndoLog};
+
+/// Applies `changes` in order, and records their effect in the undo log.
+pub(super) fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {
+    let mut log = ChangeLog::default();
+    if changes.is_empty() {
+        return Ok(log);
+    }
+    // Address changes are allowed during a rollout if the driver queries its nodes. Plans refer to nodes by id, and
+    // such a driver checks the id at each address.
+    let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
+    if !sets_addresses || !cluster.driver.capabilities().observes_nodes {
+        cluster.ensure_no_rollout()?;
+    }
+    let mut before = cluster.clone();
+    for change in changes {
+        match change {
+            Change::Import { nodes, shards, table, replaces } => {
+                import::import(cluster, nodes, shards, table, *replaces, &mut log)?;
+                // An import replaces the whole topology and cannot be discarded, so the undo log no longer applies.
+                cluster.undo = UndoLog::default();
+                before.clone_from(cluster);
+            }
+            Change::AddNode { node, place } => {
+                nodes::add(cluster, node, place, &mut log)?;
+                cluster.removed.retain(|removed| *removed != node.id);
+            }
+            Change::SetNode { node, if_match, host, port, zone, verified: _ } => {
+                nodes::set(cluster, node, *if_match, host.as_ref(), *port, zone.as_ref(), &mut log)?;
+            }
+            Change::DrainNode { node, lost } => nodes::drain(cluster, node, *lost, &mut log)?,
+            Change::UndrainNode { node } => nodes::undrain(cluster, node, &mut log)?,
+            Change::RemoveNode { node, if_match } => {
+                if cluster.needs_plan_to_remove(node) {
+                    return Err(Rejection::conflict(format!("node {node} has joined, so only a plan can remove it")));
+                }
+                nodes::remove(cluster, node, *if_match, &mut log)?;
+            }
+            Change::SetShard { .. } => nodes::set_shard(cluster, change, &mut log)?,
+            Change::DrainShard { shard } => nodes::drain_shard(cluster, shard, &mut log)?,
+            Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut log)?,
+        }
+    }
+    cluster.record_undo(&before);
+    check_size_limits(cluster)?;
+    check_weights(cluster, changes)?;
+    Ok(log)
+}
+
+fn check_size_limits(cluster: &Cluster) -> Result<(), Rejection> {
+    let exceeded =
+        |what: &str, limit: usize| Err(Rejection::LimitExceeded { what: what.to_owned(), limit: limit as u64 });
+    if cluster.nodes.len() > NODES_MAX {
+        return exceeded("nodes in the cluster", NODES_MAX);
+    }
+    if cluster.shards.len() > SHARDS_MAX {
+        return exceeded("shards in the cluster", SHARDS_MAX);
+    }
+    Ok(())
+}
+
+/// Checks that some shard can still own slots.
+///
+/// Runs once after all `changes` are applied, so their order does not matter. Only drains and removals require an
+/// active shard to remain, because an imported cluster may consist entirely of lost shards.
+fn check_weights(cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection> {
+    for change in changes {
+        match change {
+            Change::DrainNode { .. } | Change::DrainShard { .. } | Change::RemoveNode { .. } => {
+                check_some_active(cluster)?;
+                check_some_weight(cluster)?;
+            }
+            Change::SetShard { weight: Some(_), .. } | Change::Import { .. } | Change::AddNode { .. } => {
+                check_some_weight(cluster)?;
+            }
+            Change::SetShard { weight: None, .. }
+            | Change::SetNode { .. }
+            | Change::UndrainNode { .. }
+            | Change::UndrainShard { .. } => {}
+        }
+    }
+    Ok(())
+}
+
+fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
+    if active(cluster).next().is_some() {
+        return Ok(());
+    }
+    match SLOT_COUNT - cluster.table.unassigned_count() {
+        0 => Ok(()),
+        owned => Err(Rejection::conflict(format!("no active shard would be left for the {owned} assigned slots"))),
+    }
+}
+
+fn check_some_weight(cluster: &Cluster) -> Result<(), Rejection> {
+    let mut weights = active(cluster).map(|shard| shard.weight.get()).peekable();
+    if weights.peek().is_some() && weights.all(|weight| weight == 0) {
+        return Err(Rejection::invalid("weight", &"the weights of all active shards would be zero"));
+    }
+    Ok(())
+}
+
+fn active(cluster: &Cluster) -> impl Iterator<Item = &Shard> {
+    cluster.shards.values().map(|shard| &shard.value).filter(|shard| shard.state == ShardState::Active)
+}

@@ -1,0 +1,78 @@
+//! What a plan takes over from the previous plan of its request: the authors, the scheduled start, and the approvals if
+//! the reviewers would see nothing new.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use slotkeeper_core::domain::{ActionKind, Instant, Plan, PlanState};
+
+use super::review::applies_to;
+use crate::state::{Approval, AuditEvent, PlanRecord};
+
+/// Maximum length of [`PlanRecord::earlier`]. The first plan stays in the list, because scripts wait on its URL.
+const EARLIER_PLANS_MAX: usize = 64;
+
+/// Makes `new` the successor of `old`, which is open or has just succeeded.
+pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> Option<AuditEvent> {
+    new.authors.clone_from(&old.authors);
+    new.earlier.clone_from(&old.earlier);
+    new.earlier.push(old.plan.id.clone());
+    if new.earlier.len() > EARLIER_PLANS_MAX {
+        new.earlier.remove(1);
+    }
+    let is_valid = old.is_open() && now < old.plan.expires_at;
+    let failures = new.plan.list_failures();
+    if old.start_by.is_some() && (is_valid || !old.is_open()) {
+        match failures.first() {
+            None => new.start_by.clone_from(&old.start_by),
+            Some(failure) => new.start_failure = Some(failure.clone()),
+        }
+    }
+    if is_valid && is_covered_by(new, old) {
+        let counts = |approval: &&Approval| new.plan.author_may_approve || !new.authors.contains(&approval.by.name);
+        new.approvals = old.approvals.iter().filter(counts).cloned().collect();
+    }
+    // A refresh must not prolong anyone's consent.
+    if is_valid && (new.start_by.is_some() || !new.approvals.is_empty()) {
+        Arc::make_mut(&mut new.plan).expires_at = new.plan.expires_at.min(old.plan.expires_at);
+    }
+    if new.approvals.is_empty() {
+        return None;
+    }
+    new.acks = old.acks.iter().filter(|ack| applies_to(ack, &new.plan)).cloned().collect();
+    if failures.is_empty() && new.approvals.len() >= usize::from(new.plan.approvals_required) {
+        new.state = PlanState::Approved;
+    }
+    Some(AuditEvent::ApprovalsCarriedOver { reviewed: old.plan.id.clone() })
+}
+
+/// Returns whether the same slots move between the same shards, the same servers join, leave or change their roles, the
+/// limits are no looser, and no new risk needs an acknowledgement.
+fn is_covered_by(new: &PlanRecord, reviewed: &PlanRecord) -> bool {
+    let has_same_edits = new.edits == reviewed.edits;
+    let (new, old) = (&*new.plan, &*reviewed.plan);
+    has_same_edits
+        && new.base.version.generation == old.base.version.generation
+        && new.body.moves() == old.body.moves()
+        && new.body.reassigned_slots() == old.body.reassigned_slots()
+        && list_node_actions(new) == list_node_actions(old)
+        && new.list_removals().collect::<BTreeSet<_>>() == old.list_removals().collect()
+        && has_same_servers(new, old)
+        && new.intent.roll == old.intent.roll
+        && new.limits.within(&old.limits) == new.limits
+        && new.limits.overlap_ms >= old.limits.overlap_ms
+        && !new.has_risks_beyond(old)
+}
+
+/// Returns the actions that move no slots. Their order depends on which nodes are primaries.
+fn list_node_actions(plan: &Plan) -> BTreeSet<&ActionKind> {
+    plan.body.actions.iter().map(|action| &action.kind).filter(|kind| kind.ranges().is_empty()).collect()
+}
+
+/// Returns whether each node ID means the same server in both plans. Only a Redis server knows its own ID.
+fn has_same_servers(new: &Plan, old: &Plan) -> bool {
+    let addresses: BTreeMap<_, _> = old.nodes.values().flatten().map(|node| (&node.id, &node.address)).collect();
+    let mut nodes = new.nodes.values().flatten();
+    new.driver.capabilities().observes_nodes
+        || nodes.all(|node| addresses.get(&node.id).is_none_or(|address| **address == node.address))
+}
