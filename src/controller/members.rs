@@ -184,9 +184,10 @@ impl MemberAdmin<'_> {
         self.controller.linearize_for(by).await?;
         let invited = self.invited().into_iter().find(|(_, invited)| by.token.as_ref() == Some(&invited.token));
         let Some((id, Invited { address, .. })) = invited else {
-            return Err(
-                Rejection::conflict("this token has no pending invitation: run `member add` for a new one").into()
-            );
+            return Err(Rejection::conflict(
+                "this token has no pending invitation: add the member again for a new one",
+            )
+            .into());
         };
         self.controller.group().change_group(GroupChange::AddLearner { id, address: address.clone() }).await?;
         let members =
@@ -324,23 +325,27 @@ const PENDING_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The remaining step of an interrupted membership change. A change updates both the state machine and the Raft
 /// configuration, and a crash can occur between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Edit {
+enum PendingChange {
     /// The member is recorded as removed, but is still in the Raft configuration.
     Remove(MemberId),
     /// The member is a Raft voter, but is still recorded as invited.
     RecordPromotion(MemberId),
 }
 
-fn find_pending(members: &[(MemberId, String)], voters: &BTreeSet<MemberId>, recorded: &Members) -> Option<Edit> {
+fn find_pending(
+    members: &[(MemberId, String)],
+    voters: &BTreeSet<MemberId>,
+    recorded: &Members,
+) -> Option<PendingChange> {
     let removed = members.iter().map(|(id, _)| *id).find(|id| recorded.removed.contains(id));
     let unrecorded = || voters.iter().copied().find(|id| recorded.invited.contains_key(id));
-    removed.map(Edit::Remove).or_else(|| unrecorded().map(Edit::RecordPromotion))
+    removed.map(PendingChange::Remove).or_else(|| unrecorded().map(PendingChange::RecordPromotion))
 }
 
 /// Finishes interrupted membership changes while this member is the leader.
 pub(super) async fn finish_member_changes(controller: &Controller) {
     let leading = controller.leading();
-    let mut tracked: Option<(Edit, time::Instant)> = None;
+    let mut tracked: Option<(PendingChange, time::Instant)> = None;
     loop {
         sleep(PENDING_CHECK_INTERVAL).await;
         let is_leader = leading.borrow().is_some();
@@ -358,18 +363,18 @@ pub(super) async fn finish_member_changes(controller: &Controller) {
     }
 }
 
-fn pending_member_change(controller: &Controller) -> Option<Edit> {
+fn pending_member_change(controller: &Controller) -> Option<PendingChange> {
     let status = controller.status();
     controller.read(|state| find_pending(&status.members, &status.voters, &state.members))
 }
 
-async fn finish_member_change(controller: &Controller, pending: Edit) -> Result<(), ControlError> {
+async fn finish_member_change(controller: &Controller, pending: PendingChange) -> Result<(), ControlError> {
     match pending {
-        Edit::Remove(id) => {
+        PendingChange::Remove(id) => {
             let change = GroupChange::Remove { id, force: false, dry_run: false };
             Ok(controller.group().change_group(change).await?)
         }
-        Edit::RecordPromotion(member) => {
+        PendingChange::RecordPromotion(member) => {
             let change = MemberChange::Promote { member };
             controller.submit(&Caller::system("members"), Op::Member { change }).await.map(drop)
         }
@@ -389,7 +394,7 @@ mod tests {
             find_pending(&members, &voters.iter().copied().collect(), &recorded)
         };
         assert_eq!(pending(&[1, 4, 6], &[1, 6]), None, "4 is a learner, and 5 has not joined");
-        assert_eq!(pending(&[1, 3, 4], &[1, 3, 4]), Some(Edit::Remove(3)));
-        assert_eq!(pending(&[1, 4], &[1, 4]), Some(Edit::RecordPromotion(4)));
+        assert_eq!(pending(&[1, 3, 4], &[1, 3, 4]), Some(PendingChange::Remove(3)));
+        assert_eq!(pending(&[1, 4], &[1, 4]), Some(PendingChange::RecordPromotion(4)));
     }
 }

@@ -299,7 +299,7 @@ pub enum PlacementError {
     },
     /// Spreading by zone requires a zone for every active node.
     #[error(
-        "the zone of {} is not known ({}); set it with `node set --zone`, or spread over hosts",
+        "the zone of {} is not known ({}); give each node a zone, or spread over hosts",
         nodes_text(.nodes.len()), format_nodes(.nodes)
     )]
     ZonesUnknown {
@@ -308,7 +308,7 @@ pub enum PlacementError {
     },
     /// Nodes on the same host have different zones.
     #[error(
-        "the nodes of host {host} have different zones ({}); assign them the same zone with `node set --zone`",
+        "the nodes of host {host} have different zones ({}); assign them the same zone",
         zones_text(.nodes.as_slice())
     )]
     ZonesDiffer {

@@ -49,7 +49,7 @@ impl Controller {
             Ok(resumed) => reconciled.node_actions.resumed = resumed,
             Err(_) if has_equal_shards(cluster) => {}
             Err(error) => reconciled.notes.push(format!(
-                "cannot tell whether an interrupted run has left the shards uneven, which --rebalance would correct: \
+                "cannot tell whether an interrupted run has left the shards uneven, which a rebalance would correct: \
                  {error}"
             )),
         }

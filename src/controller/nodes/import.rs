@@ -68,9 +68,7 @@ impl Controller {
         }
         let imported = cluster_nodes::adopt(text, default_host).map_err(|error| match error {
             ParseError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
-            ParseError::OpenSlot { .. } => {
-                Rejection::conflict(format!("{error}; run `cluster import --seed HOST:PORT` instead"))
-            }
+            ParseError::OpenSlot { .. } => Rejection::conflict(format!("{error}; import from a seed instead")),
         })?;
         adopt(self, caller, cluster, imported, options, replaced).await
     }
@@ -104,14 +102,13 @@ impl Controller {
         let driver = before.driver;
         if shards > 0 && !options.replace {
             let reason = format!(
-                "cluster {name} already has {}: import into an empty cluster or use --replace",
+                "cluster {name} already has {}: import into an empty cluster or set the option `replace`",
                 plural(shards, "shard")
             );
             return Err(Rejection::conflict(reason).into());
         }
         if shards > 0 && !driver.capabilities().observes_nodes {
-            let reason =
-                format!("cluster {name} uses driver {}: run `cluster set --driver redis` first", driver.as_str());
+            let reason = format!("cluster {name} uses driver {}: set its driver to redis first", driver.as_str());
             return Err(Rejection::conflict(reason).into());
         }
         let Some(inspector) = self.inspector(DriverKind::Redis) else {

@@ -39,7 +39,7 @@ impl Controller {
         }
         if let Some(other) = current.nodes.at(&address.host, address.port) {
             if !current.has_joined(other) && current.nodes[other].value.state != NodeState::Active {
-                let hint = "run `node undrain` to propose it again, or `node remove`";
+                let hint = "undrain it to propose it again, or remove it";
                 return Err(Rejection::conflict(format!("{address} was added, but did not join; {hint}")).into());
             }
             return Err(Rejection::Exists { what: "address".to_owned(), id: format!("{address} ({other})") }.into());

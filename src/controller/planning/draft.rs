@@ -292,7 +292,7 @@ fn order_removals(
         if slots > 0 {
             return Err(Rejection::conflict(format!(
                 "cannot remove {}: it would keep {}, because they are pinned or the goal limits the moves; to drain it \
-                 in part, keep the node (--keep)",
+                 in part, set the option `keep`",
                 cluster.nodes[node].value,
                 plural(slots as usize, "slot")
             )));

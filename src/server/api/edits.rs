@@ -96,7 +96,7 @@ impl Edits<'_> {
                 let shard = self.resolve_shard(caller, named).await.ok();
                 spec.replica_of = shard.map(ShardRef::Id).or(spec.replica_of);
             }
-            let found = self.app.controller.find_node(caller, &self.cluster, &spec.address()).await;
+            let found = self.app.controller.find_node(caller, &self.cluster, &spec.address(&prefix)?).await;
             let followed = match &spec.replica_of {
                 Some(named) if found.is_some() => self.find_former_shard(caller, named).await,
                 _ => None,

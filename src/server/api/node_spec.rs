@@ -23,8 +23,11 @@ impl App {
         let names = requested.iter().filter_map(|(spec, _)| spec.name.as_ref()).map(NodeId::as_str);
         let shards = requested.iter().filter_map(|(spec, _)| spec.shard.as_ref()).map(ShardId::as_str);
         let taken: Vec<&str> = names.chain(shards).collect();
-        let unnamed: Vec<_> =
-            requested.iter().filter(|(spec, _)| spec.name.is_none()).map(|(spec, _)| spec.address()).collect();
+        let unnamed: Vec<_> = requested
+            .iter()
+            .filter(|(spec, _)| spec.name.is_none())
+            .map(|(spec, prefix)| spec.address(prefix))
+            .collect::<Result<_, _>>()?;
         let mut generated_ids = self.controller.fresh_names_for(cluster, &unnamed, &taken)?.into_iter();
         let mut changes = Vec::new();
         let mut replicas = Vec::new();
@@ -37,12 +40,16 @@ impl App {
                 }
                 None => generated_ids.next().expect("one ID was generated per unnamed node"),
             };
+            let address = spec.address(prefix)?;
             match spec.placement(prefix)? {
-                Placement::ReplicaOf(shard) => replicas.push((spec.node(id), shard, prefix)),
+                Placement::ReplicaOf(shard) => replicas.push((spec.node(id, address), shard, prefix)),
                 Placement::NewShard(shard, weight) => {
                     let shard = shard.unwrap_or(default_shard);
-                    new_shards.insert(spec.address(), shard.clone());
-                    changes.push(Change::AddNode { node: spec.node(id), place: Place::NewShard { shard, weight } });
+                    new_shards.insert(address.clone(), shard.clone());
+                    changes.push(Change::AddNode {
+                        node: spec.node(id, address),
+                        place: Place::NewShard { shard, weight },
+                    });
                 }
             }
         }
@@ -89,9 +96,10 @@ impl App {
         requested: Vec<RequestedNode<'_>>,
     ) -> Result<InspectedNodes, ApiError> {
         let mut inspected = InspectedNodes { specs: Vec::new(), notes: Vec::new() };
-        let addresses: Vec<_> = requested.iter().map(|(spec, _)| spec.address()).collect();
+        let addresses: Vec<_> =
+            requested.iter().map(|(spec, prefix)| spec.address(prefix)).collect::<Result<_, _>>()?;
         for (spec, prefix) in requested {
-            let candidate = self.controller.candidate(caller, cluster, &spec.address(), &addresses).await;
+            let candidate = self.controller.candidate(caller, cluster, &spec.address(&prefix)?, &addresses).await;
             let mut spec = spec.clone();
             if let Some(candidate) = candidate.map_err(|error| self.cluster_error(cluster, error))? {
                 if let Some(name) = spec.name.filter(|name| *name != candidate.id) {

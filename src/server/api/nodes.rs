@@ -178,11 +178,16 @@ pub async fn change_node(
 ) -> Result<Response, ApiError> {
     let node = app.edit(&cluster).await?.resolve_node(&input.caller(None), &node).await?;
     let Body(patch) = &input.body;
+    let (host, port) = match (patch.address.clone(), patch.host.clone(), patch.port) {
+        (None, host, port) => (host, port.map(std::num::NonZeroU16::get)),
+        (Some(address), None, None) => (Some(address.host), Some(address.port)),
+        _ => return Err(ApiError::invalid("address", "cannot be combined with host or port")),
+    };
     let change = Change::SetNode {
         node: node.clone(),
         if_match: input.if_match,
-        host: patch.host.clone(),
-        port: patch.port.map(std::num::NonZeroU16::get),
+        host,
+        port,
         zone: patch.zone.clone(),
         verified: false,
     };

@@ -295,12 +295,12 @@ async fn try_proposal(
         propose.move_slots = Some(convert_move(&edits, &caller, named).await?);
     }
     propose.repair_options.discards_stray_keys = request.discard_stray_keys;
-    for spec in request.add.iter().filter(|_| request.repair) {
+    for (index, spec) in request.add.iter().enumerate().filter(|_| request.repair) {
         let shard = match &spec.replica_of {
             Some(named) => Some(edits.resolve_shard(&caller, named).await?),
             None => None,
         };
-        propose.repair_options.servers.push((spec.address(), shard));
+        propose.repair_options.servers.push((spec.address(&format!("add[{index}]."))?, shard));
     }
     let PlanRequest { keep, start, .. } = *request;
     let mut typed = Request { keep, start, dry_run: input.query.dry_run, ..edits.to_request(propose) };

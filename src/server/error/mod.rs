@@ -8,6 +8,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use slotkeeper_core::domain::Rejection;
 use slotkeeper_core::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, Revision};
+use slotkeeper_render::addresses::Addresses;
 
 use self::codes::title;
 use crate::controller::{Cluster, ControlError};
@@ -121,12 +122,16 @@ impl ApiError {
         self
     }
 
-    /// Adds the cluster's current version to 409 and 412 errors.
+    /// Adds the cluster's current version to 409 and 412 errors, and names their Redis servers by address.
     #[must_use]
     pub fn with_cluster_version(mut self, cluster: Option<&Cluster>) -> Self {
         if let (StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED, Some(cluster)) = (self.status, cluster) {
             self.problem.generation = Some(cluster.generation.0);
             self.problem.epoch = Some(cluster.epoch.0);
+            let addresses = Addresses::of_topology(&cluster.planned_topology());
+            for text in self.problem.changes.iter_mut().chain([&mut self.problem.detail]) {
+                *text = addresses.replace_ids(text);
+            }
         }
         self
     }

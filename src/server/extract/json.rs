@@ -91,7 +91,7 @@ fn check_depth(text: &str) -> Result<(), ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use slotkeeper_core::wire::{ClusterCreate, NodeAdd, PlanRequest, ShardPatch};
+    use slotkeeper_core::wire::{ClusterCreate, NodeAdd, NodeSpec, PlanRequest, ShardPatch};
 
     use super::*;
 
@@ -131,7 +131,8 @@ mod tests {
         let node = |body: &str| parse_error::<NodeAdd>(body.as_bytes());
         let named = |field: &str| (422, Some(field.to_owned()));
         assert_eq!(named("hots"), node(r#"{"hots":"h","port":1}"#));
-        assert_eq!(named("port"), node(r#"{"host":"h"}"#));
+        assert_eq!("port", NodeSpec::from(read::<NodeAdd>(br#"{"host":"h"}"#).unwrap()).address("").unwrap_err().field);
+        assert_eq!(named("address"), node(r#"{"address":"h:0"}"#));
         assert_eq!(named("host"), node(r#"{"host":"h","host":"h","port":1}"#));
         assert_eq!(named("port"), node(r#"{"host":"h","port":0}"#));
         assert_eq!(named("port"), node(r#"{"host":"h","port":1.0}"#));

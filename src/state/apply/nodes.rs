@@ -112,8 +112,8 @@ pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -
         && cluster.nodes[&shard.primary].value.state != NodeState::Lost
     {
         return Err(Rejection::conflict(format!(
-            "replica {id} may still cache values from before its outage: flush or resynchronize it, then run \
-             `node remove {id}` and `node add {} --replica-of {}`",
+            "replica {id} may still cache values from before its outage: flush or resynchronize it, then remove \
+             it and add {} as a replica of shard {}",
             cluster.nodes[id].value, shard.id
         )));
     }
@@ -137,7 +137,7 @@ pub(super) fn remove(
 ) -> Result<(), Rejection> {
     check_revision("node", id, node_of(cluster, id)?.revision, if_match)?;
     let in_use = |reason: String| Err(Rejection::InUse { what: "node".to_owned(), id: id.to_string(), reason });
-    let drain_first = "run `node drain` and roll out the plan first";
+    let drain_first = "drain it instead";
     let shard = cluster.shard_of(id).expect("every node is in a shard").value.clone();
     let slots = cluster.table.count_of(&shard.id) as usize;
     let name = &shard.id;
@@ -150,7 +150,7 @@ pub(super) fn remove(
         }
         if slots > 0 && cluster.has_joined(id) && !remaining.nodes().any(|node| cluster.may_hold_data(node)) {
             return in_use(format!(
-                "every other node of shard {name}, which owns {owned}, is lost; run `plan create` first"
+                "every other node of shard {name}, which owns {owned}, is lost; propose a plan that promotes it first"
             ));
         }
         cluster.shards.set(remaining);
@@ -259,7 +259,7 @@ pub(super) fn undrain_shard(cluster: &mut Cluster, id: &ShardId, log: &mut Chang
     }
     if sync_shard_state(cluster, &nodes[0]).state == ShardState::Draining {
         return Err(Rejection::conflict(format!(
-            "every node of shard {id} is lost: run `node undrain` on a recovered node"
+            "every node of shard {id} is lost: undrain a node that has recovered"
         )));
     }
     log.audit.push(shard_state_event(cluster, id));

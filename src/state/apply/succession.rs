@@ -54,7 +54,7 @@ fn check_successor(cluster: &Cluster, predecessor: &Predecessor) -> Result<(), R
     let name = &cluster.name;
     if cluster.driver.capabilities().observes_nodes {
         let reason = format!(
-            "cluster {name} reads its slot table from Redis: run `cluster adopt` for a Redis cluster, or else select the \
+            "cluster {name} reads its slot table from Redis: import a Redis cluster from a seed, or else select the \
              exported cluster's driver with `cluster set {name} --driver`"
         );
         return Err(Rejection::conflict(reason));

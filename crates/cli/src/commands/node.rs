@@ -192,8 +192,9 @@ fn add_request(args: &AddArgs) -> Result<NodeAdd, CliError> {
     let (host, port) = parse_address(&args.address)?;
     Ok(NodeAdd {
         name: parse_optional(args.name.as_deref())?,
-        host,
-        port,
+        address: None,
+        host: Some(host),
+        port: Some(port),
         zone: parse_optional(args.zone.as_deref())?,
         weight: args.weight.as_deref().map(parse_weight).transpose()?,
         shard: parse_optional(args.shard.as_deref())?,
@@ -209,7 +210,7 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
         other => parse_optional(other)?.map(Some),
     };
     let host = args.host.as_deref().map(Host::new).transpose()?;
-    let body = NodePatch { host, port: args.port, zone, reason: args.reason.text()? };
+    let body = NodePatch { address: None, host, port: args.port, zone, reason: args.reason.text()? };
     if body.host.is_none() && body.port.is_none() && body.zone.is_none() {
         return Err(CliError::invalid("nothing to change: pass --host, --port or --zone"));
     }

@@ -11,7 +11,7 @@ use crate::error::CliError;
 pub fn parse_spec(text: &str) -> Result<NodeSpec, CliError> {
     let mut parts = text.split(',');
     let (host, port) = parse_address(parts.next().unwrap_or_default())?;
-    let mut spec = NodeSpec { name: None, host, port, zone: None, weight: None, shard: None, replica_of: None };
+    let mut spec = NodeSpec { address: Some(Address { host, port: port.get() }), ..NodeSpec::default() };
     for part in parts {
         let reject_duplicate =
             |set: bool| if set { Err(CliError::invalid(format!("{part}: duplicate option"))) } else { Ok(()) };
@@ -73,7 +73,10 @@ mod tests {
     #[test]
     fn node_spec_parses_address_and_options() {
         let node = parse_spec("10.0.0.5:6379,weight=2,name=n5,zone=eu-1").unwrap();
-        assert_eq!((node.host.as_str(), node.port.get(), node.weight.unwrap().get()), ("10.0.0.5", 6379, 2));
+        assert_eq!(
+            (node.address("").unwrap().to_string(), node.weight.unwrap().get()),
+            ("10.0.0.5:6379".to_owned(), 2)
+        );
         assert_eq!(parse_spec("[::1]:6379").unwrap().host.as_str(), "::1");
         assert_eq!(parse_spec("::1:6379").unwrap().host.as_str(), "::1");
         for bad in

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 #[cfg(feature = "openapi")]
 use super::schema;
@@ -90,7 +90,7 @@ impl NodeView {
 macro_rules! node_request {
     ($(#[$doc:meta])* $name:ident { $($fields:tt)* }) => {
         $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
         #[serde(deny_unknown_fields)]
         pub struct $name {
@@ -98,12 +98,18 @@ macro_rules! node_request {
             #[serde(default, skip_serializing_if = "Option::is_none")]
             #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
             pub name: Option<NodeId>,
-            /// Host name or IP address that clients connect to.
-            #[cfg_attr(feature = "openapi", schema(value_type = schema::HostText))]
-            pub host: Host,
-            /// Client port.
-            #[cfg_attr(feature = "openapi", schema(value_type = u16, minimum = 1, maximum = 65535))]
-            pub port: NonZeroU16,
+            /// The `HOST:PORT` that clients connect to. Required unless `host` and `port` are given.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "10.0.4.12:6379"))]
+            pub address: Option<Address>,
+            /// The host of the address, as a topology lists it.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::HostText>))]
+            pub host: Option<Host>,
+            /// The port of the address.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, minimum = 1, maximum = 65535))]
+            pub port: Option<NonZeroU16>,
             /// Failure domain.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::Name>))]
@@ -149,6 +155,10 @@ node_request! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NodePatch {
+    /// New `HOST:PORT`. Cannot be combined with `host` or `port`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub address: Option<Address>,
     /// New host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<schema::HostText>))]
@@ -241,10 +251,20 @@ pub enum Placement {
 }
 
 impl NodeSpec {
-    /// Returns the node's address.
-    #[must_use]
-    pub fn address(&self) -> Address {
-        Address { host: self.host.clone(), port: self.port.get() }
+    /// Returns the node's address. `prefix` is prepended to field names in errors, for example `add[0].`.
+    ///
+    /// # Errors
+    /// Returns [`FieldError`] unless the node has either `address`, or `host` and `port`.
+    pub fn address(&self, prefix: &str) -> Result<Address, FieldError> {
+        let (field, reason) = match (self.address.clone(), self.host.clone(), self.port) {
+            (Some(address), None, None) => return Ok(address),
+            (None, Some(host), Some(port)) => return Ok(Address { host, port: port.get() }),
+            (Some(_), ..) => ("address", "cannot be combined with host or port"),
+            (None, None, None) => ("address", "is required"),
+            (None, None, Some(_)) => ("host", "is required with port"),
+            (None, Some(_), None) => ("port", "is required with host"),
+        };
+        Err(FieldError::new(format!("{prefix}{field}"), reason))
     }
 
     /// Returns the shard assignment. `prefix` is prepended to field names in errors, for example `add[0].`.
@@ -265,11 +285,9 @@ impl NodeSpec {
         }
     }
 
-    /// Creates an active node with the given ID.
+    /// Creates an active node with the given ID and address.
     #[must_use]
-    pub fn node(&self, id: NodeId) -> Node {
-        let host = self.host.clone();
-        let port = self.port.get();
+    pub fn node(&self, id: NodeId, Address { host, port }: Address) -> Node {
         let zone = self.zone.clone();
         Node { id, host, port, zone, state: NodeState::Active, announced: None }
     }
@@ -277,7 +295,38 @@ impl NodeSpec {
 
 impl From<NodeAdd> for NodeSpec {
     fn from(add: NodeAdd) -> Self {
-        let NodeAdd { name, host, port, zone, weight, shard, replica_of, start: _, reason: _ } = add;
-        Self { name, host, port, zone, weight, shard, replica_of }
+        let NodeAdd { name, address, host, port, zone, weight, shard, replica_of, start: _, reason: _ } = add;
+        Self { name, address, host, port, zone, weight, shard, replica_of }
     }
+}
+
+/// Reads a list of new nodes, in which `"HOST:PORT"` is short for `{"address": "HOST:PORT"}`.
+pub(super) fn deserialize_specs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<NodeSpec>, D::Error> {
+    // An untagged enum would lose the name of an invalid field.
+    struct Entry(NodeSpec);
+    struct EntryVisitor;
+
+    impl<'de> de::Visitor<'de> for EntryVisitor {
+        type Value = NodeSpec;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("HOST:PORT or an object")
+        }
+
+        fn visit_str<E: de::Error>(self, text: &str) -> Result<NodeSpec, E> {
+            Ok(NodeSpec { address: Some(text.parse().map_err(E::custom)?), ..NodeSpec::default() })
+        }
+
+        fn visit_map<A: de::MapAccess<'de>>(self, map: A) -> Result<NodeSpec, A::Error> {
+            NodeSpec::deserialize(de::value::MapAccessDeserializer::new(map))
+        }
+    }
+
+    impl<'de> Deserialize<'de> for Entry {
+        fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            deserializer.deserialize_any(EntryVisitor).map(Self)
+        }
+    }
+
+    Ok(Vec::<Entry>::deserialize(deserializer)?.into_iter().map(|entry| entry.0).collect())
 }

@@ -25,8 +25,8 @@ pub struct PlanRequest {
     /// `placement`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub desired: Option<DesiredState>,
-    /// Nodes to add.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// Nodes to add. `"HOST:PORT"` is short for an entry that has only `address`.
+    #[serde(default, deserialize_with = "super::node::deserialize_specs", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(max_items = 4096))]
     pub add: Vec<NodeSpec>,
     /// Nodes to drain, by ID or `HOST:PORT`.

@@ -38,7 +38,7 @@ pub fn unacknowledged(
     acks: &BTreeSet<Ack>,
 ) -> Vec<String> {
     let required = findings(body, shards, facts).into_iter().filter(|finding| finding.needs_ack);
-    let hint = "propose the plan again, then approve it with --ack";
+    let hint = "refresh the plan, and acknowledge this in its approval";
     let missing = required.filter(|finding| {
         !acks.contains(&finding.name.into()) || finding.risks.iter().any(|risk| !risk.is_accepted(reviewed, acks))
     });
@@ -179,7 +179,7 @@ fn reachable(participants: &Participants<'_>, shards: &[Shard], facts: &Facts) -
             let retry = "then propose the plan again, or start it again if it is approved";
             let is_drained = |shard: &Shard| shard.state == ShardState::Draining && outage(&shard.primary).is_some();
             let lost = if shards.iter().any(is_drained) {
-                "; if a drained node is gone for good, drain it with --lost"
+                "; if a drained node is gone for good, drain it with the option `lost`"
             } else {
                 ""
             };
@@ -231,7 +231,7 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
     let names: BTreeSet<&str> = alive.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let text = format!(
-            "{} is marked as lost but is running, and this plan would discard its keys; drain it without --lost \
+            "{} is marked as lost but is running, and this plan would discard its keys; drain it without the option `lost` \
              (a controller group must undrain it first); if another server now has its address, give the node an \
              unused address",
             format_list(names.iter().copied())
@@ -358,7 +358,7 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     let messages: Vec<String> = messages.collect();
     (!messages.is_empty()).then(|| {
         let hint = "wait for the initial sync or restore replication, then propose the plan again; or drain the \
-            replica too (with --lost if the primary is lost), which moves the slots to other shards";
+            replica too (as lost if the primary is lost), which moves the slots to other shards";
         Check::fail(CheckName::ReplicaNotInSync, format!("{}: {hint}", summarize(&messages)))
     })
 }

@@ -267,7 +267,7 @@ impl Screen<'_> {
             let _ = writeln!(text, "{line}");
         }
         if self.is_detailed() && self.plan.state == PlanState::Proposed && self.plan.author.as_str() != "offline" {
-            text += "To reject the plan and discard its changes (operators: use withdraw):\n";
+            text += "To reject the plan (operators: use withdraw):\n";
             let _ = writeln!(text, "      slotkeeper{} plan reject {}", self.global_flags, self.plan.id);
         }
         text

@@ -132,7 +132,7 @@ impl<'a> Comparison<'a> {
         } else if self.desired.prune {
             return Ok(());
         } else {
-            "drain the nodes that change their shard first, or apply a cluster file with --prune"
+            "drain the nodes that change their shard first, or list the whole cluster with the option `prune`"
         };
         Err(Rejection::conflict(format!("{obstacle}: {remedy}")))
     }

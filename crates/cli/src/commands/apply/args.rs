@@ -153,7 +153,7 @@ impl ApplyArgs {
         specs.sort_by_key(|spec| spec.replica_of.is_some());
         let mut desired = DesiredState::default();
         for spec in specs {
-            let address = spec.address();
+            let address = spec.address("").map_err(|error| CliError::invalid(error.to_string()))?;
             if spec.name.is_some() || spec.shard.is_some() {
                 return Err(CliError::invalid(format!("{address}: name= and shard= are options of `plan create`")));
             }

@@ -78,7 +78,7 @@ pub fn run(args: &ApplyArgs, settings: &Settings, start: StartLocal) -> Result<(
     let state = if args.dry_run { StateUse::Preview } else { StateUse::Write };
     let mut session = Session::open_with_pace(&args.servers, listed, state, args.pace, settings, start)?;
     session.lost = args.drain.iter().filter(|_| args.lost).cloned().collect();
-    session.named.extend(request.add.iter().map(NodeSpec::address));
+    session.named.extend(request.add.iter().filter_map(|spec| spec.address.clone()));
     session.infers_replicas = args.repair;
     let session = &session;
     session.require_no_holder()?;

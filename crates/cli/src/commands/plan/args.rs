@@ -37,9 +37,9 @@ pub enum PlanCommand {
     Verify(VerifyArgs),
     /// Approve a plan by its digest
     Approve(ApproveArgs),
-    /// Reject a plan and discard its changes
+    /// Reject a plan
     Reject(EndArgs),
-    /// Withdraw a plan and discard its changes
+    /// Withdraw a plan
     Withdraw(EndArgs),
     /// Recompute an open plan, or propose the rest of an aborted one
     Refresh(PlanArgs),

@@ -77,13 +77,13 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     };
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
-    let added: Vec<_> = body.add.iter().map(|node| (node.host.clone(), node.port.get())).collect();
+    let added: Vec<_> = body.add.iter().filter_map(|node| node.address.clone()).collect();
     let mut unknown_primary = None;
     for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
         let shard = match &*primary {
             // Keep an ID that the controller cannot resolve, because it may name a shard that this plan adds.
             ShardRef::Id(shard) => api.shard(shard.as_str()).unwrap_or_else(|_| shard.clone()),
-            ShardRef::Address(address) if added.contains(&(address.host.clone(), address.port)) => continue,
+            ShardRef::Address(address) if added.contains(address) => continue,
             ShardRef::Address(address) => match api.shard(&address.to_string()) {
                 Ok(shard) => shard,
                 Err(error) => {

@@ -43,7 +43,7 @@ pub struct IntentView {
     /// Replica placement goal, if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<super::PlacementGoalView>,
-    /// Whether the plan only switches primaries over. It then ignores `goal` and the cluster's pending changes.
+    /// Whether the plan only switches primaries over. It then ignores `goal`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(required = false))]
     pub switchover: bool,

@@ -164,7 +164,7 @@ fn placement_errors_name_the_missing_resource() {
     );
     let unknown = Cluster::new(&[(Some("a"), "h1"), (None, "h2")], &[&[0, 1]]);
     assert_eq!(
-        "the zone of 1 node is not known (n01); set it with `node set --zone`, or spread over hosts",
+        "the zone of 1 node is not known (n01); give each node a zone, or spread over hosts",
         text(&unknown, zones(1))
     );
     unknown.placed(PlacementGoal { replicas: 1, spread: Spread::Host });
@@ -199,7 +199,7 @@ fn host_with_conflicting_zones_is_rejected() {
     let violations = mixed.check(by_host, &placed).unwrap_err().join("; ");
     assert!(violations.contains("the nodes of one host have different zones"), "{violations}");
     let two = Cluster::zoned(&["a h1", "b h1"], &[&[0, 1]]).place(zones(1)).unwrap_err().to_string();
-    assert!(two.contains("(n00: zone a, n01: zone b); assign them the same zone with `node set --zone`"), "{two}");
+    assert!(two.contains("(n00: zone a, n01: zone b); assign them the same zone"), "{two}");
 }
 
 /// A deterministic linear congruential generator.
