@@ -95,10 +95,10 @@ pub struct Step {
 pub struct RestStyle {
     /// Which of the two operators makes the request.
     pub operator: usize,
-    /// Whether the request has `"start": true`. Otherwise, the operator starts the approved plan.
-    pub starts_on_approval: bool,
-    /// Whether each change has its own call. Otherwise, one call has them all.
-    pub is_split: bool,
+    /// Whether a plan of the other operator stays open during the rollout. Otherwise, it is withdrawn before.
+    pub has_open_rival: bool,
+    /// Whether a single change uses the route of its node or shard. Otherwise, it uses that of plans.
+    pub uses_own_route: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,12 +169,10 @@ impl Scenario {
         let extra_random = &mut Random::seed_from_u64(seed ^ EXTRA_STREAM);
         scenario.insert_rebalance(extra_random, &replicas_after);
         for (index, step) in scenario.steps.iter_mut().enumerate().filter(|(_, step)| step.surface == Surface::Rest) {
-            // The route that changes a weight cannot start a plan.
-            let can_start = !matches!(step.change, Change::Reweight { .. });
             step.style = RestStyle {
                 operator: index % 2,
-                starts_on_approval: extra_random.random_ratio(1, 2) && can_start,
-                is_split: extra_random.random_ratio(1, 2),
+                has_open_rival: extra_random.random_ratio(1, 2),
+                uses_own_route: extra_random.random_ratio(1, 2),
             };
         }
         scenario.site.memory_policy = draw_policy(&mut scenario.data_random, &mut scenario.steps);
@@ -312,8 +310,7 @@ impl fmt::Display for Scenario {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} by {:?}{}", self.change, self.surface, if self.is_repeated { ", twice" } else { "" })?;
-        let traits =
-            [(self.style.is_split, "a call per change"), (self.style.starts_on_approval, "starts on approval")];
+        let traits = [(self.style.uses_own_route, "own route"), (self.style.has_open_rival, "beside an open plan")];
         traits.iter().filter(|(applies, _)| *applies).try_for_each(|(_, name)| write!(f, ", {name}"))?;
         if let Some(Room { percent, is_late }) = self.room {
             write!(f, ", room for {percent}%{}", if is_late { " once it runs" } else { "" })?;

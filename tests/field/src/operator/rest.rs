@@ -4,7 +4,6 @@ use std::fmt;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
-use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use rustix::process::Pid;
 use serde_json::{Value, json};
 use slotkeeper_test_support::TIMEOUT;
 
-use super::{BINARY_LINK, EXIT_REFUSED, REQUEST_TIMEOUT, ROLL, Run, Submission, run_once};
+use super::{BINARY_LINK, REQUEST_TIMEOUT, ROLL, Submission, run_once};
 use crate::deployment::Deployment;
 use crate::draw::RestStyle;
 use crate::losses::{Claim, Report};
@@ -66,7 +65,7 @@ impl Group {
         Ok(Self { controller, operators, approver: admin.create_caller(APPROVER, "approver")? })
     }
 
-    /// Proposes, approves and follows the plan of a request. The other operator interferes while the plan waits.
+    /// Sends one request, approves its plan, and waits for its outcome. The other operator proposes a plan meanwhile.
     pub fn submit(
         &self,
         deployment: &Deployment,
@@ -76,26 +75,24 @@ impl Group {
     ) -> Result<()> {
         let author = &self.operators[style.operator];
         let colleague = &self.operators[1 - style.operator];
-        let (earlier, last) = list_calls(deployment, request, style);
-        for call in &earlier {
-            author.send(call)?.into_success()?;
-        }
-        let plan = &author.propose(deployment, &last, &submission.shortage)?;
+        let call = build_call(deployment, request, style);
+        let read_shards = || anyhow::Ok(author.get(&format!("{CLUSTER}/topology"))?["shards"].take());
+        let before = read_shards()?;
+        let plan = &author.propose(deployment, &call, &submission.shortage)?;
         if plan.is_null() {
             return Ok(());
         }
         let path = read_text(plan, "href")? + "/rollout";
         let member = deployment.address(request.goal.shards[0].primary());
-        if !style.starts_on_approval {
-            self.approve(plan, &request.acks)?;
+        let rival = read_text(&colleague.interfere(plan, &member)?, "href")?;
+        let withdraw_rival = || colleague.post(&format!("{rival}/withdrawal"), &json!({})).map(drop);
+        if !style.has_open_rival {
+            withdraw_rival()?;
         }
-        colleague.interfere(plan, &member)?;
-        author.repeat(&last, plan)?;
-        if style.starts_on_approval {
-            self.approve(plan, &request.acks)?;
-        } else {
-            author.post(&path, &json!({}))?;
-        }
+        author.repeat(&call, plan)?;
+        let after = read_shards()?;
+        ensure!(after == before, "plans without an approval changed the topology from {before} to {after}");
+        self.approve(plan, &request.acks)?;
         let rollout = retry(TIMEOUT, || author.get(&path)).context("the approved plan did not start")?;
         if let Some(rate) = submission.slots_per_second
             && rollout["progress"]["slots_total"] != 0
@@ -103,14 +100,15 @@ impl Group {
             author.post(&format!("{path}/throttle"), &json!({"slots_per_second": rate}))?;
         }
         submission.shortage.begin(deployment)?;
-        author.repeat(&last, plan)?;
-        author.follow(deployment, &path, submission)
+        author.repeat(&call, plan)?;
+        author.follow(deployment, &read_text(plan, "href")?, submission)?;
+        withdraw_rival()
     }
 
-    /// Repeats the last call of a request that has succeeded.
+    /// Repeats a request that has succeeded.
     pub fn repeat(&self, deployment: &Deployment, request: &Request, style: RestStyle) -> Result<()> {
-        let (_, last) = list_calls(deployment, request, style);
-        let response = self.operators[style.operator].send(&last)?;
+        let call = build_call(deployment, request, style);
+        let response = self.operators[style.operator].send(&call)?;
         ensure!(response.is_satisfied(), "the repeated call returned {response}");
         Ok(())
     }
@@ -144,14 +142,11 @@ impl Group {
     }
 }
 
-/// Returns the earlier calls of a request and the last one, which completes its plan.
-fn list_calls(deployment: &Deployment, request: &Request, style: RestStyle) -> (Vec<Call>, Call) {
+/// Returns the one call that asks for `request`, and for its start on approval.
+fn build_call(deployment: &Deployment, request: &Request, style: RestStyle) -> Call {
     let address = |host| deployment.address(host);
     let post = |path: &str, body| Call { method: "POST", path: format!("{CLUSTER}/{path}"), body: Some(body) };
-    let describe = |addition: &Addition| {
-        let (host, number) = deployment.operator_endpoint(addition.host);
-        json!({"host": host, "port": number, "replica_of": addition.replica_of.map(address)})
-    };
+    let describe = |new: &Addition| json!({"address": address(new.host), "replica_of": new.replica_of.map(address)});
     let nodes: Vec<_> = request.additions.iter().map(describe).collect();
     let mut calls: Vec<_> = nodes.iter().map(|node| post("nodes", node.clone())).collect();
     let mut whole = json!({"add": nodes});
@@ -163,18 +158,17 @@ fn list_calls(deployment: &Deployment, request: &Request, style: RestStyle) -> (
         calls.push(post(&format!("{collection}/{}/drain", address(host)), json!({})));
         whole[field] = json!([address(host)]);
     }
-    if !style.is_split && !calls.is_empty() {
-        calls = vec![post("plans", whole)];
-    }
     if let Some((host, weight)) = request.reweight {
         calls.push(Call { method: "PATCH", ..post(&format!("shards/{}", address(host)), json!({"weight": weight})) });
+        whole["reweight"] = json!({address(host): weight});
     }
-    calls.extend(request.goal.is_rebalanced.then(|| post("plans", json!({"goal": {"kind": "balance"}}))));
-    let mut last = calls.pop().expect("a request has a change");
-    if style.starts_on_approval {
-        last.body.get_or_insert_default()["start"] = true.into();
+    if request.goal.is_rebalanced {
+        calls.clear();
+        whole["goal"] = json!({"kind": "balance"});
     }
-    (calls, last)
+    let mut call = if style.uses_own_route && calls.len() == 1 { calls.remove(0) } else { post("plans", whole) };
+    call.body.get_or_insert_default()["start"] = true.into();
+    call
 }
 
 struct Call {
@@ -214,7 +208,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// Returns the plan that `call` proposes. If that lacks memory, first ends the shortage and refreshes the plan.
+    /// Returns the plan that `call` proposes. If that lacks memory, first ends the shortage and asks again.
     fn propose(&self, deployment: &Deployment, call: &Call, shortage: &Shortage) -> Result<Value> {
         let mut response = self.send(call)?;
         if shortage.is_active() {
@@ -225,7 +219,6 @@ impl Caller {
             if let Some(check) = self.get(&path)?["checks"].as_array().into_iter().flatten().find(lacks_memory) {
                 log(format_args!("The plan has the check {check}"));
                 shortage.end(deployment)?;
-                self.post(&format!("{path}/refresh"), &json!({}))?;
                 response = self.send(call)?;
             }
         }
@@ -233,7 +226,8 @@ impl Caller {
     }
 
     /// Makes a satisfied and a conflicting request about the primary at `member`, while another user's plan waits.
-    fn interfere(&self, plan: &Value, member: &str) -> Result<()> {
+    /// Returns the plan of the second.
+    fn interfere(&self, plan: &Value, member: &str) -> Result<Value> {
         let path = read_text(plan, "href")?;
         let read = || {
             let plan = self.get(&path)?;
@@ -251,20 +245,13 @@ impl Caller {
 
         let body = Some(json!({"weight": CONFLICTING_WEIGHT}));
         let response = self.send(&Call { method: "PATCH", path: format!("{CLUSTER}/shards/{member}"), body })?;
-        let names_plan = response.body["code"] == "plan-open" && response.body["plan"] == plan["id"];
-        ensure!(response.status == 409 && names_plan, "a conflicting request returned {response}");
-        let weight = format!("{member},weight={CONFLICTING_WEIGHT}");
-        let status =
-            Run::execute(self.name, &["apply", "--yes", "--add", &weight], &options, &Mutex::default())?.status;
-        ensure!(status.code() == Some(EXIT_REFUSED), "a conflicting `apply` ended with {status}");
-        check_plan("a conflicting request")
+        let rival = response.into_success()?["plan"].take();
+        ensure!(rival["state"] == "proposed" && rival["id"] != plan["id"], "a conflicting request got {rival}");
+        check_plan("a conflicting request").map(|()| rival)
     }
 
-    /// Repeats the POST that has proposed `plan`. It must return the same plan, unless that has ended meanwhile.
+    /// Repeats the call that has proposed `plan`. It must return the same plan, unless that has ended meanwhile.
     fn repeat(&self, call: &Call, plan: &Value) -> Result<()> {
-        if call.method != "POST" {
-            return Ok(());
-        }
         let response = self.send(call)?;
         if response.is_satisfied() && self.get(&read_text(plan, "href")?)?["state"] == "succeeded" {
             return Ok(());
@@ -274,24 +261,27 @@ impl Caller {
         Ok(())
     }
 
-    /// Waits for the end of a rollout. An outage needs no operator, so this resumes it only to acknowledge data loss,
-    /// or after it has raised a memory limit.
-    fn follow(&self, deployment: &Deployment, path: &str, submission: &Submission) -> Result<()> {
+    /// Waits for the outcome of the plan at `href`. An outage needs no operator, so this resumes the rollout only to
+    /// acknowledge data loss, or after it has raised a memory limit.
+    fn follow(&self, deployment: &Deployment, href: &str, submission: &Submission) -> Result<()> {
+        let path = &format!("{href}/rollout");
         let started = Instant::now();
         let mut retries = 0;
         loop {
-            let rollout = self.get(&format!("{path}?wait=30s&known_state=running"))?;
+            let outcome = self.get(&format!("{href}/outcome?wait=10s"))?;
+            let rollout = self.get(path)?;
             submission.reports.lock().unwrap().extend(list_reports(&rollout)?);
-            let status = format!("the rollout is {}: {}", rollout["state"], rollout["cause"]);
+            let status =
+                format!("the request is {}: {} {}", outcome["status"], outcome["shortfalls"], rollout["cause"]);
             log(&status);
             let lacks_memory = submission.shortage.is_active() && status.contains("memory");
             if lacks_memory {
                 submission.shortage.end(deployment)?;
             }
-            match rollout["state"].as_str() {
-                Some("succeeded") => return Ok(()),
-                Some("completed_with_data_loss") if retries > 0 => return Ok(()),
-                Some("running") if started.elapsed() < REQUEST_TIMEOUT => {}
+            match outcome["status"].as_str() {
+                Some("done") => return Ok(()),
+                Some("failed") if outcome["shortfalls"][0]["code"] == "data-loss" && retries > 0 => return Ok(()),
+                Some("in_progress") if started.elapsed() < REQUEST_TIMEOUT => {}
                 Some("blocked") if lacks_memory => _ = self.post(&format!("{path}/resume"), &json!({}))?,
                 Some("blocked") => {
                     submission.wait_to_retry(&mut retries).context(status)?;
