@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use slotkeeper_core::domain::{Generation, Instant, MemberId, Principal, RolloutVerb};
 
-use super::{AuditEvent, AuditRecord, RestoreSource, State, invariants};
+use super::{AuditEvent, AuditRecord, Cluster, RestoreSource, State, invariants};
 
 /// The parameters of a restore.
 #[derive(Clone, Debug)]
@@ -57,6 +57,7 @@ impl State {
                 events
                     .push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: record.plan.id.clone() });
             }
+            cancel_starts(cluster);
             invariants::assert_cluster(cluster);
         }
         invariants::assert_bounds(self);
@@ -77,6 +78,17 @@ impl State {
             previous: String::new(),
             hash: String::new(),
         })
+    }
+}
+
+/// Cancels the scheduled starts. Their plans may have run or been withdrawn since the backup.
+fn cancel_starts(cluster: &mut Cluster) {
+    let scheduled = cluster.plans.values().filter(|record| record.start_by.is_some());
+    for id in scheduled.map(|record| record.plan.id.clone()).collect::<Vec<_>>() {
+        let record = Arc::make_mut(cluster.plans.get_mut(&id).expect("the plan exists"));
+        record.start_by = None;
+        record.start_failure = Some("the controller was restored from a backup".to_owned());
+        record.revision += 1;
     }
 }
 
@@ -123,6 +135,22 @@ mod tests {
             submit(&mut state, op).unwrap();
         }
         state
+    }
+
+    #[test]
+    fn restore_cancels_scheduled_starts() {
+        let mut state = State::default();
+        let (cluster, name): (ClusterName, PlanId) = (id("main"), id("p-1"));
+        submit(&mut state, create("main", DriverKind::Manual)).unwrap();
+        submit(&mut state, import("main", &[("a", "0-16383"), ("b", "")])).unwrap();
+        let plan = Arc::new(plan(&state.clusters[&cluster], "p-1", &[("a", "b", "0-9")]));
+        submit(&mut state, Op::propose(cluster.clone(), Vec::new(), plan)).unwrap();
+        submit(&mut state, Op::ScheduleStart { cluster: cluster.clone(), plan: name.clone(), failure: None }).unwrap();
+        let (by, members) = (Principal::system("test"), [1].into());
+        let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
+        state.restore(&Restoration { at: Instant(9), by: &by, reason: "", source, members: &members });
+        let record = &state.clusters[&cluster].plans[&name];
+        assert!(!record.starts_on_approval() && record.start_failure.is_some());
     }
 
     #[test]

@@ -142,6 +142,9 @@ impl Controller {
             Target::Desired(desired) => self.reconcile(caller, seen, desired).await?,
         };
         if let (Target::Desired(desired), false) = (target, found.rejoining.is_empty()) {
+            if keep {
+                return Err(Rejection::invalid("keep", &"cannot be set, because a listed node must rejoin").into());
+            }
             follow_up = Some(FollowUp::Rejoin(desired));
         }
         let actions = options.node_actions.insert(found.node_actions.clone());
