@@ -61,7 +61,7 @@ def tour(servers, browser, sizes):
         yield f"new-plan-{shards}"
         browser.submit("#propose")
         plan = browser.current_url.removeprefix(ui)
-        browser.submit("a[href*=diff]")
+        browser.get(f"{ui}{first}/diff/{plan.split('/')[-1]}")
         yield f"diff-{shards}"
         browser.get(f"{ui}/clusters/{cluster}?key=user:42")
         yield f"cluster-{shards}"

@@ -71,8 +71,7 @@ class ThreeMembers(Case):
         servers.start_group(3, "[redis]\nbig_key_bytes = 1048576\n")
         old, (new, _) = servers.redis_cluster("shop"), servers.start_redis()
         alice, bob = servers.token("alice", "admin"), servers.token("bob", "approver")
-        for shard in self.api("/clusters/shop/shards")["items"]:
-            self.api(f"/clusters/shop/shards/{shard['id']}", {"weight": 63, "propose": False}, "PATCH", alice)
+        self.api("/clusters/shop/plans", {"reweight": {f"127.0.0.1:{port}": 63 for port in old}})
         redis_cli(old[0], stdin="".join(f"set key:{n} {n}\n" for n in range(1000)))
         # A large key in a slot that will move causes a warning that needs an acknowledgement.
         add = {"add": [{"host": "127.0.0.1", "port": new, "weight": 2}]}
@@ -180,6 +179,9 @@ class OneMember(Case):
         self.plan = self.servers.plan("shop")
         self.approval = {"op": "approve", "digest": self.api(self.plan)["digest"]}
 
+    def propose(self, cluster="shop", **request):
+        return self.api(f"/clusters/{cluster}/plans", request)["plan"]["href"].removeprefix("/v1")
+
     def test_every_page_is_accessible_and_fits_a_phone(self):
         for name in tour(self.servers, browser, [9]):
             with self.subTest(name):
@@ -218,8 +220,13 @@ class OneMember(Case):
     def test_open_page_notices_a_stale_plan(self):
         browser.sign_in(self.url(self.plan), self.admin)
         self.assertTrue(browser.find("#approve").is_enabled())
-        self.api("/clusters/shop/nodes", {"name": "late", "host": "10.0.0.9", "port": 6379, "propose": False})
+        late = self.propose(add=[{"name": "late", "address": "10.0.0.9:6379"}])
+        self.servers.start_rollout(late)
         browser.expect("#stale", "late")
+        self.assertFalse(browser.find("#refresh").is_enabled())
+        for action in self.servers.actions(late):
+            self.servers.run_action(late, action)
+        eventually(lambda: browser.count("#refresh:enabled"), "the end of the other rollout")
         self.assertFalse(browser.find("#approve").is_enabled())
         self.assertEqual(self.post(self.plan, self.admin, **self.approval).status, 409)
         browser.submit("#refresh")
@@ -229,6 +236,73 @@ class OneMember(Case):
         self.assertIn(b'id="error"', self.post(refreshed, self.admin, **self.approval).data)
         browser.submit("#approve")
         browser.expect("#state", "Approved")
+
+    def test_scheduled_plan_waits_for_its_turn_and_keeps_its_approval(self):
+        queued = self.propose(move_slots={"ranges": [[100, 100]], "to": "10.0.0.2:6379"}, start=True)
+        self.api(f"{self.plan}/approvals", {"digest": self.approval["digest"]})
+        running = self.propose(move_slots={"ranges": [[200, 200]], "to": "10.0.0.3:6379"})
+        self.servers.start_rollout(running)
+        browser.sign_in(self.url(queued), self.admin)
+        browser.submit("#approve")
+        browser.expect("#decision", "waits for its turn")
+        self.assertEqual(browser.count("#start, .carried"), 0)
+        browser.get(self.url(self.plan))
+        self.assertFalse(browser.find("#start").is_enabled())
+
+        self.servers.run_action(running, "a-1")
+        eventually(lambda: self.api(f"{queued}/outcome")["plan"]["state"] == "running", "the queued plan")
+        browser.get(self.url(queued))
+        browser.submit("#decision .primary")
+        browser.expect("#state", "Running")
+        self.assertEqual(browser.count(".carried"), 1)
+
+    def test_cluster_page_lists_every_open_plan(self):
+        for number in range(5):
+            self.propose(add=[f"10.0.1.{number}:6379"])
+        browser.sign_in(self.url("/clusters/shop"), self.admin)
+        self.assertEqual(browser.texts("#plans .badge"), ["Awaiting review"] * 6)
+        self.assertEqual(browser.count("#shards .chip"), 3)
+
+    def test_failed_verdict_is_shown_instead_of_a_success(self):
+        (dead, _), (added, _) = self.servers.start_redis(), self.servers.start_redis()
+        address = f"127.0.0.1:{dead}"
+        options = "--driver=cache --probe=tcp --failover=report --approvals=0 --overlap=0s --slots-per-second=100000"
+        cli("cluster", "create", "cache", *options.split(), *self.flags())
+        first = self.propose("cache", add=[address], start=True)
+        eventually(lambda: self.api(f"{first}/outcome")["status"] == "done", "the first node")
+        self.servers.kill(dead)
+        eventually(lambda: self.api(f"/clusters/cache/nodes/{address}")["health"]["status"] == "unhealthy", "the probe")
+        plan = self.propose("cache", add=[address, f"127.0.0.1:{added}"], start=True)
+        browser.sign_in(self.url(f"{plan}/rollout"), self.admin)
+
+        def has_verdict():
+            self.assertNotEqual(browser.text("#state"), "Succeeded")
+            return browser.count("#shortfalls")
+
+        eventually(has_verdict, "the verdict")
+        for page in f"{plan}/rollout", plan:
+            browser.get(self.url(page))
+            self.assertEqual(browser.text("#state"), "Not fulfilled")
+            self.assertIn(address, browser.text("#shortfalls"))
+        self.assertEqual(browser.accessibility_findings(), [])
+        browser.get(self.url("/clusters/cache"))
+        self.assertEqual(browser.texts("#plans .badge"), ["Not fulfilled", "Succeeded"])
+        browser.submit("#new-plan")
+        browser.submit("#propose", add=address)
+        self.assertIn(address, browser.text("#shortfalls"))
+        self.assertEqual(browser.count("#result .good"), 0)
+
+    def test_finished_plan_links_to_its_follow_up(self):
+        nodes = [f"127.0.0.1:{port}" for port in self.servers.redis_cluster("real")]
+        self.api("/clusters/real", {"policy": {"author_may_approve": True}}, "PATCH")
+        plan = self.propose("real", desired={"shards": [{"nodes": nodes}], "prune": True})
+        self.servers.start_rollout(plan)
+        browser.sign_in(self.url(f"{plan}/rollout"), self.admin)
+        browser.expect("#state", "Continued", seconds=600)
+        browser.submit("#continued a")
+        browser.expect("#state", "Awaiting review")
+        browser.get(self.url("/clusters/real"))
+        self.assertEqual(browser.texts("#plans .badge"), ["Awaiting review", "Continued"])
 
     def test_event_stream_needs_a_session_and_reports_changes(self):
         self.assertEqual(send(self.url("/events")).status, 401)
@@ -462,6 +536,14 @@ class OneMember(Case):
         browser.submit("#attention a")
         browser.expect("#state", "Running")
 
+    def test_overview_blames_only_the_running_plan(self):
+        self.propose(add=["10.0.0.9:6379"])
+        self.servers.start_rollout(self.plan)
+        self.servers.block_rollout(self.plan, error="disk full")
+        browser.sign_in(self.url(), self.admin)
+        browser.expect("#attention", "Blocked")
+        self.assertEqual(["disk full" in text for text in browser.texts("#attention li")], [True, False])
+
     def test_aborted_plan_is_continued_and_keeps_its_own_progress(self):
         servers = self.servers
         servers.start_rollout(self.plan)
@@ -480,13 +562,14 @@ class OneMember(Case):
 
     def test_new_plan_form_states_its_effect(self):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
-        self.assertIn(self.plan.split("/")[-1], browser.text("#replaces"))
+        browser.submit("#preview", add="10.0.0.9:6379")
+        self.assertIn(self.plan.split("/")[-1], browser.text(".note"))
         self.api(f"{self.plan}/withdrawal", {})
         browser.get(self.url("/clusters/shop/new-plan?replica_of=10.0.0.1:6379"))
-        self.assertEqual(browser.count("#replaces"), 0)
         for button, text, nodes in ("#preview", "saves these changes at once", 3), ("#propose", "were saved", 4):
             browser.submit(button, add="10.0.0.9:6379")
             self.assertIn(text, browser.text("#result"))
+            self.assertEqual(browser.count(".note"), 0)
             self.assertEqual(self.api("/clusters/shop")["nodes"], nodes)
 
     def test_form_adds_shards_with_their_replicas(self):
@@ -496,6 +579,7 @@ class OneMember(Case):
         browser.submit("#propose", add=primaries, replicas="10.0.1.2:6379")
         self.assertTrue(browser.text("#group-replicas .error"))
         browser.submit("#propose", add=primaries, replicas="10.0.1.2:6379 10.0.1.3:6379 10.0.2.2:6379 10.0.2.3:6379")
+        self.servers.start_rollout(browser.current_url.removeprefix(self.url()))
         shards = {node["host"]: node["shard"] for node in self.api("/clusters/shop/nodes")["items"]}
         for net in 1, 2:
             hosts = sorted(host for host, shard in shards.items() if shard == shards[f"10.0.{net}.1"])
@@ -522,11 +606,12 @@ class OneMember(Case):
 
     def test_large_tables_list_changing_shards_first(self):
         first = self.servers.plan("large", shards=260)
-        second = self.api("/clusters/large/plans", {"drain": ["10.0.0.200:6379"]})["plan"]["id"]
+        second = self.propose("large", add=["10.0.1.11:6379"], drain=["10.0.0.200:6379"])
+        self.servers.start_rollout(second)
         browser.sign_in(self.url("/clusters/large"), self.admin)
         hosts = [text.split(":")[0] for text in browser.texts("#shards .chip")]
         self.assertEqual(hosts, ["10.0.0.200", "10.0.1.11", *(f"10.0.0.{n}" for n in range(1, 15))])
-        browser.get(self.url(f"{first}/diff/{second}"))
+        browser.get(self.url(f"{first}/diff/{second.split('/')[-1]}"))
         self.assertEqual(browser.text(".chip"), "10.0.0.200:6379")
 
     def test_admin_promotes_a_learner(self):
@@ -550,10 +635,9 @@ class OneMember(Case):
         eventually(promote, "the promotion")
 
     def test_data_loss_is_shown_and_acknowledged(self):
-        (source, _), (target, _) = self.servers.redis_cluster("real"), self.servers.start_redis()
+        (source, other), (target, _) = self.servers.redis_cluster("real"), self.servers.start_redis()
         self.api("/clusters/real", {"policy": {"author_may_approve": True}}, "PATCH")
-        for shard in self.api("/clusters/real/shards")["items"]:
-            self.api(f"/clusters/real/shards/{shard['id']}", {"weight": 1000, "propose": False}, "PATCH")
+        self.api("/clusters/real/plans", {"reweight": {f"127.0.0.1:{port}": 1000 for port in (source, other)}})
         body = {"add": [{"host": "127.0.0.1", "port": target, "weight": 1}], "limits": {"bytes_per_second": 65536}}
         plan = self.api("/clusters/real/plans", body)["plan"]["href"].removeprefix("/v1")
         slot = min(moved_slots(self.api(plan)))
@@ -650,22 +734,22 @@ class OtherSetups(Case):
     def test_every_view_shows_a_changed_address_and_old_plans_keep_theirs(self):
         self.servers.start_sample()
         plans, flags = "/clusters/default/plans", ("--endpoint", self.servers.url)
-        old = self.api(plans, {})["plan"]["id"]
-        self.api("/clusters/default/nodes/10.0.1.5:6379", {"host": "203.0.113.66"}, "PATCH")
-        new = self.api(plans, {"limits": {"slots_per_second": 10, "windows": ["sat 02:00-04:00"]}})["plan"]["id"]
+        old = self.api(plans)["items"][0]["id"]
+        self.api("/clusters/default/nodes/10.0.1.1:6379", {"host": "203.0.113.66"}, "PATCH")
+        limits = {"slots_per_second": 10, "windows": ["sat 02:00-04:00"]}
+        new = self.api(plans, {"add": ["10.0.1.6:6379"], "limits": limits})["plan"]["id"]
         browser.get(self.url(f"{plans}/{old}/diff/{new}"))
         self.assertEqual(browser.accessibility_findings(), [])
         api_diff = str(self.api(f"{plans}/{old}/diff/{new}")["fields"])
         for view in browser.text("#fields"), cli("plan", "diff", old, new, *flags).stdout, api_diff:
-            for difference in "10.0.1.5:6379", "203.0.113.66:6379", "sat 02:00-04:00", "lots per second":
+            for difference in "10.0.1.1:6379", "203.0.113.66:6379", "sat 02:00-04:00", "lots per second":
                 self.assertIn(difference, view)
         browser.get(self.url(f"{plans}/{old}"))
         self.assertEqual(browser.text("h1"), "Add 10.0.1.5:6379")
         self.assertIn("Keys are not migrated", browser.text("#keys"))
         self.assertNotIn("203.0.113.66", browser.text("main") + cli("plan", "show", old, *flags).stdout)
         items = self.api(plans)["items"]
-        self.assertEqual([item["title"] for item in items], ["Add 203.0.113.66:6379"] + ["Add 10.0.1.5:6379"] * 2)
-        self.assertEqual({item["reason"][:20] for item in items}, {"Memory use is at 80%"})
+        self.assertEqual([item["title"] for item in items], ["Add 10.0.1.6:6379", "Add 10.0.1.5:6379"])
 
     def test_commands_print_the_review_link(self):
         self.servers.start_group(1)

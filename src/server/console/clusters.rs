@@ -1,6 +1,9 @@
 //! The overview, the cluster page and the list of the hottest slots.
 
+use std::collections::BTreeMap;
+
 use futures::future::try_join_all;
+use slotkeeper_core::domain::PlanState;
 use slotkeeper_core::wire::{self, ClusterView, NodeView, ShardView};
 use slotkeeper_render::html::{ClusterPage, ClusterSummary, HotSlots, Overview, Page, Shards};
 
@@ -28,6 +31,12 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let PageRequest { rest, user, form, .. } = request;
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
+    let mut outcomes = BTreeMap::new();
+    for plan in summary.list_shown_plans(form) {
+        if plan.state == PlanState::Succeeded {
+            outcomes.insert(plan.id.clone(), rest.read(&format!("{path}/plans/{}/outcome", plan.id)).await?);
+        }
+    }
     let topology = &rest.topology(name).await?;
     let views: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
     let node_views = views.into_iter().map(|node| (node.id.clone(), node)).collect();
@@ -40,7 +49,8 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let shard_views = views.into_iter().map(|shard| (shard.id.clone(), shard)).collect();
     let history = rest.read(&format!("{path}/load")).await?;
     let now = request.console.app.controller.now();
-    let page = ClusterPage { summary, topology, node_views, shard_views, history, now, shards, lookup, user, form };
+    let page =
+        ClusterPage { summary, outcomes, topology, node_views, shard_views, history, now, shards, lookup, user, form };
     Ok(Reply::Page(Page::new(name, &page).under(&[]).live()))
 }
 

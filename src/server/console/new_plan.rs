@@ -22,6 +22,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
     let document = response.and_then(|response| response.document.as_ref());
     let page = NewPlan {
         notes: response.map_or(&[], |response| &response.notes),
+        shortfalls: response.map_or(&[], |response| &response.shortfalls),
         dry_run,
         user: &request.user,
         form: &request.form,
@@ -52,7 +53,6 @@ fn list_new_nodes(request: &PageRequest<'_>) -> Result<Vec<Value>> {
         Ok(node)
     };
     let weight: Option<u32> = request.parse("weight", "an integer")?;
-    // The API resolves this, because the topology does not list a primary that has not joined yet.
     let replica_of = form.text("replica_of");
     let added = form.list("add");
     let replicas = form.list("replicas");

@@ -1,9 +1,9 @@
 //! The pages of a plan: review, rollout, diff and confirmations.
 
 use serde_json::{Value, json};
-use slotkeeper_core::domain::{CheckName, Rollback, SlotSet, SlotTable};
+use slotkeeper_core::domain::{CheckName, PlanState, RequestStatus, Rollback, SlotSet, SlotTable};
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
+use slotkeeper_core::wire::{ActionStatus, OutcomeView, PlanView, Problem, RolloutAction, RolloutView};
 use slotkeeper_render::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
 
 use super::{PageRequest, Reply, Rest, Result, not_found};
@@ -27,7 +27,9 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         _ => None,
     };
     let table = &rest.topology(cluster).await?.table;
-    let reviewer = Reviewer { user, cluster: &view, form };
+    let is_fulfilled = plan.state == PlanState::Succeeded
+        && rest.read::<OutcomeView>(&format!("/v1{path}/outcome")).await?.status == RequestStatus::Done;
+    let reviewer = Reviewer { user, cluster: &view, form, is_fulfilled };
     let review = Review::new(&plan, Some(table), Mode::Interactive(reviewer));
     Ok(Reply::Page(match (subpage, &rollout) {
         (None, _) => Page::new(id, &review).under(&[cluster]).live(),
@@ -96,6 +98,10 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
     if endpoint != "refresh" {
         return Ok(if endpoint.starts_with("rollout") { format!("{id}/rollout") } else { id.to_owned() });
     }
+    // An open plan that has nothing left to do is withdrawn, and its page shows the verdict.
+    if op == "refresh" && response["plan"].is_null() {
+        return Ok(id.to_owned());
+    }
     // After a refresh, show the diff from the old plan. When continuing an aborted plan, show the new plan instead,
     // because the diff would list only the moves that are already done.
     let page = |new: &str| if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") };
@@ -113,7 +119,7 @@ fn confirm(
     rollback: Rollback,
     rollout: Option<&RolloutView>,
 ) -> Result<Page> {
-    const CLOSES: &str = "The plan is closed permanently and its changes are discarded. No server changes.";
+    const CLOSES: &str = "The plan is closed permanently. The cluster stays as it is.";
     let (action, effect) = match op {
         "reject" => ("Reject plan", CLOSES),
         "withdraw" => ("Withdraw plan", CLOSES),
@@ -128,7 +134,7 @@ fn confirm(
             "Roll back",
             match rollback {
                 Rollback::Full | Rollback::StaleCache => {
-                    "Moved slots return to their previous owners, and the plan's changes are discarded."
+                    "Moved slots return to their previous owners, and the plan's changes are undone."
                 }
                 Rollback::Partial => {
                     "Moved slots return to their previous owners. Assignments, repairs and removals are final."

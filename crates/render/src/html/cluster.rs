@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use askama::Template;
 use slotkeeper_core::domain::{
-    Address, Advice, Exposure, Instant, LoadFigures, NextStep, Node, NodeId, NodeState, Permission, PlanState,
-    RolloutState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard,
+    Address, Advice, Exposure, Instant, LoadFigures, NextStep, Node, NodeId, NodeState, Permission, PlanId, PlanState,
+    RequestStatus, RolloutState, ShardId, ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
 use slotkeeper_core::wire::plan::CheckView;
 use slotkeeper_core::wire::{
     ClusterHealthView, ClusterView, DriftItem, DriftView, KeySlotView, LoadHistoryView, MemberRole, MemberView,
-    NodeView, PlanItem, RolloutAction, ShardView, Timestamp, WhoAmI,
+    NodeView, OutcomeView, PlanItem, RolloutAction, ShardView, Timestamp, WhoAmI,
 };
 
 use super::form::{Button, Buttons};
@@ -89,6 +89,14 @@ struct Item {
 }
 
 impl ClusterSummary {
+    /// Returns the plans that the cluster page lists: the newest ones, and all that have not ended.
+    #[must_use]
+    pub fn list_shown_plans(&self, form: &Form) -> Vec<&PlanItem> {
+        let limit = if form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
+        let shown = self.plans.iter().enumerate().filter(|(index, plan)| *index < limit || !plan.state.is_final());
+        shown.map(|(_, plan)| plan).collect()
+    }
+
     /// Returns the active rollout's state and the URL path of its page.
     fn rollout(&self) -> Option<(&'static str, String)> {
         let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
@@ -130,7 +138,9 @@ impl Overview {
             let name = &summary.cluster.name;
             let cause = summary.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
             for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
-                if let Some(cause) = cause {
+                if plan.rollout_state.is_none() {
+                    items.push(summary.item(plan));
+                } else if let Some(cause) = cause {
                     items.push(Item { detail: format!("{name} · {cause}"), ..summary.item(plan) });
                 } else if let Some(error) = summary.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
                     items.push(Item {
@@ -138,7 +148,7 @@ impl Overview {
                         detail: format!("{name} · {error}"),
                         ..summary.item(plan)
                     });
-                } else if plan.rollout_state.is_none_or(|state| state == RolloutState::Paused) {
+                } else if plan.rollout_state == Some(RolloutState::Paused) {
                     items.push(summary.item(plan));
                 }
             }
@@ -176,6 +186,8 @@ impl Overview {
 #[template(path = "cluster.html")]
 pub struct ClusterPage<'a> {
     pub summary: ClusterSummary,
+    /// The outcome of each listed plan whose rollout has succeeded.
+    pub outcomes: BTreeMap<PlanId, OutcomeView>,
     pub topology: &'a Topology,
     /// The state and health of each node, which the topology omits.
     pub node_views: BTreeMap<NodeId, NodeView>,
@@ -216,8 +228,18 @@ impl<'a> ClusterPage<'a> {
     }
 
     fn plans(&self) -> Vec<Item> {
-        let limit = if self.form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
-        self.summary.plans.iter().take(limit).map(|plan| self.summary.item(plan)).collect()
+        let describe = |plan: &PlanItem| {
+            let item = self.summary.item(plan);
+            let Some(outcome) = self.outcomes.get(&plan.id) else { return item };
+            let state = match outcome.status {
+                _ if outcome.plan.id != plan.id => "continued",
+                RequestStatus::Done => item.state,
+                RequestStatus::Failed => "not fulfilled",
+                _ => "verifying",
+            };
+            Item { state, ..item }
+        };
+        self.summary.list_shown_plans(self.form).into_iter().map(describe).collect()
     }
 
     fn map(&self) -> SlotMap {

@@ -6,8 +6,8 @@ use askama::Template;
 use slotkeeper_core::domain::ShardId;
 use slotkeeper_core::domain::{Ack, Permission};
 use slotkeeper_core::wire::{
-    AuditView, CauseView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, Timestamp, TokenCreated, TokenView,
-    WhoAmI,
+    AuditView, CauseView, MemberRole, MemberView, PlanDiff, Problem, ShardCount, ShortfallView, Timestamp,
+    TokenCreated, TokenView, WhoAmI,
 };
 
 use super::form::{Button, Buttons};
@@ -88,6 +88,8 @@ pub struct NewPlan<'a> {
     pub form: &'a Form,
     /// The warnings about the request.
     pub notes: &'a [String],
+    /// Why a request that gets no plan is not fulfilled.
+    pub shortfalls: &'a [ShortfallView],
     pub dry_run: bool,
     pub preview: Option<Review<'a>>,
     pub no_plan_reason: Option<&'a str>,

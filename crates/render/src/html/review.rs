@@ -22,6 +22,8 @@ pub struct Reviewer<'a> {
     pub user: &'a WhoAmI,
     pub cluster: &'a ClusterView,
     pub form: &'a Form,
+    /// Whether the rollout has succeeded, and the leader has found the cluster as requested.
+    pub is_fulfilled: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -240,12 +242,19 @@ impl<'a> Review<'a> {
         all.into_iter().filter_map(|(label, id)| Some((label, id.as_ref()?))).collect()
     }
 
-    fn state(&self) -> &'static str {
+    pub(super) fn state(&self) -> &'static str {
         match self.plan.rollout_state {
+            _ if !self.plan.shortfalls.is_empty() => "not fulfilled",
+            _ if self.plan.continued_by.is_some() => "continued",
+            _ if self.awaits_verdict() => "verifying",
             Some(state) => state.as_str(),
             None if self.plan.freshness.fresh => self.plan.state.as_str(),
             None => "stale",
         }
+    }
+
+    pub(super) fn awaits_verdict(&self) -> bool {
+        self.plan.state == PlanState::Succeeded && self.reviewer().is_some_and(|reviewer| !reviewer.is_fulfilled)
     }
 
     const fn is_open(&self) -> bool {
@@ -256,21 +265,22 @@ impl<'a> Review<'a> {
         matches!(self.mode, Mode::Preview)
     }
 
-    const fn reviewer(&self) -> Option<Reviewer<'a>> {
+    pub(super) const fn reviewer(&self) -> Option<Reviewer<'a>> {
         if let Mode::Interactive(reviewer) = self.mode { Some(reviewer) } else { None }
     }
 
     const fn guidance(&self) -> &'static str {
         match self.plan.state {
-            PlanState::Proposed | PlanState::Approved if self.plan.starts_on_approval => {
-                "The rollout starts as soon as this plan is approved."
+            PlanState::Proposed if self.plan.starts_on_approval => {
+                "The rollout starts as soon as this plan is approved and no other rollout runs."
             }
-            PlanState::Proposed => {
-                "An approval applies to this exact plan. No server changes until an operator starts it."
+            PlanState::Approved if self.plan.starts_on_approval => {
+                "The plan is approved and waits for its turn. The rollout starts automatically."
             }
+            PlanState::Proposed => "Nothing changes until the plan is approved and an operator starts it.",
             PlanState::Approved => "The plan is approved. An operator can start the rollout.",
             PlanState::Running => "The rollout has started.",
-            PlanState::Superseded => "A newer plan has replaced this one and needs its own review.",
+            PlanState::Superseded => "A newer plan has replaced this one.",
             PlanState::Aborted => "The rollout was aborted. A new plan can continue its changes.",
             _ if self.plan.rollout_state.is_some() => "The rollout has ended.",
             _ => "The plan was closed before any slot moved.",
@@ -303,19 +313,22 @@ impl<'a> Review<'a> {
         let mut buttons = Vec::new();
         let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
         let path = review_path(&cluster.name, &self.plan.id);
-        let refresh = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
+        let operate = |op, label| {
+            Button::new(op, label, "primary")
+                .require(user, Permission::Operate)
+                .disable_if(cluster.active_plan.is_some(), "The rollout of another plan must end first.")
+        };
         match self.plan.state {
             PlanState::Proposed => buttons.push(self.approve_button(user)),
-            PlanState::Approved => {
-                let start = Button::new("start", "Start rollout", "primary").page_of(&path);
-                buttons.push(self.require_startable(start).require(user, Permission::Operate));
+            PlanState::Approved if !self.plan.starts_on_approval => {
+                buttons.push(self.require_startable(operate("start", "Start rollout").page_of(&path)));
             }
-            PlanState::Aborted => buttons.push(refresh("continue", "Propose the rest")),
+            PlanState::Aborted => buttons.push(operate("continue", "Propose the rest")),
             _ => {}
         }
         if self.is_open() {
             if !self.plan.freshness.fresh || self.plan.has_failures() {
-                buttons.push(refresh("refresh", "Refresh plan"));
+                buttons.push(operate("refresh", "Refresh plan"));
             }
             let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
             buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));

@@ -82,11 +82,13 @@ impl Words for str {
     fn tone(&self) -> &'static str {
         match self {
             "approved" | "succeeded" | "healthy" | "passed" | "new" | "granted" => "good",
-            "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring" => "info",
+            "proposed" | "running" | "leader" | "moving" | "synchronizing" | "maintenance" | "restoring"
+            | "verifying" | "continued" => "info",
             "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" | "no-replica"
             | "one-zone" | "requested" | "overdue" => "warn",
             "failed"
             | "action failed"
+            | "not fulfilled"
             | "blocked"
             | "rejected"
             | "completed_with_data_loss"
