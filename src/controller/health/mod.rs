@@ -296,6 +296,7 @@ impl HealthChecker {
             for owner in &clusters {
                 let members = owner.nodes.values().map(|other| &other.value);
                 others.extend(members.filter(|other| owner.id != cluster.id || other.id != *id));
+                others.extend(owner.list_planned_nodes().map(|(_, planned)| planned));
             }
             let error = match contains_server(&cluster.policy.health, &others, node.host.as_str(), node.port).await {
                 Ok(false) => continue,
