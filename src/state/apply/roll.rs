@@ -1,4 +1,4 @@
-//! Extends the approval of a roll's first switchover to its later ones. See `docs/decisions/0059-independent-plans.md`.
+//! Extends the approval of a roll's first switchover to its later ones. See `docs/decisions/0059-rolls.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
