@@ -141,7 +141,9 @@ def main():
         fleet.start_controllers()
         *nodes, added = (fleet.start_server("memcached") for _ in range(11))
         fleet.assign(*nodes)
-        plan = fleet.cli("plan", "show", fleet.cli("node", "add", added)["plan"]["id"])
+        # The moves are simulated, so the topology must already have the empty shard.
+        fleet.cli("node", "add", added, "--weight=0")
+        plan = fleet.cli("plan", "show", fleet.cli("plan", "create", f"--weight={added}=1")["plan"]["id"])
         base, moves = fleet.catch_up(fleet.cache()), schedule_moves(plan)
         rate = plan["limits"]["slots_per_second"]
         print(f"{READS_PER_SECOND:,} reads/s, a TTL of {TTL_SECONDS} s, and {rate} moved slots/s")

@@ -10,7 +10,7 @@ source tests/support/dev_controller.sh
 curl -fsS -o /dev/null -X POST -H 'content-type: text/plain' --data-binary @tests/fixtures/redis/01-3m3r.nodes.txt \
   "$url/v1/clusters/default/import"
 curl -fsS -X POST -H 'content-type: application/json' \
-  -d '{"add":[{"name":"new-1","host":"127.0.0.1","port":21003}],"reason":"fuzzing"}' \
+  -d '{"add":[{"name":"new-1","address":"127.0.0.1:21003"}],"reason":"fuzzing"}' \
   "$url/v1/clusters/default/plans" >"$work/plan.json"
 plan=$(python3 -c 'import json, sys; print(json.load(open(sys.argv[1]))["plan"]["id"])' "$work/plan.json")
 
@@ -36,8 +36,8 @@ cat "$work/anything.toml" - >"$work/known.toml" <<TOML
 cluster = "default"
 plan = "$plan"
 other = "$plan"
-node = "new-1"
-shard = "new-1"
+node = "127.0.0.1:21001"
+shard = "127.0.0.1:21001"
 action = "a-1"
 TOML
 # Deletions run last, because the other requests need these resources.

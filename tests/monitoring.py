@@ -190,12 +190,12 @@ def start_waiting_rollout():
     os.environ["SLOTKEEPER_CLUSTER"] = "waiting"
     cli("cluster", "create", "waiting", "--driver=cache", "--author-may-approve=true", "--overlap=1h", "--probe=tcp")
     for host in ("127.0.0.1", "127.0.0.2"):
-        # A new server must pass the probe.
+        # A new server must pass the probe, from the proposal to the verdict.
         with socket.create_server((host, port := free_port())):
             plan = cli("plan", "create", f"--add={host}:{port}")["plan"]
-        acks = [f"--ack={check['name']}" for check in plan["checks"] if check.get("needs_ack")]
-        cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
-        run(BINARY, "plan", "start", plan["id"], "--yes", *(["--watch"] if host == "127.0.0.1" else []))
+            acks = [f"--ack={name}" for name in plan["required_acks"]]
+            cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
+            run(BINARY, "plan", "start", plan["id"], "--yes", *(["--watch"] if host == "127.0.0.1" else []))
 
 
 def check_metric_list(text):

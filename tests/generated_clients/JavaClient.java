@@ -31,24 +31,27 @@ public class JavaClient {
 
         expect(new ClustersApi(client).showCluster(cluster, null).getDriver(), Driver.DRIVER_CACHE);
         var before = readTopology(topologies, cluster);
-        var node = new NodeAdd().name("new-1").host("10.0.0.4").port(6379);
+        var node = new NodeAdd().name("new-1").address("10.0.0.4:6379");
         var plan = new NodesApi(client).addNode(cluster, node, null, null, null).getPlan();
-        var after = before.getGeneration() + "." + before.getEpoch();
-        var delta = topologies.topology(cluster, after, true, "30s", null, null, null, null, null).getTopologyDelta();
-        expect(delta.getShards().get(0).getId(), "new-1");
 
         var action = plans.showPlan(cluster, plan.getId(), null, null).getActions().get(0);
         expect(List.of(action.getKind(), action.getTo()), List.of(ActionView.KindEnum.MOVE_SLOTS, "new-1"));
         var approval = new ApprovalRequest().digest(plan.getDigest()).acks(plan.getRequiredAcks());
         new ReviewApi(client).approvePlan(cluster, plan.getId(), approval, null, null);
-        var rollout = rollouts.startRollout(cluster, plan.getId(), null, null, null).getRollout();
-        while (rollout.getState() == RolloutView.StateEnum.RUNNING) {
-            rollout = rollouts.showRollout(cluster, plan.getId(), null, "30s", "running", null);
+        rollouts.startRollout(cluster, plan.getId(), null, null, null);
+        var status = "in_progress";
+        while (status.equals("in_progress")) {
+            status = plans.showOutcome(cluster, plan.getId(), "30s", null).getStatus();
         }
+        expect(status, "done");
+        var rollout = rollouts.showRollout(cluster, plan.getId(), null, null, null, null);
         expect(rollout.getState(), RolloutView.StateEnum.SUCCEEDED);
         var actions = plans.listActions(cluster, plan.getId(), null, null, null, null).getItems();
         expect(actions.get(0).getState(), ActionStatus.ACTION_STATUS_DONE);
 
+        var after = before.getGeneration() + "." + before.getEpoch();
+        var delta = topologies.topology(cluster, after, true, "30s", null, null, null, null, null).getTopologyDelta();
+        expect(delta.getShards().stream().anyMatch(shard -> shard.getId().equals("new-1")), true);
         var counts = readTopology(topologies, cluster).getShards().stream().map(JavaClient::countSlots).toList();
         expect(counts, List.of(4096, 4096, 4096, 4096));
     }

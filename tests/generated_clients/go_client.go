@@ -40,11 +40,10 @@ func main() {
 
 	expect(must(client.ClustersAPI.ShowCluster(ctx, cluster).Execute()).Driver, api.DRIVER_CACHE)
 	before := must(topology.Consistency("linearizable").Execute()).TopologyBody
-	node := api.NewNodeAdd("10.0.0.4", 6379)
+	node := api.NewNodeAdd()
+	node.SetAddress("10.0.0.4:6379")
 	node.SetName("new-1")
 	plan := must(client.NodesAPI.AddNode(ctx, cluster).NodeAdd(*node).Execute()).GetPlan()
-	after := fmt.Sprintf("%d.%d", before.Generation, before.Epoch)
-	expect(must(topology.After(after).Delta(true).Wait("30s").Execute()).TopologyDelta.Shards[0].Id, "new-1")
 
 	action := must(plans.ShowPlan(ctx, cluster, plan.Id).Execute()).Actions[0]
 	expect([]string{action.Kind, action.GetTo()}, []string{"move_slots", "new-1"})
@@ -52,13 +51,18 @@ func main() {
 	approval.SetAcks(plan.RequiredAcks)
 	must(client.ReviewAPI.ApprovePlan(ctx, cluster, plan.Id).ApprovalRequest(*approval).Execute())
 	// The client sends `null` for the omitted body.
-	state := must(rollouts.StartRollout(ctx, cluster, plan.Id).Execute()).Rollout.State
-	for state == "running" {
-		state = must(rollouts.ShowRollout(ctx, cluster, plan.Id).Wait("30s").KnownState(state).Execute()).State
+	must(rollouts.StartRollout(ctx, cluster, plan.Id).Execute())
+	status := "in_progress"
+	for status == "in_progress" {
+		status = must(plans.ShowOutcome(ctx, cluster, plan.Id).Wait("30s").Execute()).Status
 	}
-	expect(state, "succeeded")
+	expect(status, "done")
+	expect(must(rollouts.ShowRollout(ctx, cluster, plan.Id).Execute()).State, "succeeded")
 	expect(must(plans.ListActions(ctx, cluster, plan.Id).Execute()).Items[0].State, api.ACTION_STATUS_DONE)
 
+	after := fmt.Sprintf("%d.%d", before.Generation, before.Epoch)
+	changed := must(topology.After(after).Delta(true).Wait("30s").Execute()).TopologyDelta.Shards
+	expect(changed[len(changed)-1].Id, "new-1")
 	var counts []int32
 	for _, shard := range must(topology.Consistency("linearizable").Execute()).TopologyBody.Shards {
 		var count int32

@@ -4,7 +4,7 @@ import sys
 
 from slotkeeper_client import AuthenticatedClient
 from slotkeeper_client.api.nodes import add_node, show_node
-from slotkeeper_client.api.plans import list_actions, show_plan
+from slotkeeper_client.api.plans import list_actions, show_outcome, show_plan
 from slotkeeper_client.api.review import approve_plan
 from slotkeeper_client.api.rollouts import show_rollout, start_rollout
 from slotkeeper_client.api.topology import topology
@@ -15,22 +15,23 @@ client = AuthenticatedClient(url, token)
 latest = TopologyConsistency.LINEARIZABLE
 
 before = topology.sync(cluster, client=client, consistency=latest)
-plan = add_node.sync(cluster, client=client, body=NodeAdd(name="new-1", host="10.0.0.4", port=6379)).plan
-after = f"{before.generation}.{before.epoch}"
-delta = topology.sync(cluster, client=client, after=after, delta=True, wait="30s")
-assert isinstance(delta, TopologyDelta) and delta.shards[0].id == "new-1", delta
-assert show_node.sync(cluster, "10.0.0.4:6379", client=client).id == "new-1"
+plan = add_node.sync(cluster, client=client, body=NodeAdd(name="new-1", address="10.0.0.4:6379")).plan
 
 action = show_plan.sync(cluster, plan.id, client=client).actions[0]
 assert (action.kind, action.to) == ("move_slots", "new-1"), action
 assert start_rollout.sync(cluster, plan.id, client=client).code == "invalid-plan-state"
 approve_plan.sync(cluster, plan.id, client=client, body=ApprovalRequest(digest=plan.digest, acks=plan.required_acks))
-rollout = start_rollout.sync(cluster, plan.id, client=client).rollout
-while rollout.state == "running":
-    rollout = show_rollout.sync(cluster, plan.id, client=client, wait="30s", known_state="running")
-assert rollout.state == "succeeded", rollout
+start_rollout.sync(cluster, plan.id, client=client)
+while (outcome := show_outcome.sync(cluster, plan.id, client=client, wait="30s")).status == "in_progress":
+    pass
+assert outcome.status == "done", outcome
+assert show_rollout.sync(cluster, plan.id, client=client).state == "succeeded"
 assert list_actions.sync(cluster, plan.id, client=client).items[0].state == "done"
 
+after = f"{before.generation}.{before.epoch}"
+delta = topology.sync(cluster, client=client, after=after, delta=True, wait="30s")
+assert isinstance(delta, TopologyDelta) and "new-1" in [shard.id for shard in delta.shards], delta
+assert show_node.sync(cluster, "10.0.0.4:6379", client=client).id == "new-1"
 result = topology.sync(cluster, client=client, consistency=latest)
 assert isinstance(result, TopologyBody), result
 assert [sum(last - first + 1 for first, last in shard.ranges) for shard in result.shards] == [4096] * 4, result

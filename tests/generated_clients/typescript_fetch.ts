@@ -14,17 +14,19 @@ async function main([basePath, accessToken, cluster]: string[]) {
   const config = new Configuration({ basePath, accessToken });
   const [plans, rollouts] = [new PlansApi(config), new RolloutsApi(config)];
 
-  const nodeAdd = { name: "new-1", host: "10.0.0.4", port: 6379 };
+  const nodeAdd = { name: "new-1", address: "10.0.0.4:6379" };
   const { id: plan, digest, requiredAcks } = (await new NodesApi(config).addNode({ cluster, nodeAdd })).plan!;
   const [action] = (await plans.showPlan({ cluster, plan })).actions;
   expect([action.kind, action.to], ["move_slots", "new-1"]);
 
   await new ReviewApi(config).approvePlan({ cluster, plan, approvalRequest: { digest, acks: requiredAcks } });
-  let { rollout } = await rollouts.startRollout({ cluster, plan });
-  while (rollout.state === "running") {
-    rollout = await rollouts.showRollout({ cluster, plan, wait: "30s", knownState: "running" });
+  await rollouts.startRollout({ cluster, plan });
+  let status = "in_progress";
+  while (status === "in_progress") {
+    status = (await plans.showOutcome({ cluster, plan, wait: "30s" })).status;
   }
-  expect(rollout.state, "succeeded");
+  expect(status, "done");
+  expect((await rollouts.showRollout({ cluster, plan })).state, "succeeded");
   expect((await plans.listActions({ cluster, plan })).items[0].state, "done");
 
   const topology = await new TopologyApi(config).topology({ cluster, consistency: "linearizable" });

@@ -80,8 +80,7 @@ def test_first_plan_assigns_all_slots_in_one_epoch(fleet):
     epoch = fleet.cli("cluster", "show")["epoch"]
     plan = fleet.roll_out("plan", "create", *(f"--add=127.0.0.1:{port}" for port in (1, 2, 3)))
     cluster = fleet.cli("cluster", "show")
-    # One epoch adds the nodes, and one assigns the slots.
-    assert (cluster["unassigned"], cluster["epoch"]) == (0, epoch + 2)
+    assert (cluster["unassigned"], cluster["epoch"]) == (0, epoch + 1)
     eventually(lambda: fleet.has_succeeded(plan))
     assert fleet.cli("rollout", "show", plan)["progress"]["actions_total"] == 18
 
@@ -93,8 +92,7 @@ def test_plan_with_a_lost_node_still_paces_its_moves(fleet):
     fleet.configure("--slots-per-second=1")
     cache = fleet.cache()
     eventually(lambda: lost in owners(cache))
-    fleet.cli("node", "drain", lost, "--lost")
-    plan = fleet.roll_out("node", "add", "127.0.0.1:3", "--weight=3")
+    plan = fleet.roll_out("plan", "create", f"--drain={lost}", "--lost", "--add=127.0.0.1:3,weight=3")
     eventually(lambda: lost not in owners(cache))
     assert owners(cache).count(kept) > 7000
     assert fleet.cli("plan", "show", plan)["limits"]["slots_per_move"] == 16
