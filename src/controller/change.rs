@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{Action, ActionKind, ClusterName, Goal, Plan, PlanState, Rejection, RolloutState};
+use slotkeeper_core::domain::{Action, ActionKind, ClusterName, Goal, Plan, PlanState, Rejection, Role, RolloutState};
 use slotkeeper_planner as planner;
 
 use super::nodes::{address, membership};
@@ -130,10 +130,10 @@ impl Controller {
         if changes.is_empty() {
             return Ok(ChangeResult::uncommitted(cluster, None));
         }
-        let after = cluster.with_changes(&changes)?;
-        let op = Op::Change { cluster: cluster.name.clone(), changes };
+        let op = Op::Change { cluster: cluster.name.clone(), changes: changes.clone() };
+        self.dry_run_op(caller, op.clone())?;
         if dry_run {
-            self.dry_run_op(caller, op)?;
+            let after = cluster.with_changes(&changes)?;
             return Ok(ChangeResult::uncommitted(Arc::new(after), None));
         }
         self.change_result(&cluster.name, self.submit(caller, op).await?, None, None)
@@ -289,10 +289,11 @@ impl Proposal<'_> {
         )
     }
 
-    /// Returns the open plans that the request may repeat. A request that names a previous plan repeats none.
+    /// Returns the open plans that the request may repeat. If it names a previous plan, they must name the same.
     fn list_own_plans<'c>(&self, cluster: &'c Cluster) -> impl Iterator<Item = &'c Arc<PlanRecord>> {
         cluster.open_plans().filter(move |open| {
-            self.request.options.previous.is_none()
+            let previous = &self.request.options.previous;
+            (previous.is_none() || *previous == open.request.options.previous)
                 && open.plan.author.name == self.caller.principal.name
                 && cluster.maintenance.iter().all(|maintenance| maintenance.plan.as_ref() != Some(&open.plan.id))
         })
@@ -330,6 +331,24 @@ impl Proposal<'_> {
                 "nothing was changed, because the goal or a pin lets no slot move: {reason}"
             ))
             .into());
+        }
+        // Only the author may give up the review that a plan is waiting for.
+        let is_under_review = |old: &&Arc<PlanRecord>| {
+            let author = &old.plan.author;
+            old.is_open()
+                && old.plan.approvals_required > 0
+                && author.role != Role::System
+                && author.name != self.caller.principal.name
+        };
+        let mut removals = options.node_actions.iter().flat_map(|actions| &actions.removals);
+        if let Some(old) = cluster.find_predecessor(options).filter(is_under_review)
+            && (!planned.has_same_members(&cluster) || removals.any(|node| planned.is_drained(node)))
+        {
+            let (id, author) = (&old.plan.id, &old.plan.author.name);
+            let reason = format!(
+                "the rest of plan {id} needs no action and would apply at once, so only {author} can refresh it"
+            );
+            return Err(Rejection::conflict(reason).into());
         }
         let changed =
             self.controller.apply_at_once(self.caller, cluster, changes, self.commit == Commit::Nothing).await?;

@@ -28,6 +28,13 @@ pub enum ControlError {
     PlanDefect(Vec<String>),
 }
 
+impl ControlError {
+    /// Returns whether the operation can succeed once the group has a leader and the cluster has no rollout.
+    pub(super) const fn is_transient(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::Timeout | Self::Rejected(Rejection::RolloutActive { .. }))
+    }
+}
+
 impl From<AssemblyError> for ControlError {
     fn from(error: AssemblyError) -> Self {
         match error {

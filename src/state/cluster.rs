@@ -303,6 +303,13 @@ impl Cluster {
         related.max_by_key(|record| record.sequence)
     }
 
+    /// Returns the plan that has taken the place of plan `id` in refreshes, or else `id`.
+    #[must_use]
+    pub fn follow_refreshes<'a>(&'a self, id: &'a PlanId) -> &'a PlanId {
+        let has_run = self.plans.get(id).is_some_and(|record| record.rollout.is_some());
+        self.find_latest(id).filter(|_| !has_run).map_or(id, |latest| &latest.plan.id)
+    }
+
     /// Returns the nodes that the open plans add, each with its plan.
     pub fn list_planned_nodes(&self) -> impl Iterator<Item = (&PlanId, &Node)> {
         self.open_plans()

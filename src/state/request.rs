@@ -63,8 +63,8 @@ pub struct Expectation {
 pub enum FollowUp {
     /// Repair what the rollout has brought to light, such as the stray keys of a promoted replica.
     Repair,
-    /// Add the servers that had to leave before they could take their places in this state.
-    Rejoin(Desired),
+    /// Add the servers that had to leave before they could take their places in the desired state.
+    Rejoin,
 }
 
 /// The plan from which a new one follows.
@@ -108,6 +108,10 @@ pub struct Propose {
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
+    /// The state from which the changes were derived, if the request has one. A refresh derives them again.
+    pub desired: Option<Desired>,
+    /// Whether the drained nodes stay in the cluster.
+    pub keep: bool,
     /// The plan from which the new one follows.
     pub previous: Option<Previous>,
     /// A finished plan to revert. If set, the goal is ignored.

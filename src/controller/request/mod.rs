@@ -10,7 +10,7 @@ mod verdict;
 
 use std::sync::Arc;
 
-use slotkeeper_core::domain::{ClusterName, NodeId};
+use slotkeeper_core::domain::{ClusterName, NodeId, Rejection};
 
 use self::relate::Progress;
 use super::change::Commit;
@@ -134,18 +134,21 @@ impl Controller {
         let expanded = Box::pin(self.expand_repair(caller, seen, request)).await?;
         let Request { target, propose: mut options, keep, start, mut follow_up, .. } =
             expanded.unwrap_or_else(|| request.clone());
-        if let Some(Previous::Amended(id)) = &options.previous {
+        if let Some(Previous::Amended(id)) = &mut options.previous {
+            *id = seen.follow_refreshes(id).clone();
             seen.check_amendment(id, &caller.principal)?;
         }
         let found = match &target {
             Target::Edits { changes, done } => relate::describe_edits(seen, changes, done)?,
             Target::Desired(desired) => self.reconcile(caller, seen, desired).await?,
         };
-        if let (Target::Desired(desired), false) = (target, found.rejoining.is_empty()) {
+        options.keep = keep;
+        options.desired = if let Target::Desired(desired) = target { Some(desired) } else { None };
+        if !found.rejoining.is_empty() {
             if keep {
                 return Err(Rejection::invalid("keep", &"cannot be set, because a listed node must rejoin").into());
             }
-            follow_up = Some(FollowUp::Rejoin(desired));
+            follow_up = Some(FollowUp::Rejoin);
         }
         let actions = options.node_actions.insert(found.node_actions.clone());
         actions.removals.retain(|_| !keep);

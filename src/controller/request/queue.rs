@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection, Role};
+use slotkeeper_core::domain::{ClusterName, PlanId, PlanState, Rejection};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -70,19 +70,6 @@ fn is_queued(record: &PlanRecord) -> bool {
     record.state == PlanState::Approved && record.starts_on_approval()
 }
 
-/// Returns whether the leader refreshes the open plan when it is stale.
-pub(super) fn is_kept_fresh(record: &PlanRecord) -> bool {
-    record.starts_on_approval() || record.plan.author.role == Role::System && record.start_failure.is_none()
-}
-
-/// Returns whether a step that has failed with `error` is due again later.
-pub(super) const fn is_transient(error: &ControlError) -> bool {
-    matches!(
-        error,
-        ControlError::Unavailable(_) | ControlError::Timeout | ControlError::Rejected(Rejection::RolloutActive { .. })
-    )
-}
-
 pub(in crate::controller) async fn queue_loop(controller: &Controller) {
     let mut leading = controller.leading();
     let mut applied = controller.applied();
@@ -126,7 +113,7 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     if !is_idle || !steps.is_empty() {
         return steps;
     }
-    let mut waiting: Vec<_> = cluster.open_plans().filter(|open| is_kept_fresh(open)).collect();
+    let mut waiting: Vec<_> = cluster.open_plans().filter(|open| open.is_kept_fresh()).collect();
     // A refresh changes the sequence number, but not the expiry time.
     waiting.sort_by_key(|open| {
         (!is_queued(open), !open.request.options.is_full_repair(), open.plan.expires_at, open.sequence)
@@ -134,8 +121,7 @@ fn list_due_steps(cluster: &Cluster) -> Vec<(Step, &Arc<PlanRecord>)> {
     for open in waiting {
         if cluster.stale_reasons(open).is_empty() {
             steps.extend(is_queued(open).then_some((Step::Start, open)));
-        } else if cluster.maintenance.is_empty() || open.request.options.is_full_repair() {
-            // The end of a maintenance can restore the primaries on which a plan is based.
+        } else if !cluster.awaits_former_primary(open) {
             steps.push((Step::Refresh, open));
         }
     }
@@ -159,7 +145,7 @@ async fn take_step(controller: &Controller, name: &ClusterName, step: &Step, rec
     let is_unchanged = |open: &Arc<PlanRecord>| {
         open.plan.id == *plan && cluster.stale_reasons(open).is_empty() == (*step == Step::Start)
     };
-    if !is_transient(&error) && cluster.active.is_none() && cluster.open_plans().any(is_unchanged) {
+    if !error.is_transient() && cluster.active.is_none() && cluster.open_plans().any(is_unchanged) {
         warn!(cluster = %name, %plan, %error, "could not start the plan");
         let op = Op::ScheduleStart { cluster: name.clone(), plan: plan.clone(), failure: Some(error.to_string()) };
         match controller.submit(&system, op).await {
@@ -182,10 +168,10 @@ async fn refresh(
     let started = Instant::now();
     loop {
         let result = controller.plan_again(caller, name, &record.plan.id, Commit::Passing).await.map(drop);
-        let may_pass = matches!(
-            result,
-            Err(ControlError::NodeUnreachable(_) | ControlError::Rejected(Rejection::Conflict { .. }))
-        );
+        let may_pass = match &result {
+            Err(ControlError::Rejected(Rejection::Conflict { .. })) => record.plan.driver.capabilities().observes_nodes,
+            result => matches!(result, Err(ControlError::NodeUnreachable(_))),
+        };
         if !may_pass || started.elapsed() >= REFRESH_TIMEOUT {
             return result;
         }

@@ -1,7 +1,8 @@
 //! Plans the request of an open or aborted plan again.
 
-use slotkeeper_core::domain::{Address, ClusterName, PlanId, PlanState, Rejection};
+use slotkeeper_core::domain::{Address, ClusterName, NodeId, PlanId, PlanState, Rejection, Shard};
 
+use super::{Request, Target};
 use crate::controller::change::Commit;
 use crate::controller::planning::draft;
 use crate::controller::{
@@ -40,6 +41,15 @@ impl Controller {
         caller.precondition.iter().try_for_each(|precondition| precondition.check(&cluster))?;
         let request = restate(&cluster, cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?)?;
         cluster.ensure_no_rollout()?;
+        // An address in `drain_shards` could name another shard by now, or none.
+        let desired = request.options.desired.clone().filter(|desired| desired.drain_shards.is_empty());
+        if let Some(desired) = desired.filter(|_| cluster.plans[id].is_open()) {
+            let start = request.expectation.is_some_and(|expected| expected.starts_follow_up);
+            let keep = request.options.keep;
+            let request =
+                Request { target: Target::Desired(desired), keep, start, ..Request::new(Vec::new(), request.options) };
+            return Box::pin(self.attempt(caller, &cluster, &request, commit)).await;
+        }
         let changed = self.propose(caller, &cluster, request.clone(), commit).await?;
         if changed.plan.is_none() {
             self.finish_without_plan(caller, &changed.cluster, &request, commit, &mut found).await?;
@@ -66,6 +76,15 @@ fn restate(cluster: &Cluster, record: &PlanRecord) -> Result<ResolvedRequest, Re
         }
     }
     let options = &mut request.options;
+    // A desired state drains a shard node by node, and the shard may have new replicas.
+    if options.desired.as_ref().is_some_and(|desired| !desired.drain_shards.is_empty()) {
+        let shards = plan.intent.drain.iter().filter_map(|id| cluster.shards.get(id)).map(|shard| &shard.value);
+        let is_new = |id: &&NodeId| !record.changes_node(id) && !cluster.is_drained(id);
+        for node in shards.flat_map(Shard::nodes).filter(is_new) {
+            request.changes.push(Change::DrainNode { node: node.clone(), lost: false });
+            options.node_actions.get_or_insert_default().removals.extend((!options.keep).then(|| node.clone()));
+        }
+    }
     options.previous = Some(Previous::Refreshed(plan.id.clone()));
     options.limits = options.limits.as_ref().map(|limits| limits.within(&cluster.policy.limits));
     options.move_slots = plan.intent.move_slots.clone().map(RequestedMove::ToShard);

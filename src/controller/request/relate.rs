@@ -32,7 +32,8 @@ pub(super) fn describe_edits(
     if let Some(reason) = describe_aborted_growth(cluster, &found.named) {
         return Err(Rejection::conflict(reason));
     }
-    found.listed = changes.iter().flat_map(Change::new_nodes).map(|node| &node.id).chain(done).cloned().collect();
+    let added = done.iter().filter(|node| cluster.nodes.contains_key(*node));
+    found.listed = changes.iter().flat_map(Change::new_nodes).map(|node| &node.id).chain(added).cloned().collect();
     for change in changes {
         let nodes = match change {
             Change::Import { .. } => Vec::new(),

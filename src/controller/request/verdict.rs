@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use slotkeeper_core::domain::{
-    ClusterName, Drift, DriftKind, HealthStatus, NodeId, PlanState, Rejection, RequestStatus, RolloutState, Shortfall,
-    ShortfallCode,
+    ClusterName, Drift, DriftKind, HealthStatus, NodeId, PlanState, Rejection, RequestStatus, Role, RolloutState,
+    Shortfall, ShortfallCode,
 };
 use slotkeeper_driver::nodes::Depth;
 use tokio::time::{Instant, sleep};
@@ -43,7 +43,7 @@ impl Controller {
                 match Box::pin(self.follow_up(caller, name, record, follow_up)).await {
                     Ok(true) => return Ok(()),
                     Ok(false) => {}
-                    Err(error) if super::queue::is_transient(&error) => return Err(error),
+                    Err(error) if error.is_transient() => return Err(error),
                     Err(error) => {
                         shortfalls.push(ShortfallCode::NoFollowUp.with(format!("the rest cannot be planned: {error}")))
                     }
@@ -82,9 +82,9 @@ impl Controller {
             ..asked.clone()
         };
         let mut request = Request { start: record.start_by.is_some(), ..Request::new(Vec::new(), options) };
-        match follow_up {
-            FollowUp::Repair => request.follow_up = Some(FollowUp::Repair),
-            FollowUp::Rejoin(desired) => request.target = Target::Desired(desired.clone()),
+        match &asked.desired {
+            Some(desired) => request.target = Target::Desired(desired.clone()),
+            None => request.follow_up = Some(FollowUp::Repair),
         }
         Ok(self.attempt(caller, &cluster, &request, Commit::Passing).await?.0.plan.is_some())
     }
@@ -130,6 +130,11 @@ fn find_outages(cluster: &Cluster, expectation: &Expectation, drift: &[Drift]) -
         shortfalls
             .push(ShortfallCode::NodeDown.with(format!("the request lists {}, but that node is down", node.value)));
     }
+    let departed = cluster.list_departed().find(|(_, node)| expectation.nodes.contains(&node.id));
+    if let Some((_, node)) = departed.filter(|(_, node)| cluster.find_at(&node.address).is_none()) {
+        let message = format!("the request lists {}, but that node has been removed", node.address);
+        shortfalls.push(ShortfallCode::NodeDown.with(message));
+    }
     let mut probed = cluster.nodes.values().filter(|_| cluster.policy.health.is_enabled());
     if let Some(node) = probed.find(|node| !cluster.health.contains_key(&node.value.id)) {
         let message = format!("cannot tell whether the cluster serves: {} has no probe result yet", node.value);
@@ -156,7 +161,22 @@ fn breaks_goal(cluster: &Cluster, expectation: &Expectation, item: &Drift, drift
     is_harmful && !expectation.known_drift.contains(&(item.kind, item.node.clone()))
 }
 
+impl PlanRecord {
+    /// Returns whether the leader refreshes this open plan when it is stale.
+    pub(super) fn is_kept_fresh(&self) -> bool {
+        self.starts_on_approval() || self.plan.author.role == Role::System && self.start_failure.is_none()
+    }
+}
+
 impl Cluster {
+    /// Returns whether a maintenance has replaced a primary of the plan. Its end can restore that primary, so a refresh
+    /// for each step of a roll would be in vain.
+    pub(super) fn awaits_former_primary(&self, record: &PlanRecord) -> bool {
+        let mut primaries = record.plan.nodes.values().filter_map(|nodes| nodes.first());
+        let is_replaced = |id| self.maintenance.iter().any(|maintenance| maintenance.former_primaries.contains(id));
+        !record.request.options.is_full_repair() && primaries.any(|node| is_replaced(&node.id))
+    }
+
     /// Returns the status of the request whose newest plan is `record`, and why it is blocked or has failed.
     #[must_use]
     pub fn find_outcome(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
@@ -172,7 +192,8 @@ impl Cluster {
         let explain = |reason: Option<String>| reason.map(|reason| format!(": {reason}")).unwrap_or_default();
         let Some(rollout) = &record.rollout else {
             let reason = explain(record.ended.as_ref().and_then(|ended| ended.reason.clone()));
-            return (Failed, vec![PlanClosed.with(format!("plan {id} is {}{reason}", record.state.as_str()))]);
+            let by = record.ended.as_ref().map(|ended| format!(" by {}", ended.by.name)).unwrap_or_default();
+            return (Failed, vec![PlanClosed.with(format!("plan {id} was {}{by}{reason}", record.state.as_str()))]);
         };
         let (status, code) = match rollout.state {
             RolloutState::Succeeded if record.request.expectation.is_none() => return (Done, Vec::new()),
@@ -190,11 +211,17 @@ impl Cluster {
     }
 
     fn find_open_status(&self, record: &PlanRecord) -> (RequestStatus, Vec<Shortfall>) {
-        let mut obstacles =
-            record.start_failure.clone().map_or_else(|| record.plan.list_failures(), |failure| vec![failure]);
+        let describe = |failure| {
+            vec![format!("the start was refused, and is tried again only if the request is repeated: {failure}")]
+        };
+        let mut obstacles = record.start_failure.as_ref().map_or_else(|| record.plan.list_failures(), describe);
         let stale = self.stale_reasons(record);
-        if !super::queue::is_kept_fresh(record) {
-            obstacles.extend(stale.first().map(|change| format!("the plan needs a refresh: {change}")));
+        if let Some(change) = stale.first().filter(|_| obstacles.is_empty()) {
+            if !record.is_kept_fresh() {
+                obstacles.push(format!("the plan needs a refresh: {change}"));
+            } else if self.awaits_former_primary(record) {
+                obstacles.push(format!("the plan waits for the end of a maintenance, or for a refresh: {change}"));
+            }
         }
         let status = match record.state {
             _ if !obstacles.is_empty() => RequestStatus::Blocked,

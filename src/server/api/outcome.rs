@@ -6,8 +6,9 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use slotkeeper_core::domain::{Rejection, RequestStatus};
-use slotkeeper_core::wire::{OutcomeView, Problem};
+use slotkeeper_core::domain::{Rejection, RequestStatus, Shortfall};
+use slotkeeper_core::wire::{OutcomeView, Problem, ShortfallView};
+use slotkeeper_render::addresses::Addresses;
 use utoipa::IntoParams;
 
 use super::PlanPath;
@@ -90,6 +91,10 @@ pub async fn show_outcome(
     if status.is_final() {
         app.wait_for_version(&path.cluster, cluster.version()).await?;
     }
-    let shortfalls = shortfalls.iter().map(Into::into).collect();
+    let describe = |shortfall: &Shortfall| {
+        let message = Addresses::of_topology(&cluster.planned_topology()).replace_ids(&shortfall.message);
+        ShortfallView { message, ..shortfall.into() }
+    };
+    let shortfalls = shortfalls.iter().map(describe).collect();
     Ok(Json(OutcomeView { status, shortfalls, plan: views::plan_summary(&app.config, &cluster, &record) }))
 }

@@ -66,8 +66,13 @@ impl App {
         op: impl FnOnce(ClusterName, PlanId) -> Op,
     ) -> Result<Response, ApiError> {
         let MaybeJson(end) = &input.body;
+        let caller = input.caller_for(Resource::Plan(path.plan.clone()), end.reason.as_ref());
+        // The leader may have refreshed the plan since the caller saw it, and the caller wants its request stopped.
+        self.controller.linearize().await?;
+        let plan = self.controller.cluster(&path.cluster)?.follow_refreshes(&path.plan).clone();
+        let path = &PlanPath { cluster: path.cluster.clone(), plan };
         let op = op(path.cluster.clone(), path.plan.clone());
-        self.review(&input.caller_for(Resource::Plan(path.plan.clone()), end.reason.as_ref()), path, op).await
+        self.review(&caller, path, op).await
     }
 }
 

@@ -207,7 +207,10 @@ fn check_author(cluster: &Cluster, context: &Context<'_>, new: &PlanRecord) -> R
     }
     let is_authorized = |old: &&Arc<PlanRecord>| {
         let mut asked = old.request.changes.iter();
-        context.by.role == Role::System || changes.iter().all(|change| asked.any(|other| other == change))
+        let has_same_goal = options.desired.is_some() && options.desired == old.request.options.desired;
+        context.by.role == Role::System
+            || has_same_goal
+            || changes.iter().all(|change| asked.any(|other| other == change))
     };
     let author = match (&options.previous, cluster.find_predecessor(options).filter(is_authorized)) {
         (_, Some(old)) => &old.plan.author,
