@@ -208,7 +208,7 @@ async fn plan_add_resolves_replica_of_by_node_address() {
     let nodes = cli_json(m, &["node", "list"]);
     let replica = nodes.as_array().unwrap().iter().find(|node| node["role"] == "replica").unwrap();
     let add = format!("127.0.0.1:21033,name=copy,replica-of={}:{}", text(replica, "host"), replica["port"]);
-    cli_json(m, &["plan", "create", "--add", &add, "--reason", "one more"]);
+    approve_and_execute(m, &create_plan(m, &["--add", &add, "--reason", "one more"]));
     let copy = cli_json(m, &["node", "show", "copy"]);
     assert_eq!((&copy["shard"], &copy["role"]), (&replica["shard"], &json!("replica")));
     let stderr = assert_exit(m, &["plan", "create", "--add", "127.0.0.1:21034,replica-of=127.0.0.1:1"], 5);
@@ -220,9 +220,14 @@ async fn node_and_shard_commands_change_desired_state() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = start_with_cluster(temp_dir.path()).await;
     let m = &member;
+    set_limits(m, json!({"slots_per_second": null, "overlap": "0s"})).await;
     let added = cli_json(m, &["node", "add", "127.0.0.1:21003", "--name", "new-1", "--zone", "a", "--reason", "more"]);
     assert_eq!((&added["shard"], &added["plan"]["slots"]), (&json!("new-1"), &json!(4096)));
-    assert_prints(m, &["node", "add", "127.0.0.1:21013", "--name", "new-2", "--replica-of", "new-1"], &["new-2"]);
+    assert_exit(m, &["node", "show", "new-1"], 5);
+    approve_and_execute(m, &added["plan"]);
+    let add_replica = ["node", "add", "127.0.0.1:21013", "--name", "new-2", "--replica-of", "new-1"];
+    assert_prints(m, &add_replica, &["Node new-2 of shard new-1 is added when its plan runs"]);
+    approve_and_execute(m, &cli_json(m, &add_replica)["plan"]);
     assert!(assert_exit(m, &["node", "add", "127.0.0.1:21003", "--name", "other"], 3).contains("21003"));
     assert_eq!(cli_json(m, &["node", "list"]).as_array().unwrap().len(), 8);
     assert_prints(m, &["node", "list"], &["NODE", "new-1", &FIRST[..8]]);
@@ -234,32 +239,31 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_exit(m, &["node", "show", "missing"], 5);
     let error = assert_exit(m, &["node", "remove", FIRST, "--yes"], 3);
     assert!(error.contains("\"127.0.0.1:21000\" is in use") && !error.contains(FIRST), "{error}");
-    assert!(assert_exit(m, &["node", "remove", FIRST, "--yes", "-o", "wide"], 3).contains(FIRST));
     assert!(assert_exit(m, &["node", "remove", "new-2"], 8).contains("--yes"));
     assert_prints(m, &["node", "remove", "new-2", "--yes"], &["new-2 removed"]);
     assert_exit(m, &["node", "show", "new-2"], 5);
 
     // The shard has another node, so it stays active.
     assert!(assert_exit(m, &["node", "drain", LAST], 8).contains("--yes"));
-    let drained = cli_json(m, &["node", "drain", LAST, "--yes"]);
-    assert_eq!(drained["node"]["state"], "draining", "{drained}");
-    assert!(drained["plan"]["id"].is_string(), "{drained}");
+    let drained = cli_json(m, &["node", "drain", LAST, "--keep", "--yes"]);
+    assert_eq!(drained["node"]["state"], "active", "{drained}");
+    approve_and_execute(m, &drained["plan"]);
+    assert_eq!(cli_json(m, &["node", "show", LAST])["state"], "draining");
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "active");
-    let stdout = assert_prints(m, &["node", "undrain", LAST], &["Node 127.0.0.1:21002 is active again"]);
+    let stdout = assert_prints(m, &["node", "undrain", LAST], &["Node 127.0.0.1:21002 of shard ", "is active again"]);
     assert!(!stdout.contains(LAST), "{stdout}");
     assert_eq!(cli_json(m, &["node", "show", LAST])["state"], "active");
 
     assert_eq!(cli_json(m, &["shard", "list"]).as_array().unwrap().len(), 4);
-    assert_prints(m, &["shard", "list"], &["WEIGHT", &LAST[..8], "10923-16383"]);
-    assert_eq!(cli_json(m, &["shard", "show", FIRST])["slots"], 5461);
+    assert_prints(m, &["shard", "list"], &["WEIGHT", &LAST[..8], "4096"]);
+    assert_eq!(cli_json(m, &["shard", "show", FIRST])["slots"], 4096);
     let set = cli_json(m, &["shard", "set", FIRST, "--weight", "2", "--max-slots", "8000", "--pin", "0-9"]);
-    assert_eq!((&set["shard"]["weight"], &set["shard"]["max_slots"]), (&json!(2), &json!(8000)));
-    assert!(set["plan"]["id"].is_string(), "{set}");
-    let stdout = assert_prints(m, &["shard", "set", LAST, "--weight", "1"], &["Shard 127.0.0.1:21002 updated"]);
-    m.cli_ok(&["plan", "create", "--drain-shard", LAST]);
-    assert!(!stdout.contains(LAST), "{stdout}");
-    assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "draining");
-    m.request(Method::DELETE, &format!("{CLUSTER}/shards/{LAST}/drain"), None).await.unwrap().expect(200);
+    assert_eq!(cli_json(m, &["shard", "show", FIRST])["weight"], 1);
+    approve_and_execute(m, &set["plan"]);
+    let shard = cli_json(m, &["shard", "show", FIRST]);
+    assert_eq!((&shard["weight"], &shard["max_slots"]), (&json!(2), &json!(8000)));
+    let stdout = assert_prints(m, &["shard", "set", FIRST, "--weight", "2"], &["Shard 127.0.0.1:21000 is updated"]);
+    assert!(!stdout.contains(FIRST), "{stdout}");
     assert_exit(m, &["shard", "show", "missing"], 5);
 
     // IDs are abbreviated except in wide and JSON output.
@@ -270,12 +274,13 @@ async fn node_and_shard_commands_change_desired_state() {
     let explained = assert_prints(m, &["slot", "explain", "5"], &["slot 5: 127.0.0.1:21000", "pinned"]);
     assert!(!explained.contains(FIRST), "{explained}");
     assert_eq!(m.cli_ok(&["slot", "of-key", "foo"]).trim(), "12182");
-    let audit = assert_prints(m, &["audit", "list"], &["node.add", &LAST[..8], " | more"]);
+    let audit = assert_prints(m, &["audit", "list", "--action", "plan.propose"], &[" | more"]);
     assert!(!audit.contains(LAST), "{audit}");
     assert!(audit.lines().all(|line| line.chars().count() <= 94), "{audit}");
-    assert_prints(m, &["audit", "list", "-o", "wide"], &[LAST]);
-    let adds = cli_json(m, &["audit", "list", "--action", "node.add"]);
-    assert_eq!(names(&adds, "subject"), ["new-1", "new-2"]);
+    assert_prints(m, &["audit", "list", "--action", "node.undrain"], &[&LAST[..8]]);
+    assert_prints(m, &["audit", "list", "--action", "node.undrain", "-o", "wide"], &[LAST]);
+    let removals = cli_json(m, &["audit", "list", "--action", "node.remove"]);
+    assert_eq!(names(&removals, "subject"), ["new-2"]);
 
     // `audit tail` prints existing records and then follows new ones.
     let mut tail = BackgroundCommand::start(m, &["audit", "tail", "--action", "token.create"]);
@@ -310,10 +315,10 @@ async fn plans_are_proposed_compared_and_reviewed() {
     assert_prints(m, &check, &["passed verification"]);
 
     // Compare with an identical plan, then with plans that differ.
-    let same = create_plan(m, &["--reason", "more"]);
+    let same = create_plan(m, &[&add[..], &["--reason", "more", "--replaces", id]].concat());
     let stdout = m.cli_ok(&["plan", "diff", id, text(&same, "id")]);
     assert!(stdout.contains("identical properties and moves") && !stdout.contains("0 moves"), "{stdout}");
-    let slower = create_plan(m, &["--reason", "slower", "--slots-per-second", "9"]);
+    let slower = create_plan(m, &[&add[..], &["--reason", "slower", "--slots-per-second", "9"]].concat());
     let differs = ["reason\n  - more\n  + slower", "slots per second\n  - 64\n  + 9", "Both move the same slots."];
     assert_prints(m, &["plan", "diff", id, text(&slower, "id")], &differs);
     let other = create_plan(m, &["--drain-shard", &LAST[..8], "--slots-per-move", "3"]);
@@ -332,8 +337,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let last = text(&other, "id");
     assert!(assert_exit(m, &["plan", "approve", last, "--digest", &wrong], 3).contains("digest"));
     assert_eq!(cli_json(m, &["plan", "show", last])["state"], "proposed");
-    let discarded = ["is rejected", "Discarded: add node new-1", "Discarded: drain node"];
-    assert_prints(m, &["plan", "reject", last, "--reason", "not now"], &discarded);
+    assert_prints(m, &["plan", "reject", last, "--reason", "not now"], &["is rejected"]);
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "active");
     assert!(assert_exit(m, &["plan", "start", last, "--yes"], 3).contains(last));
     let plans = cli_json(m, &["plan", "list", "--state", "rejected"]);
@@ -341,7 +345,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
 
     // A cluster change makes the plan stale. Its refreshed successor can be withdrawn.
     let stale = create_plan(m, &["--weight", &format!("{}=2", &FIRST[..8])]);
-    m.set_shard_without_plan(FIRST, json!({"weight": 3})).await;
+    m.cli_ok(&["shard", "set", FIRST, "--max-slots", "7000"]);
     let stderr = assert_exit(m, &["plan", "approve", text(&stale, "id"), "--digest", text(&stale, "digest")], 3);
     assert!(stderr.contains("plan refresh"), "{stderr}");
     let fresh = cli_json(m, &["plan", "refresh", text(&stale, "id")])["plan"].clone();
@@ -412,8 +416,8 @@ async fn rollouts_are_watched_and_controlled() {
     // Plan the remaining moves, roll them back, then plan again and run to completion.
     let lift_limit = ["shard", "set", "new-1", "--max-slots", "none"];
     m.cli_ok(&["cluster", "set", "--plain-keys", "true"]);
-    m.cli_ok(&lift_limit);
-    let plan = create_plan(m, &SLOW);
+    m.cli_ok(&[&["cluster", "set"][..], &SLOW].concat());
+    let plan = cli_json(m, &lift_limit)["plan"].take();
     approve(m, &plan);
     m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);
     wait_for_slots_done(m, &plan, 1).await;
@@ -422,8 +426,7 @@ async fn rollouts_are_watched_and_controlled() {
     assert_exit(m, &["rollout", "watch", text(&plan, "id")], 7);
     assert_eq!(cli_json(m, &["rollout", "show", text(&plan, "id")])["state"], "rolled_back");
     assert_prints(m, &[&["cluster", "set"][..], &FAST].concat(), &["slots/s 4000"]);
-    m.cli_ok(&lift_limit);
-    let plan = create_plan(m, &[]);
+    let plan = cli_json(m, &lift_limit)["plan"].take();
     approve(m, &plan);
     let lines = m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes", "--watch", "-o", "jsonl"]);
     let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
@@ -436,11 +439,11 @@ async fn rollouts_are_watched_and_controlled() {
     assert_eq!(undo["reverts"], plan["id"]);
     assert_prints(m, &["plan", "withdraw", text(&undo, "id")], &["is withdrawn"]);
 
-    // Withdrawing a plan discards its changes, including an undrain.
+    // A withdrawn undrain has no effect.
     let drain = cli_json(m, &["node", "drain", "new-1", "--keep", "--yes"])["plan"].clone();
     approve(m, &cli_json(m, &["plan", "show", text(&drain, "id")]));
     m.cli_ok(&["plan", "start", text(&drain, "id"), "--yes", "--watch"]);
     let fill = cli_json(m, &["node", "undrain", "new-1"])["plan"].clone();
-    assert_prints(m, &["plan", "withdraw", text(&fill, "id")], &["is withdrawn", "Discarded: undrain node new-1"]);
+    assert_prints(m, &["plan", "withdraw", text(&fill, "id")], &["is withdrawn"]);
     assert_eq!(cli_json(m, &["node", "show", "new-1"])["state"], "draining");
 }

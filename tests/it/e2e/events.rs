@@ -23,7 +23,9 @@ async fn topology_stream_sends_deltas_and_resumes_on_another_member() {
     assert_eq!(full.data, topology(first).await);
     assert_eq!(full.id, format!("{}.{}", full.data["generation"], full.data["epoch"]));
 
-    let added = first.post(&format!("{CLUSTER}/nodes"), json!({"name": "n", "host": "h", "port": 1})).await.expect(201);
+    // A shard without slots needs no plan.
+    let node = json!({"name": "n", "address": "h:1", "weight": 0});
+    let added = first.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
     let delta = stream.expect("topology").await;
     assert_eq!(delta.id, format!("{}.{}", added["generation"], added["epoch"]));
     assert_eq!((&delta.data["kind"], &delta.data["from"]), (&json!("delta"), &full.data["epoch"]));
@@ -126,8 +128,7 @@ async fn client_that_stops_reading_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::dev(dir.path());
     member.ready().await;
-    let nodes: Vec<_> = (1..=200).map(|port| json!({"host": "h", "port": port})).collect();
-    propose(&member, json!({"add": nodes})).await;
+    member.post(&format!("{CLUSTER}/import"), crate::support::nodes_text::generate(100).into()).await.expect(200);
     topology(&member).await;
     let mut reader = EventStream::open(&member, TOPOLOGY).await;
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -141,6 +142,6 @@ async fn client_that_stops_reading_is_disconnected() {
         }
     };
     tokio::time::timeout(crate::support::harness::TIMEOUT, disconnected).await.expect("the server disconnects");
-    let added = member.post(&format!("{CLUSTER}/nodes"), json!({"host": "h", "port": 201})).await.expect(201);
+    let added = member.post(&format!("{CLUSTER}/nodes"), json!({"address": "h:1", "weight": 0})).await.expect(201);
     while reader.expect("topology").await.id != format!("{}.{}", added["generation"], added["epoch"]) {}
 }

@@ -109,11 +109,9 @@ async fn load_plans_show_the_costs_of_both_objectives() {
     std::fs::write(&stats, format!("slot,keys\n{}", rows.concat())).unwrap();
     let create = ["plan", "create", "--rebalance=keys", "--tolerance", "2", "--stats", stats.to_str().unwrap()];
 
-    // The second plan replaces the first and keeps its new shard.
-    for (flags, objective, ranges) in
-        [(["--add", "127.0.0.1:21003"], "ranges", 5..=30), (["--objective", "moves"], "moves", 5000..=16384)]
+    for (flags, objective, ranges) in [(&[][..], "ranges", 5..=30), (&["--objective", "moves"], "moves", 5000..=16384)]
     {
-        let plan = cli_json(&member, &[&create[..], &flags].concat())["plan"].clone();
+        let plan = cli_json(&member, &[&create[..], &["--add", "127.0.0.1:21003"], flags].concat())["plan"].clone();
         let (id, summary, costs) = (plan["id"].as_str().unwrap(), &plan["summary"], &plan["load"]["costs"]);
         let is_minimal = objective == "moves";
         assert!(ranges.contains(&summary["ranges_after"].as_u64().unwrap()), "{summary}");

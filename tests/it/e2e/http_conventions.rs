@@ -12,6 +12,9 @@ use tokio::time::timeout;
 use super::{CLUSTER, approve_and_start, cli_json, import, set_limits, topology};
 use crate::support::harness::{Member, fixture};
 
+/// A primary in `01-3m3r.nodes.txt`.
+const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
+
 /// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan's summary.
 async fn proposed_plan(dir: &Path) -> (Member, Value) {
     let member = Member::dev(dir);
@@ -45,7 +48,7 @@ async fn every_write_to_a_cluster_checks_if_match() {
     let dir = tempfile::tempdir().unwrap();
     let (member, plan) = proposed_plan(dir.path()).await;
     let (audit, id) = (member.get("/v1/audit").await.expect(200), plan["id"].as_str().unwrap());
-    let names = [("cluster", "default"), ("node", "new-1"), ("shard", "new-1"), ("plan", id), ("action", "a-1")];
+    let names = [("cluster", "default"), ("node", FIRST), ("shard", FIRST), ("plan", id), ("action", "a-1")];
     for route in ROUTES.iter().filter(|route| route.method != "GET" && route.path.contains("{cluster}")) {
         let body = (route.method != "DELETE").then(|| match route.path.rsplit('/').next().unwrap() {
             "import" => json!(fixture("01-3m3r.nodes.txt")),
@@ -54,7 +57,7 @@ async fn every_write_to_a_cluster_checks_if_match() {
             "approvals" => json!({"digest": plan["digest"]}),
             "throttle" => json!({"slots_per_second": 1}),
             "failed" => json!({"error": "disk full"}),
-            _ if route.path.contains("/maintenance/") => json!({"target": {"node": "new-1"}}),
+            _ if route.path.contains("/maintenance/") => json!({"target": {"node": FIRST}}),
             _ => json!({}),
         });
         let path = names.iter().fold(route.path.to_owned(), |path, (key, id)| path.replace(&format!("{{{key}}}"), id));
@@ -66,13 +69,19 @@ async fn every_write_to_a_cluster_checks_if_match() {
     }
     assert_eq!(member.get("/v1/audit").await.expect(200), audit);
 
-    for (resource, verb, status) in [(format!("plans/{id}"), "refresh", 201), ("nodes/new-1".into(), "drain", 200)] {
+    // The drain of a replica needs no plan.
+    let drain = ("nodes/80ad6197a3463699a3e5cf35e01b589d759c2136".to_owned(), "drain", json!({"keep": true}), 200);
+    for (resource, verb, body, status) in [(format!("plans/{id}"), "refresh", json!({}), 201), drain] {
         let current = member.get(&format!("{CLUSTER}/{resource}")).await;
         let path = format!("{CLUSTER}/{resource}/{verb}");
         let headers = [("if-match", current.headers["etag"].to_str().unwrap()), ("idempotency-key", verb)];
         // The write changes the revision, so only an idempotent retry succeeds again.
         for (count, status) in [(2, status), (2, status), (1, 412)] {
-            member.request_with(Method::POST, &path, None, &headers[..count]).await.unwrap().expect(status);
+            member
+                .request_with(Method::POST, &path, Some(body.clone()), &headers[..count])
+                .await
+                .unwrap()
+                .expect(status);
         }
     }
 }
@@ -94,15 +103,16 @@ async fn nodes_are_addressed_by_host_and_port() {
     let dir = tempfile::tempdir().unwrap();
     let (member, _) = proposed_plan(dir.path()).await;
     let path = format!("{CLUSTER}/nodes/%5B::1%5D:7004");
+    member.get(&path).await.expect(404);
+    let spare = json!({"name": "new-1", "address": "[::1]:7004", "weight": 0});
+    member.post(&format!("{CLUSTER}/nodes"), spare).await.expect(201);
     assert_eq!(member.get(&path).await.expect(200)["id"], "new-1");
     let patched = member.request(Method::PATCH, &path, Some(json!({"zone": "z"}))).await.unwrap().expect(200);
     assert_eq!((&patched["node"]["id"], &patched["node"]["zone"]), (&json!("new-1"), &json!("z")));
-    let node = member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"][0].clone();
-    let address = format!("{}:{}", node["host"].as_str().unwrap(), node["port"]);
-    member.propose(CLUSTER, json!({"drain": [address]})).await;
-    assert_eq!(member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"][0]["state"], "draining");
-    let undrained = member.request(Method::DELETE, &format!("{CLUSTER}/nodes/{address}/drain"), None).await.unwrap();
-    assert_eq!(undrained.expect(200)["node"]["id"], node["id"]);
+    member.post(&format!("{CLUSTER}/plans"), json!({"drain": ["[::1]:7004"], "keep": true})).await.expect(200);
+    assert_eq!(member.get(&path).await.expect(200)["state"], "draining");
+    let undrained = member.request(Method::DELETE, &format!("{path}/drain"), None).await.unwrap();
+    assert_eq!(undrained.expect(200)["node"]["id"], "new-1");
 }
 
 #[tokio::test]
@@ -135,12 +145,12 @@ async fn bad_input_names_the_field_and_changes_nothing() {
         (Method::POST, "/nodes/h:0/drain", None, 422, "node", "1..=65535"),
         (Method::POST, "/nodes", Some(json!({"host": "h", "port": "1"})), 422, "port", "an integer from 1 to 65535"),
         (Method::POST, "/plans", Some(json!({"drain": ["h:1"]})), 404, "drain[0]", "h:1"),
-        (Method::POST, "/plans", Some(json!({"drain": ["new-1", "x"]})), 404, "drain[1]", "x"),
+        (Method::POST, "/plans", Some(json!({"drain": [FIRST, "x"]})), 404, "drain[1]", "x"),
         (Method::POST, "/plans", Some(json!({"drain_shards": ["x"]})), 404, "drain_shards[0]", "x"),
         (Method::POST, "/plans", Some(json!({"reweight": {"x": 2}})), 404, "reweight.x", "x"),
         (Method::POST, "/nodes", Some(json!({"host": "h", "port": 1, "replica_of": "x"})), 404, "replica_of", "PORT"),
         (Method::POST, "/nodes", Some(json!({"host": "10.0.0.256", "port": 1})), 422, "host", "an IP address"),
-        (Method::POST, "/nodes?dry_run=true", Some(json!({"host": "h", "port": 1})), 400, "dry_run", "no query"),
+        (Method::POST, "/plans/ID/withdrawal?dry_run=true", Some(json!({})), 400, "dry_run", "no query"),
         (Method::PATCH, "", Some(json!({"policy": {"ttl": 5000}})), 422, "policy.ttl", "30d"),
         (Method::PATCH, "", Some(json!({"policy": {"ttl": "31d"}})), 422, "policy.ttl", "30d"),
         (Method::POST, "/plans", Some(json!({"limits": {"overlap": "2d"}})), 422, "limits.overlap", "1d"),

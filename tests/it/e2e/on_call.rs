@@ -94,28 +94,24 @@ async fn rejected_self_approval_prints_a_working_hint() {
     assert!(member.cli_ok(&["plan", "approve", id, "--digest", digest]).contains("is approved"));
 }
 
-/// A reviewer who refreshed the plan would become its author. A refresh that finds nothing to do must suggest
-/// withdrawal, or the hints would loop.
+/// A refresh that finds nothing to do must close the plan, or the hints would loop.
 #[tokio::test(flavor = "multi_thread")]
 async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
     let temp_dir = tempfile::tempdir().unwrap();
     let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    // Without a tolerance, the refresh would withdraw the plan automatically.
-    let create = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1", "--tolerance", "5"];
-    let first = cli_json(&member, &create)["plan"].clone();
-    member.set_shard_without_plan("new-1", serde_json::json!({"max_slots": 0})).await;
+    set_limits(&member, json!({"slots_per_second": null})).await;
+    let first = propose(&member, json!({"add": ["127.0.0.1:21003"]})).await;
+    approve_and_execute(&member, &propose(&member, json!({"add": ["127.0.0.1:21003", "127.0.0.1:21004"]})).await);
 
     let (id, digest) = (first["id"].as_str().unwrap(), first["digest"].as_str().unwrap());
     let (code, _, err) = run_cli(&member, &["plan", "approve", id, "--digest", digest]);
     assert_eq!(code, Some(3), "{err}");
-    assert!(err.contains(&format!("plan refresh {id}    # the author should run this")), "{err}");
+    assert!(err.contains(&format!("plan refresh {id}")), "{err}");
     let refreshed = member.cli_ok(&["plan", "refresh", id]);
     assert!(refreshed.starts_with("No plan is needed: "), "{refreshed}");
-    let next = refreshed.lines().find_map(|line| line.strip_prefix("Next: slotkeeper ")).unwrap();
-    let stdout = member.cli_ok(&next.split_whitespace().collect::<Vec<_>>());
-    assert!(stdout.starts_with(&format!("Plan {id} is withdrawn")), "{stdout}");
+    assert_eq!(cli_json(&member, &["plan", "show", id])["state"], "withdrawn");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,21 +122,22 @@ async fn repeated_rollout_commands_succeed() {
     import(&member, "01-3m3r.nodes.txt").await;
     // Keep the rollout running for more than a minute.
     member.cli_ok(&["cluster", "set", "--slots-per-second", "50"]);
-    let [superseded, open] =
-        [&["plan", "create", "--add", "127.0.0.1:21003,name=new-1"][..], &["plan", "create"]].map(|args| {
-            let plan = cli_json(&member, args)["plan"].clone();
-            let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
-            member.cli_ok(&["plan", "approve", id, "--digest", digest]);
-            id.to_owned()
-        });
-    let ids = [open.as_str(), superseded.as_str()];
+    let ids = ["127.0.0.1:21003", "127.0.0.1:21004"].map(|address| {
+        let plan = cli_json(&member, &["plan", "create", "--add", address])["plan"].clone();
+        let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
+        member.cli_ok(&["plan", "approve", id, "--digest", digest]);
+        id.to_owned()
+    });
+    let ids = ids.each_ref().map(String::as_str);
     let run_twice = |args: &[&str], state: &str| {
         member.cli_ok(args);
         let (code, out, err) = run_cli(&member, args);
         assert_eq!(code, Some(0), "{args:?}: {out}{err}");
         assert!(out.contains(state) && err.contains(&format!("is already {state}")), "{args:?}: {out}{err}");
     };
-    run_twice(&["plan", "start", ids[0], "--yes"], "running");
+    for _ in 0..2 {
+        assert_eq!(cli_json(&member, &["plan", "start", ids[0], "--yes"])["rollout"]["state"], "running");
+    }
     let (code, _, err) = run_cli(&member, &["plan", "start", ids[1], "--yes"]);
     assert!(code == Some(3) && err.contains(ids[0]), "expected a conflict with the active rollout: {err}");
     run_twice(&["rollout", "pause"], "paused");

@@ -83,8 +83,8 @@ async fn change_without_a_plan_is_shown_and_confirmed() {
     let fleet = Fleet::start().await;
     fleet.roll_out("--add 127.0.0.1:3,replica-of=127.0.0.1:2");
     let drain = fleet.propose("--drain-shard 127.0.0.1:2");
-    assert!(fleet.run("apply --add 127.0.0.1:2", 8).contains(&format!("withdraws your plan {drain}")));
-    fleet.run("node undrain 127.0.0.1:2", 0);
+    assert!(fleet.run("apply --add 127.0.0.1:2", 0).contains(&format!("your plan {drain} stays open")));
+    fleet.run("node undrain 127.0.0.1:2", 3);
     fleet.run("apply --drain 127.0.0.1:3 --dry-run --detailed-exitcode", 10);
     fleet.run("apply --drain 127.0.0.1:3", 8);
     fleet.run("node show 127.0.0.1:3", 0);
@@ -103,7 +103,9 @@ async fn concurrent_additions_all_succeed() {
             assert!(response.body["node"].is_object(), "{}", response.body);
         }
     }
-    assert_eq!(member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 7);
+    assert_eq!(member.get(NODES).await.expect(200)["items"].as_array().unwrap().len(), 3);
+    let plans = cli_json(&member, &["plan", "list", "--state", "approved"]);
+    assert_eq!(plans.as_array().unwrap().len(), 4, "{plans}");
 }
 
 #[tokio::test]
@@ -118,7 +120,7 @@ async fn repeating_an_aborted_addition_is_no_success() {
     fleet.run("rollout abort --yes", 0);
     fleet.run(&format!("rollout watch {id}"), 7);
     let refusal = fleet.member.post(NODES, json!({"host": "127.0.0.1", "port": 3})).await.expect(409);
-    assert!(refusal["detail"].as_str().unwrap().contains(&format!("plan refresh {id}")), "{refusal}");
+    assert!(refusal["detail"].as_str().unwrap().contains(&format!("abort of plan {id}")), "{refusal}");
 }
 
 #[tokio::test]

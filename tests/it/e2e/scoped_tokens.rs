@@ -123,7 +123,7 @@ async fn shared_routes_show_only_the_clusters_in_scope() {
     let records: Vec<_> = [&first, &last].iter().flat_map(|page| page["items"].as_array().unwrap()).collect();
     assert!(records.iter().all(|record| record["cluster"] == OWN), "{records:?}");
     let actions: Vec<_> = records.iter().map(|record| record["action"].as_str().unwrap()).collect();
-    assert_eq!(actions, ["cluster.create", "cluster.import", "shard.drain"]);
+    assert_eq!(actions, ["cluster.create", "cluster.import", "plan.propose"]);
     let listed = member.cli(&["audit", "list"]);
     assert!(
         listed.status.success() && super::has_only_progress(&String::from_utf8_lossy(&listed.stderr)),
@@ -162,14 +162,19 @@ async fn only_an_unscoped_token_chooses_servers_that_may_be_flushed() {
         .await
         .expect(201);
     let (nodes, host) = ("/v1/clusters/future/nodes", "127.0.0.1");
-    fixture.member.post(nodes, json!({"name": "a", "host": host, "port": 1, "propose": false})).await.expect(201);
-    for (added, changed) in [(403, 403), (201, 200)] {
+    let id = "a".repeat(40);
+    let text = format!("{id} {host}:1@2 myself,master - 0 0 1 connected\n");
+    fixture.member.post("/v1/clusters/future/import", text.into()).await.expect(200);
+    for (added, changed) in [(403, 403), (409, 200)] {
         fixture.swap_tokens();
         let member = &fixture.member;
-        member.post(nodes, json!({"host": host, "port": 2, "propose": false})).await.expect(added);
         // Only a permitted request gets as far as the probe.
-        member.post(nodes, json!({"host": host, "port": 4})).await.expect(if added == 403 { 403 } else { 409 });
-        member.request(Method::PATCH, &format!("{nodes}/a"), Some(json!({"port": 3}))).await.unwrap().expect(changed);
+        member.post(nodes, json!({"host": host, "port": 4})).await.expect(added);
+        member
+            .request(Method::PATCH, &format!("{nodes}/{id}"), Some(json!({"port": 3})))
+            .await
+            .unwrap()
+            .expect(changed);
     }
     fixture.member.post("/v1/clusters", json!({"name": "data", "driver": "redis"})).await.expect(201);
 }

@@ -269,12 +269,6 @@ impl Member {
         eventually("the plan is readable", read).await.expect(200)
     }
 
-    /// Changes the settings of a shard in the cluster `default`, and leaves the change pending.
-    pub async fn set_shard_without_plan(&self, shard: &str, mut settings: Value) {
-        settings["propose"] = false.into();
-        self.patch(&format!("/v1/clusters/default/shards/{shard}"), settings).await.expect(200);
-    }
-
     /// Waits until the member is ready and has the cluster `default`. Creates that cluster in a new group of `serve`.
     pub async fn ready(&self) {
         eventually("ready", || async {

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use slotkeeper_test_support::{Flavor, test_on};
 
 use super::{CLUSTER, Fixture, check, controller};
+use crate::e2e::cli_json;
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
@@ -155,7 +156,7 @@ async fn new_server_is_compared_with_the_members() {
     let mut fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &member_settings), "").await;
     fixture.cluster.servers.push(Server::start(dir.path(), &options(Flavor::Redis7, &["--proto-max-bulk-len", "1mb"])));
     let new = &fixture.cluster.servers[2];
-    let output = fixture.member.cli(&["node", "add", &new.address().to_string(), "--no-propose"]);
+    let output = fixture.member.cli(&["node", "add", &new.address().to_string()]);
     let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
     for difference in [
@@ -166,11 +167,12 @@ async fn new_server_is_compared_with_the_members() {
     ] {
         assert!(said.contains(&format!("{} {difference}", new.address())), "{said}");
     }
-    assert_check(&fixture.propose(json!({})).await, "server-settings", "warn", "lacks the ACL user \"webshop\"");
+    let plan = &cli_json(&fixture.member, &["node", "add", &new.address().to_string()])["plan"];
+    assert_check(plan, "server-settings", "warn", "lacks the ACL user \"webshop\"");
 
     new.query(&["ACL", "SETUSER", "webshop", "on", ">secret"]);
     new.query(&["CONFIG", "SET", "maxmemory", "2gb", "maxmemory-policy", "allkeys-lru", "proto-max-bulk-len", "1gb"]);
-    let checks = fixture.propose(json!({"reason": "settings aligned"})).await["checks"].to_string();
+    let checks = fixture.propose(json!({"add": [new.address()], "replaces": plan["id"]})).await["checks"].to_string();
     assert!(!checks.contains("server-settings"), "{checks}");
 }
 
@@ -199,8 +201,8 @@ async fn rollback_to_older_servers_is_refused(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &[]), "").await;
     fixture.cluster.servers.push(Server::start(dir.path(), &options(flavor, &[])));
-    fixture.member.cli_ok(&["node", "add", &fixture.cluster.servers[2].address().to_string(), "--no-propose"]);
-    let plan = fixture.propose(json!({"limits": {"slots_per_second": 64}})).await;
+    let new = fixture.cluster.servers[2].address();
+    let plan = fixture.propose(json!({"add": [new], "limits": {"slots_per_second": 64}})).await;
     assert_check(&plan, "no-rollback", "warn", "data format");
     fixture.approve(&plan).await;
     let path = rollout_path(&plan);

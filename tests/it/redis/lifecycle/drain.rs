@@ -19,7 +19,7 @@ async fn drain_promotes_replica_without_moving_slots() {
     let before = fixture.topology().await;
 
     let drained = cli_json(member, &["node", "drain", &primary, "--keep", "--reason", "the host retires", "--yes"]);
-    assert_eq!(drained["node"]["state"], "draining", "{drained}");
+    assert_eq!(drained["node"]["state"], "active", "{drained}");
     let plan = cli_json(member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
     assert_eq!(plan["summary"]["slots"], 0, "{}", plan["summary"]);
     let actions = plan["actions"].as_array().unwrap();

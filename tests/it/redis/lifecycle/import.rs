@@ -215,9 +215,8 @@ async fn replace_updates_clients_and_keeps_desired_state() {
     let port = || cache.route(key.as_bytes()).unwrap().port;
     let (from, to) = (&fixture.cluster.servers[0], &fixture.cluster.servers[1]);
     let shard = from.id();
-    fixture.member.set_shard_without_plan(&shard, json!({"weight": 3})).await;
-    let drain = format!("{CLUSTER}/nodes/{}/drain", fixture.cluster.servers[2].address());
-    fixture.member.post(&drain, json!({"propose": false})).await.expect(200);
+    let (weight, leaving) = (format!("{shard}=3"), fixture.cluster.servers[2].id());
+    fixture.apply(&["plan", "create", "--weight", &weight, "--drain", &leaving, "--keep", "--max-moves", "1"]).await;
     // Reassign an empty slot without the controller.
     assert_eq!(port(), from.port);
     for server in [to, from, &fixture.cluster.servers[2]] {

@@ -372,11 +372,9 @@ async fn one_plan_replaces_a_primary_and_one_removes_a_shard() {
     fixture.execute(&plan).await;
     assert_eq!(new.query(&["GET", "c"]).text(), "kept");
 
-    // The second removal includes the first, which it depends on.
     let ids = [old.id(), new.id()];
     fixture.apply(&["plan", "create", "--drain-shard", &ids[0], "--keep"]).await;
-    member.cli_ok(&["node", "remove", &ids[0], "--yes", "--reason", "the hosts retire"]);
-    let plan = cli_json(member, &["node", "remove", &ids[1], "--yes"])["plan"].clone();
+    let plan = fixture.propose(json!({"drain": ids, "reason": "the hosts retire"})).await;
     fixture.execute(&plan).await;
     assert_eq!(fixture.cluster.view(0).len(), 2);
     let shown = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);

@@ -92,10 +92,9 @@ async fn proposals_send_no_command_that_changes_a_server(flavor: Flavor) {
 
     let add = json!({"add": [{"host": "127.0.0.1", "port": new[0].port}]});
     member.post(&format!("{CLUSTER}/plans?dry_run=true"), add).await.expect(200);
-    member.cli_ok(&["node", "add", &primary, "--no-propose"]);
-    member.cli_ok(&["node", "add", &its_replica, "--replica-of", &primary]);
     member.cli_ok(&["node", "add", &replica, "--replica-of", &servers[1].id()]);
-    let plan = &cli_json(member, &["node", "drain", &servers[2].id(), "--yes"])["plan"];
+    let add = json!([primary, {"address": its_replica, "replica_of": primary}]);
+    let plan = &fixture.propose(json!({"add": add, "drain": [servers[2].id()]})).await;
     assert!(plan["checks"].as_array().unwrap().iter().all(|check| check["level"] != "fail"), "{plan}");
     let addresses = fixture.topology().await.to_string();
     assert!(new.iter().all(|server| !addresses.contains(&server.id())), "clients see no server that has not joined");

@@ -28,7 +28,10 @@ async fn forged_ids_and_host_aliases_do_not_reach_another_cluster() {
     patch("/v1/clusters/cache", json!({"driver": "redis"})).await.expect(403);
 
     let (own, nodes) = (Server::start(dir.path(), &Options::default()), "/v1/clusters/team/nodes");
-    member.post(nodes, json!({"host": "127.0.0.1", "port": own.port, "propose": false})).await.expect(201);
+    let policy = json!({"auto_approve_max_slots": 16384, "limits": {"slots_per_move": 1024}});
+    patch("/v1/clusters/team", json!({"policy": policy})).await.expect(200);
+    let plan = member.post(nodes, json!({"address": own.address(), "start": true})).await.expect(201)["plan"].take();
+    fixture.wait_for_success(&format!("{}/rollout", plan["href"].as_str().unwrap())).await;
     for replica_of in [None, Some(own.id())] {
         let problem = member.post(nodes, json!({"host": "localhost", "port": port, "replica_of": replica_of})).await;
         assert!(problem.expect(409)["detail"].as_str().unwrap().contains("of another cluster"));

@@ -48,9 +48,9 @@ async fn import_and_migration_work_with_tls_and_acl_user() {
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
     let added = fixture.cluster.add_server();
     let address = fixture.cluster.servers[added].address().to_string();
-    fixture.member.cli_ok(&["node", "add", &address, "--no-propose"]);
     let drained = fixture.cluster.servers[0].id();
-    let plan = fixture.propose(json!({"drain": [drained], "keep": true, "reason": "decommission"})).await;
+    let plan =
+        fixture.propose(json!({"add": [address], "drain": [drained], "keep": true, "reason": "decommission"})).await;
     assert_eq!(super::check(&plan, "acl-permissions")["level"], "ok", "{plan}");
     fixture.execute(&plan).await;
     fixture.cluster.assert_clean();

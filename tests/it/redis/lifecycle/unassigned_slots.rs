@@ -103,10 +103,7 @@ async fn lost_node_is_drained_despite_new_server_at_its_address() {
         (fixture.wait_for_drift(&["other-node"]).await[0]["remedy"]["kind"] == "repair").then_some(())
     })
     .await;
-    fixture.member.cli_ok(&["node", "drain", &lost, "--lost", "--reason", "its disk is gone", "--yes"]);
-    let drift = fixture.wait_for_drift(&["unreachable"]).await;
-    assert_eq!(drift[0]["remedy"]["kind"], "give-up", "{drift:?}");
-    let plan = fixture.propose(json!({})).await;
+    let plan = fixture.propose(json!({"drain": [lost], "lost": true, "reason": "its disk is gone"})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());

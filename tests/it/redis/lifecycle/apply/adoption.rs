@@ -90,11 +90,6 @@ async fn adoption_keeps_the_weights_and_zones_of_the_state_or_the_file() {
 
     assert_contains(&adopt("state", 0), "kept the weights of 3 shards and the zones of 3 nodes");
     assert_eq!(read_placement(&user, &member, "state"), json!([[1, "east"], [2, "east"], [3, "west"]]));
-    // A pending change would be discarded with the first plan that is rejected.
-    assert_eq!(
-        cli_json(&member, &["cluster", "show", "state"]).get("pending_changes").and_then(|all| all.get(0)),
-        None
-    );
     assert_contains(&adopt("state", 3), "already exists");
     assert_eq!(read_placement(&user, &member, "state")[1], json!([2, "east"]));
 

@@ -40,8 +40,8 @@ async fn group_reviews_the_plan_and_a_repeated_command_keeps_its_approvals() {
     assert_eq!(repeated, path);
     assert_removed(&user.cluster.servers[3]);
     let other = format!("apply --endpoint {} --drain {} --dry-run", member.url, user.address(1));
-    assert_contains(&user.run(&other, 0), "replaces plan");
-    assert!(!user.run(&format!("{apply} --dry-run"), 0).contains("replaces plan"));
+    assert_contains(&user.run(&other, 0), "stays open");
+    assert!(!user.run(&format!("{apply} --dry-run"), 0).contains("stays open"));
 
     // The offline verifier accepts a plan that ends with a removal.
     let topology = member.get(&format!("{CLUSTER}/topology")).await.expect(200);

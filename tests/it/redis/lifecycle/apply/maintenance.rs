@@ -189,8 +189,6 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
     team.run("end", 0, 0);
     // A replica needs no plan.
     team.run("begin", 5, 0);
-    admin.cli_ok(&["plan", "withdraw", open.as_str().unwrap(), "--yes"]);
-    admin.set_shard_without_plan(&team.user.address(1), json!({"weight": 2})).await;
 
     let begin = format!("maintenance begin --node {} --wait", team.user.address(0));
     let propose = || {
@@ -210,15 +208,14 @@ async fn switchover_follows_the_review_policy_and_leaves_other_changes_alone() {
     run.finish(0);
     assert_eq!(team.user.primaries(), [1, 2, 3]);
     assert_eq!(team.user.layout(0), [(5461, 1), (5461, 1), (5462, 1)]);
-    assert_eq!(admin.get(CLUSTER).await.expect(200)["pending_changes"].as_array().unwrap().len(), 1);
+    assert_eq!(team.show(open.as_str().unwrap())["state"], "proposed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_and_maintenance_run_beside_the_plans_of_others() {
     let mut team = Team::start(&["--approvals", "1"]).await;
     let new = team.user.add_server();
-    team.propose("alice", &format!("node add {new}"));
-    let change = team.propose("alice", &format!("plan create --drain-shard {}", team.user.address(0)));
+    let change = team.propose("alice", &format!("plan create --add {new} --drain-shard {}", team.user.address(0)));
     let changes = team.show(&change)["changes"].take();
     team.user.cluster.servers[6].kill_9();
     let switchover = team.propose("alice", &format!("shard switchover {}", team.user.address(1)));
@@ -226,8 +223,8 @@ async fn repair_and_maintenance_run_beside_the_plans_of_others() {
     let servers = &team.user.cluster.servers;
     servers[1].query(&["CLUSTER", "SETSLOT", "7", "IMPORTING", &servers[0].id()]);
     servers[0].query(&["CLUSTER", "SETSLOT", "7", "MIGRATING", &servers[1].id()]);
-    let [unreviewed, replaced, repair] = ["alice", "bob", "bob"].map(|name| team.propose(name, "plan create --repair"));
-    assert_eq!(team.show(&replaced)["state"], "superseded");
+    let [unreviewed, repair, repeated] = ["alice", "bob", "bob"].map(|name| team.propose(name, "plan create --repair"));
+    assert_eq!(repeated, repair);
     assert!(!team.show(&repair)["checks"].to_string().contains("not-emptied"));
     team.approve(&repair);
     team.execute(&repair);

@@ -173,9 +173,10 @@ async fn only_survivor_takes_all_slots_although_it_is_limited_or_draining() {
         member.cli_ok(&["cluster", "import", "--seed", &user.address(0)]);
         let shard = format!("{CLUSTER}/shards/{}", user.address(0));
         if is_limited {
-            member.patch(&shard, json!({"max_slots": 6000, "propose": false})).await.expect(200);
+            member.patch(&shard, json!({"max_slots": 6000})).await.expect(200);
         } else {
-            member.post(&format!("{shard}/drain"), json!({"propose": false})).await.expect(200);
+            let drain = ["plan", "create", "--drain", &user.address(0), "--keep", "--max-moves", "1"];
+            crate::e2e::approve_and_execute(&member, &crate::e2e::cli_json(&member, &drain)["plan"]);
         }
         let surviving = user.list_keys_of(0);
         let (first, second) = (user.address(1), user.address(2));

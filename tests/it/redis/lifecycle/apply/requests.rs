@@ -39,11 +39,13 @@ impl Drawn {
     }
 
     async fn send_to_routes(&self, member: &Member) {
-        if let Some((host, port)) = self.add.as_ref().and_then(|new| new.split_once(':')) {
-            let node = json!({"host": host, "port": port.parse::<u16>().unwrap(), "replica_of": self.replica_of});
+        let node = self.add.as_ref().map(|new| json!({"address": new, "replica_of": self.replica_of}));
+        if let (Some(node), Some(drained)) = (&node, &self.drain) {
+            let field = if self.is_shard { "drain_shards" } else { "drain" };
+            member.propose(CLUSTER, json!({"add": [node], field: [drained], "keep": self.keep})).await;
+        } else if let Some(node) = node {
             member.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
-        }
-        if let Some(node) = &self.drain {
+        } else if let Some(node) = &self.drain {
             let kind = if self.is_shard { "shards" } else { "nodes" };
             member.post(&format!("{CLUSTER}/{kind}/{node}/drain"), json!({"keep": self.keep})).await.expect(200);
         }

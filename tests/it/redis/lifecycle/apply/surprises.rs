@@ -30,7 +30,7 @@ fn added_replica_that_ends_in_another_shard_fails_the_command() {
     let run = start_and_interfere(&mut user, &line, "before-reset", |user| {
         user.cluster.servers[6].query(&["CLUSTER", "REPLICATE", &user.cluster.servers[1].id()]);
     });
-    assert_contains(&run.finish(7), &format!("not as planned: {new}"));
+    assert_contains(&run.finish(7), &format!("error: {new}"));
 }
 
 /// Imports the cluster into a controller, calls `damage`, and applies `flags` with an approval. Returns the output.

@@ -74,12 +74,13 @@ async fn check_reports_primaries_in_one_zone_and_a_plan_spreads_them() {
     assert_contains(&member.cli_ok(&["plan", "create"]), risk);
 
     // A change that awaits its own plan stays out of the switchovers, and outlasts them.
-    member.set_shard_without_plan(&user.address(0), json!({"weight": 2})).await;
+    let open = member.propose(CLUSTER, json!({"reweight": {user.address(0): 2}})).await;
     let topology = member.get(&format!("{CLUSTER}/topology?consistency=linearizable")).await.expect(200);
     let plan = execute(&member, &["plan", "create", "--balance-primaries"]);
     assert_eq!(plan["actions"].as_array().unwrap().len(), 2);
     assert!(matches!(user.primaries()[..], [1, 3, 5] | [0, 4, 5]), "{:?}", user.primaries());
-    assert_eq!(member.get(CLUSTER).await.expect(200)["pending_changes"].as_array().unwrap().len(), 1);
+    let waiting = member.get(&format!("{CLUSTER}/plans/{}", open["id"].as_str().unwrap())).await.expect(200);
+    assert_eq!(waiting["state"], open["state"]);
     assert!(!member.cli_ok(&["check"]).contains("primaries-concentrated"));
     assert_contains(&member.cli_ok(&["plan", "create", "--balance-primaries"]), "No plan is needed");
 

@@ -1,4 +1,4 @@
-//! Adds, drains and shard settings belong to their plan.
+//! Adds, drains and shard settings have no effect until their plan starts.
 
 use super::*;
 
@@ -35,27 +35,24 @@ async fn reject(member: &Member, plan: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hundred_adds_leave_one_open_plan() {
+async fn each_request_has_its_own_plan_up_to_a_limit() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let before = topology(&member).await;
-    let mut last = Value::Null;
-    for port in 1..=100 {
-        let plan = add(&member, port).await;
-        assert_eq!(plan["supersedes"], last["id"]);
-        last = plan;
+    let mut plans = Vec::new();
+    for port in 1..=16 {
+        plans.push(add(&member, port).await);
     }
-    let plans = cli_json(&member, &["plan", "list"]);
-    let open = plans.as_array().unwrap().iter().filter(|plan| plan["state"] != "superseded");
-    assert_eq!(open.map(|plan| &plan["id"]).collect::<Vec<_>>(), [&last["id"]]);
-    let plan = show(&member, &last).await;
-    assert_eq!((plan["changes"].as_array().unwrap().len(), &plan["freshness"]["fresh"]), (100, &json!(true)));
-    // 16384 = 103 * 159 + 7, so the three old shards keep 160 slots each.
-    assert_eq!(plan["summary"]["slots"], 16384 - 3 * 160);
-
-    let drained = cli_json(&member, &["node", "drain", FIRST, "--lost", "--yes"]);
-    reject(&member, &drained["plan"]).await;
-    assert_eq!(topology(&member).await["shards"], before["shards"]);
+    for plan in &plans {
+        let plan = show(&member, plan).await;
+        assert_eq!((&plan["state"], &plan["freshness"]["fresh"]), (&json!("proposed"), &json!(true)));
+        assert_eq!((plan["changes"].as_array().unwrap().len(), &plan["summary"]["slots"]), (1, &json!(4096)));
+    }
+    let refused = member.post(&format!("{CLUSTER}/nodes"), json!({"address": "cache:17"})).await.expect(409);
+    assert_eq!(refused["code"], "limit-exceeded");
+    reject(&member, &plans[0]).await;
+    member.cli_ok(&["node", "drain", FIRST, "--lost", "--yes"]);
+    assert_eq!(topology(&member).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,23 +66,22 @@ async fn rejected_drain_is_not_in_the_next_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shard_patch_without_effect_keeps_the_approval() {
+async fn shard_patch_keeps_the_approval_of_another_plan() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let plan = add(&member, 1).await;
     let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
     member.post(&format!("{}/approvals", href(&plan)), approval).await.expect(200);
     let path = format!("{CLUSTER}/shards/{FIRST}");
-    for (patch, state) in
-        [(json!({}), "approved"), (json!({"weight": 1}), "approved"), (json!({"weight": 2}), "superseded")]
-    {
+    for patch in [json!({}), json!({"weight": 1}), json!({"weight": 2})] {
         member.request(Method::PATCH, &path, Some(patch)).await.unwrap().expect(200);
-        assert_eq!(show(&member, &plan).await["state"], state);
+        let plan = show(&member, &plan).await;
+        assert_eq!((&plan["state"], &plan["freshness"]["fresh"]), (&json!("approved"), &json!(true)));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expiry_publishes_the_topology_without_the_added_node() {
+async fn expired_plan_adds_no_node() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
     let before = topology(&member).await;
@@ -99,15 +95,13 @@ async fn expiry_publishes_the_topology_without_the_added_node() {
 async fn only_changes_that_need_no_plan_are_final_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
-    let cancelled = drain(&member).await;
-    member.request(Method::DELETE, &format!("{CLUSTER}/shards/{FIRST}/drain"), None).await.unwrap().expect(200);
-    assert_eq!(show(&member, &cancelled).await["state"], "withdrawn");
+    let waiting = drain(&member).await;
+    member.request(Method::DELETE, &format!("{CLUSTER}/shards/{FIRST}/drain"), None).await.unwrap().expect(409);
+    assert_eq!(show(&member, &waiting).await["state"], "proposed");
     member.cli_ok(&["shard", "set", FIRST, "--max-slots", "9000"]);
     // A goal that ignores weights must not make a weight final.
     let lenient = json!({"reweight": {FIRST: 2}, "goal": {"kind": "drain_only"}});
-    member.post(&format!("{CLUSTER}/plans"), lenient).await.expect(200);
-    let pending = json!([format!("set shard {FIRST}: weight 1 -> 2")]);
-    assert_eq!(member.get(CLUSTER).await.expect(200)["pending_changes"], pending);
+    member.post(&format!("{CLUSTER}/plans"), lenient).await.expect(409);
     reject(&member, &add(&member, 1).await).await;
     let shard = cli_json(&member, &["shard", "show", FIRST]);
     assert_eq!((&shard["weight"], &shard["max_slots"]), (&json!(1), &json!(9000)));
@@ -117,9 +111,7 @@ async fn only_changes_that_need_no_plan_are_final_at_once() {
 async fn aborted_changes_continue_only_after_a_refresh() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
-    drain(&member).await;
-    add(&member, 1).await;
-    let plan = show(&member, &propose(&member, json!({"reweight": {"shard-1": 2}})).await).await;
+    let plan = propose(&member, json!({"drain_shards": [FIRST], "add": [{"address": "cache:1", "weight": 2}]})).await;
     approve_and_start(&member, &member, &plan).await;
     assert!(member.cli_ok(&["rollout", "abort", "--yes"]).contains("plan refresh"));
     wait_for_state(&member, &plan, "aborted").await;
@@ -128,7 +120,7 @@ async fn aborted_changes_continue_only_after_a_refresh() {
     let refresh = format!("{}/refresh", href(&plan));
     let rest = show(&member, &member.post(&refresh, json!({})).await.expect(201)["plan"]).await;
     assert_eq!((&rest["state"], target_counts(&rest)), (&json!("proposed"), target_counts(&plan)));
-    assert_eq!(member.post(&refresh, json!({})).await.expect(409)["code"], "conflict");
+    assert_eq!(member.post(&refresh, json!({})).await.expect(200)["plan"]["id"], rest["id"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,18 +145,33 @@ async fn unrelated_add_does_not_continue_an_aborted_add() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removing_a_pending_node_refreshes_or_withdraws_its_plan() {
+async fn amendment_replaces_the_whole_request() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
-    add(&member, 1).await;
-    let both = add(&member, 2).await;
-    member.cli_ok(&["node", "remove", "cache:2", "--yes"]);
+    let both = propose(&member, json!({"add": ["cache:1", "cache:2"]})).await;
+    assert_eq!(member.cli(&["node", "remove", "cache:2", "--yes"]).status.code(), Some(5));
+    member.cli_ok(&["plan", "create", "--add", "cache:1", "--replaces", both["id"].as_str().unwrap()]);
     let both = show(&member, &both).await;
     assert_eq!(both["state"], "superseded");
     let rest = show(&member, &json!({"id": both["superseded_by"]})).await;
     assert_eq!(rest["changes"], json!(["add node node-1 at cache:1 to shard shard-1"]));
-    member.cli_ok(&["node", "remove", "cache:1", "--yes"]);
-    assert_eq!(show(&member, &rest).await["state"], "withdrawn");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plans_are_verified_against_a_topology_without_their_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_cache(dir.path()).await;
+    let verify = async |plan: &Value| {
+        let (file, nodes) = (dir.path().join("plan.json"), dir.path().join("topology.json"));
+        std::fs::write(&file, show(&member, plan).await.to_string()).unwrap();
+        std::fs::write(&nodes, topology(&member).await.to_string()).unwrap();
+        member.cli_ok(&["plan", "verify", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()]);
+    };
+    verify(&propose_new_primary(&member).await).await;
+    let replacement = propose(&member, json!({"add": ["cache:2"], "drain": ["a"], "keep": true})).await;
+    verify(&replacement).await;
+    approve_and_execute(&member, &replacement);
+    verify(&cli_json(&member, &["node", "undrain", "a"])["plan"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,7 +206,7 @@ async fn propose_new_primary(member: &Member) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rejection_removes_a_new_cache_replica() {
+async fn rejected_plan_adds_no_cache_replica() {
     let dir = tempfile::tempdir().unwrap();
     let member = start_cache(dir.path()).await;
     let before = topology(&member).await;

@@ -1,0 +1,92 @@
+//! A script follows a request from its proposal to its verdict on one URL.
+
+use serde_json::{Value, json};
+
+use super::{CLUSTER, Fixture};
+use crate::support::harness::eventually;
+
+/// Waits until the request of `plan` has ended or needs a person, and returns its outcome.
+async fn wait_for_outcome(fixture: &Fixture, plan: &Value) -> Value {
+    let path = format!("{CLUSTER}/plans/{}/outcome?wait=2s", plan["id"].as_str().unwrap());
+    eventually("the request is no longer in progress", || async {
+        Some(fixture.member.get(&path).await.expect(200)).filter(|outcome| outcome["status"] != "in_progress")
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn approval_and_scheduled_start_survive_a_failover() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 1).await;
+    let servers = &fixture.cluster.servers;
+    // The key is in slot 866.
+    servers[0].query(&["SET", "hello", "world"]);
+    let request = json!({"move_slots": {"ranges": [[866, 866]], "to": servers[1].id()}, "start": true});
+    let plan = fixture.propose(request).await;
+
+    // The approved plan waits behind a rollout, during which its source fails over.
+    let slow = json!({"slots_per_second": 1, "slots_per_move": 1});
+    let other = json!({"move_slots": {"ranges": [[16000, 16383]], "to": servers[1].id()}, "limits": slow});
+    let rollout = fixture.start(&fixture.propose(other).await).await;
+    fixture.member.post(&format!("{rollout}/pause"), json!({})).await.expect(200);
+    fixture.approve(&plan).await;
+    servers[3].query(&["CLUSTER", "FAILOVER"]);
+    let shard = format!("{CLUSTER}/shards/{}", servers[0].id());
+    eventually("the controller learns of the failover", || async {
+        (fixture.member.get(&shard).await.expect(200)["primary"] == servers[3].id()).then_some(())
+    })
+    .await;
+    fixture.member.post(&format!("{rollout}/abort"), json!({})).await.expect(200);
+
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_ne!(outcome["plan"]["id"], plan["id"]);
+    let last = fixture.member.get(outcome["plan"]["href"].as_str().unwrap()).await.expect(200);
+    assert_eq!(last["approvals"].as_array().unwrap().len(), 1);
+    assert_eq!(servers[1].query(&["GET", "hello"]).text(), "world");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn controller_proposes_the_second_plan_of_a_rejoin() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 2, 0).await;
+    let servers = &fixture.cluster.servers;
+    // The key is in slot 12182.
+    servers[1].query(&["SET", "foo", "kept"]);
+    let desired = json!({"shards": [{"nodes": [servers[0].address(), servers[1].address()]}], "prune": true});
+    let plan = fixture.propose(json!({"desired": desired, "start": true})).await;
+    fixture.approve(&plan).await;
+    let rollout = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
+    eventually("the plan starts", || async { (fixture.member.get(&rollout).await.status == 200).then_some(()) }).await;
+    fixture.wait_for_success(&rollout).await;
+
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "awaiting_approval", "{outcome}");
+    let first = fixture.member.get(&format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap())).await.expect(200);
+    assert_eq!((&first["state"], &first["continued_by"]), (&json!("succeeded"), &outcome["plan"]["id"]));
+    fixture.approve(&outcome["plan"]).await;
+
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!(outcome["status"], "done", "{outcome}");
+    assert_eq!((fixture.cluster.view(0).len(), fixture.cluster.primaries().len()), (2, 1));
+    assert!(servers.iter().all(|server| server.query(&["DBSIZE"]).number() == 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_fails_if_a_listed_node_is_down_after_the_rollout() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let new = fixture.cluster.add_server();
+    let [primary, replica, new] = [0, 3, new].map(|index| fixture.cluster.servers[index].address());
+    fixture.cluster.servers[3].kill_9();
+    let desired = json!({"shards": [{"nodes": [primary, replica, new]}]});
+    let plan = fixture.propose(json!({"desired": desired, "start": true})).await;
+    fixture.approve(&plan).await;
+
+    let outcome = wait_for_outcome(&fixture, &plan).await;
+    assert_eq!((&outcome["status"], &outcome["plan"]["state"]), (&json!("failed"), &json!("succeeded")), "{outcome}");
+    let codes: Vec<&Value> = outcome["shortfalls"].as_array().unwrap().iter().map(|item| &item["code"]).collect();
+    assert_eq!(codes, ["node-down"]);
+    let watch = fixture.member.cli(&["rollout", "watch", plan["id"].as_str().unwrap()]);
+    assert_eq!(watch.status.code(), Some(7), "{watch:?}");
+}
