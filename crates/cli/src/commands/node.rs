@@ -7,6 +7,7 @@ use slotkeeper_core::domain::{Host, NodeState};
 use slotkeeper_core::wire::{
     DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeStatusView, NodeView, PlanSummary, ServerView,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::format::{duration, iec};
 use slotkeeper_render::short_ids::ShortIds;
 use slotkeeper_render::short_ids::is_redis_id;
@@ -220,11 +221,12 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
 
 fn print_response(api: &Api, response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
+        // A new node is not in the cluster before its plan starts.
+        let settings = &settings.with_addresses(Addresses::of_nodes(std::slice::from_ref(&response.node)));
         let settings = &api.name_servers(settings);
-        let id = response.node.id.as_str();
-        let node = if is_redis_id(id) { response.node.address().to_string() } else { id.to_owned() };
+        let node = settings.addresses.name_node(response.node.id.as_str());
         let shard = settings.addresses.name_shard(response.shard.as_str());
-        let shard = if shard == node || shard == id { String::new() } else { format!(" of shard {shard}") };
+        let shard = if shard == node { String::new() } else { format!(" of shard {shard}") };
         let head =
             proposal::describe_effect(&format!("Node {node}{shard} {outcome}"), response.plan.as_ref(), response.epoch);
         let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);

@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use slotkeeper_core::domain::{Slot, hash_tag};
+use slotkeeper_render::addresses::Addresses;
 
 use crate::api::{Api, select_cluster};
 use crate::error::CliError;
@@ -72,7 +73,10 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
             let owner = explained.owner.as_ref().map_or("unassigned", |owner| owner.as_str());
             let mut explanation = vec![format!("slot {}: {owner}", explained.slot)];
             explanation.extend(explained.explanation);
-            output.text(&format_explanation(&explanation, output, api.addresses(&api.cluster).into()))
+            // Only the plan knows the servers that it will add.
+            let plan = explained.plan.and_then(|id| api.call(api.cluster.plan(&id).show()).ok());
+            let planned = settings.with_addresses(plan.as_ref().map(Addresses::of_plan).unwrap_or_default());
+            output.text(&format_explanation(&explanation, output, api.name_servers(&planned).addresses))
         }
         SlotCommand::OfKey(args) => hash_keys(args, output),
     }

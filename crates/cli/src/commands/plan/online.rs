@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use slotkeeper_client::{ClientError, PlanHandle};
-use slotkeeper_core::domain::{Digest, PlanId, PlanState, Slot};
+use slotkeeper_core::domain::{Address, Digest, PlanId, PlanState, ShardId, Slot};
 use slotkeeper_core::wire::plan::{GoalView, PlanView};
 use slotkeeper_core::wire::{
     ApprovalRequest, NodeRef, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Timestamp,
 };
+use slotkeeper_render::addresses::Addresses;
 use slotkeeper_render::screen::fit;
 
 use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
@@ -22,6 +23,7 @@ use crate::shared::node_spec::{parse_spec, parse_weight};
 use crate::shared::prompt::{confirm, require_interactive};
 use crate::shared::proposal::{require_approvable, review_url};
 use crate::term::output::{Format, escape, format_explanation};
+use crate::term::prefix::resolve_prefix;
 use crate::term::table::{left, render, right};
 
 const REASON_SHOWN: usize = 30;
@@ -233,17 +235,17 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
     let settings = &select_cluster(settings)?;
     let api = Api::open(settings)?;
     let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let plan = api.call(handle.show())?;
     if args.slot.is_some() || args.shard.is_some() {
         let slot = args.slot.map(Slot::new).transpose()?;
-        let shard = args.shard.as_deref().map(|text| api.shard(text)).transpose()?;
+        let shard = args.shard.as_deref().map(|text| find_shard(&plan, text)).transpose()?;
         let response = api.call(handle.explain(slot, shard.as_ref()))?;
         if !settings.output.is_human_readable() {
             return settings.output.json(&response);
         }
-        let addresses = api.addresses(&api.cluster).into();
+        let addresses = api.name_servers(&settings.with_addresses(Addresses::of_plan(&plan))).addresses;
         return settings.output.text(&format_explanation(&response.explanation, settings.output, addresses));
     }
-    let plan = api.call(handle.show())?;
     if settings.output.format == Format::Html {
         super::export(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
     } else if args.curve && settings.output.is_human_readable() {
@@ -253,6 +255,17 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
     } else {
         settings.output.json(&plan)
     }
+}
+
+/// Resolves an ID, an ID prefix or an address among the shards of a plan. The cluster may not have them all.
+fn find_shard(plan: &PlanView, text: &str) -> Result<ShardId, CliError> {
+    if let Ok(address) = text.parse::<Address>()
+        && let Some(shard) = plan.shards.iter().find(|shard| shard.addresses.contains(&address))
+    {
+        return Ok(shard.id.clone());
+    }
+    let ids = plan.shards.iter().map(|shard| shard.id.as_str());
+    resolve_prefix("shard", text, ids, Exit::NotFound)?.parse().map_err(CliError::from)
 }
 
 pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> {
@@ -269,12 +282,7 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
 /// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.
 fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> CliError {
     api::with_next_command(error, settings, |problem| match (problem.code.as_str(), problem.state.as_deref()) {
-        // A reviewer who refreshes the plan becomes its author.
-        ("plan-stale", _) => Some(format!(
-            "plan refresh {}    # the author should run this: refreshing makes you the author, and the policy \
-             may forbid approving your own plan",
-            plan.id()
-        )),
+        ("plan-stale", _) => Some(format!("plan refresh {}", plan.id())),
         // `plan show` prints the approval command with the digest and required acknowledgements.
         ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
         // A plan keeps the approval policy that it was created under. A policy change therefore takes effect only after
@@ -337,11 +345,9 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
         let slots = plan.summary.slots + plan.summary.assigned;
         confirm(settings, &format!("Start {} and move {slots} slots in cluster {}?", plan.id, settings.cluster))?;
     }
-    let response =
-        api.try_while("checking the nodes and rehearsing the moves", handle.start(&body)).or_else(|error| {
-            rollout::retry::already_started(&error, &api, &handle, settings)?
-                .ok_or_else(|| review_error(error, &handle, settings))
-        })?;
+    let response = api
+        .try_while("checking the nodes and rehearsing the moves", handle.start(&body))
+        .map_err(|error| review_error(error, &handle, settings))?;
     if args.watch {
         return rollout::watch(&api, &handle, settings);
     }

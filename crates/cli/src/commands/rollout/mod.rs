@@ -1,7 +1,7 @@
 //! `slotkeeper rollout`: monitors and controls rollouts.
 
-pub mod retry;
 mod pause;
+mod retry;
 mod verdict;
 mod watch;
 

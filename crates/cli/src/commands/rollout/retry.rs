@@ -9,25 +9,6 @@ use crate::api::Api;
 use crate::error::CliError;
 use crate::settings::Settings;
 
-/// Handles an `error` from `plan start`. If the plan's rollout had already started, returns that rollout so that the
-/// command can succeed. Returns `None` for other errors, or if the rollout was since aborted or rolled back.
-pub fn already_started(
-    error: &ClientError,
-    api: &Api,
-    plan: &PlanHandle,
-    settings: &Settings,
-) -> Result<Option<RolloutResponse>, CliError> {
-    let ClientError::Problem(problem) = error else { return Ok(None) };
-    if problem.code != "rollout-active" || problem.plan.as_deref() != Some(plan.id().as_str()) {
-        return Ok(None);
-    }
-    let is_started = |response: &RolloutResponse| {
-        use RolloutState::{Blocked, CompletedWithDataLoss, Paused, Running, Succeeded};
-        matches!(response.rollout.state, Running | Paused | Blocked | Succeeded | CompletedWithDataLoss)
-    };
-    Ok(Some(fetch(api, plan)?).filter(is_started).inspect(|response| note_unchanged(response, settings)))
-}
-
 /// Handles an `error` from the rollout command `verb`. If the rollout is already in the requested state, returns the
 /// rollout so that the command can succeed.
 pub fn already_applied(

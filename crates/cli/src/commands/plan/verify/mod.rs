@@ -101,15 +101,19 @@ pub fn run(args: &VerifyArgs, output: Output) -> Result<(), CliError> {
     report(&Report { ok: violations.is_empty(), plan: plan.id, verified, unchecked, violations, explanation }, output)
 }
 
-/// Adds the nodes that a topology does not list because they have not joined: those that the plan joins, and the
-/// primaries of empty draining shards.
+/// Adds the nodes that a topology does not list yet: those that the plan adds, and the primaries of empty draining
+/// shards.
 fn with_unjoined_nodes(plan: &Plan, mut source: ClusterFile) -> ClusterFile {
     let joins = plan.body.actions.iter().filter(|action| matches!(action.kind, ActionKind::Join { .. }));
     let joining: BTreeSet<&NodeId> = joins.flat_map(|action| action.kind.nodes()).collect();
+    // The other drivers add a node without an action.
+    let needs_join = plan.driver.capabilities().observes_nodes || plan.base.cluster_id.as_str() == OFFLINE;
     for change in &plan.body.shards {
+        let is_known = source.shards.binary_search_by(|shard| shard.id.cmp(&change.id)).is_ok();
         let is_unused = change.state == ShardState::Draining && change.before == 0;
         for (rank, PlanNode { id, address }) in plan.nodes.get(&change.id).into_iter().flatten().enumerate() {
-            let is_unjoined = joining.contains(id) || rank == 0 && is_unused;
+            let is_added = joining.contains(id) || !needs_join && (is_known || change.before == 0);
+            let is_unjoined = is_added || rank == 0 && is_unused;
             if !is_unjoined || source.nodes.iter().any(|node| node.id == *id) {
                 continue;
             }
@@ -126,7 +130,7 @@ fn with_unjoined_nodes(plan: &Plan, mut source: ClusterFile) -> ClusterFile {
             }
             let mut hosts = plan.body.placement.iter().flat_map(|placement| &placement.hosts);
             let zone = hosts.find(|placed| placed.host == address.host).and_then(|placed| placed.zone.clone());
-            let state = if joining.contains(id) { NodeState::Active } else { NodeState::Draining };
+            let state = if is_added { NodeState::Active } else { NodeState::Draining };
             let Address { host, port } = address.clone();
             source.nodes.push(Node { id: id.clone(), host, port, zone, state, announced: None });
         }
@@ -259,6 +263,8 @@ fn desired_shards(plan: &Plan, source: &ClusterFile) -> Result<Vec<Shard>, CliEr
     }
     // `CLUSTER NODES` output has no shard weights, so it cannot confirm the weights in a plan from a controller.
     let knows_weights = source.is_topology() || plan.base.cluster_id.as_str() == OFFLINE;
+    // The intent lists neither undrains nor the drains of empty shards. At its base version, only the plan causes them.
+    let is_base = source.version == plan.base.version && plan.base.cluster_id.as_str() != OFFLINE;
     for shard in &mut shards {
         let Some(change) = plan.body.shards.iter().find(|change| change.id == shard.id) else {
             return Err(base_mismatch(&format!("shard {} is not in the plan", shard.id)));
@@ -271,6 +277,8 @@ fn desired_shards(plan: &Plan, source: &ClusterFile) -> Result<Vec<Shard>, CliEr
         }
         if !knows_weights {
             shard.weight = change.weight;
+        }
+        if !knows_weights || is_base {
             shard.state = change.state;
         }
         if (shard.weight, shard.state) != (change.weight, change.state) {
