@@ -1,7 +1,7 @@
 //! Desired-state changes and their plans.
 
 use slotkeeper_core::domain::{
-    ActionKind, CheckLevel, Digest, Limits, NodeFacts, PlanState, ShardState, SharedMap, Slot, SlotTable,
+    ActionKind, CheckLevel, Digest, Limits, NodeFacts, PlanState, ShardState, Slot, SlotTable,
 };
 use slotkeeper_planner::Facts;
 
@@ -11,9 +11,9 @@ use crate::state::SteerVerb;
 use crate::state::fixture::command;
 
 #[tokio::test]
-async fn node_and_plan_are_committed_in_one_entry() {
+async fn proposal_is_one_entry_that_only_adds_a_plan() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
-    let log = fixture.group.log().len();
+    let (log, before) = (fixture.group.log().len(), fixture.cluster());
     let changed = fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
     assert_eq!(fixture.group.log().len(), log + 1, "one entry");
     let record = changed.plan.unwrap();
@@ -32,7 +32,7 @@ async fn node_and_plan_are_committed_in_one_entry() {
         (receipt.plan.as_ref(), receipt.node, receipt.shard),
         (Some(&plan.id), Some(id("node-d")), Some(id("d")))
     );
-    assert_eq!(fixture.cluster().table.count_of(&id("d")), 0, "nothing has moved");
+    assert_eq!(Cluster { plans: before.plans.clone(), plans_proposed: 0, ..(*fixture.cluster()).clone() }, *before);
     assert_eq!(fixture.cluster().plans[&plan.id], record);
 }
 
@@ -44,17 +44,11 @@ async fn dry_run_returns_the_same_plan_and_stores_nothing() {
     let dry = fixture.controller.change(&admin(), &main(), changes.clone(), Some(balance()), true).await.unwrap();
     assert!(dry.receipt.is_none());
     assert_eq!((fixture.group.log().len(), fixture.cluster()), (log, before));
-    assert!(dry.cluster.shards.contains_key(&id("d")));
+    assert_eq!(dry.cluster, fixture.cluster());
     let (present, dry_plan) = (fixture.cluster().version(), Arc::clone(&dry.plan.unwrap().plan));
     assert_eq!((dry.version, dry_plan.base.version), (present, present), "a dry run does not advance the epoch");
     let real = fixture.change(changes, balance()).await.unwrap();
     assert_eq!(dry_plan.body, real.plan.unwrap().plan.body);
-    let epoch = present.epoch;
-    let mut expected = Cluster { plans: SharedMap::new(), plans_proposed: 0, epoch, ..(*real.cluster).clone() };
-    expected.undo.authors.clear();
-    // Only a commit gives the new node an ownership number.
-    expected.ownership.clone_from(&dry.cluster.ownership);
-    assert_eq!(*dry.cluster, expected);
 }
 
 #[tokio::test]
@@ -71,10 +65,10 @@ async fn concurrent_change_causes_replanning() {
     fixture.group.inject_before_next(command(0, Op::Change { cluster: main(), changes: vec![weight] }));
     let changed = fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
     let body = &changed.plan.unwrap().plan.body;
-    let a = body.shards.iter().find(|shard| shard.id == id("a")).unwrap();
-    // Shard `a` has 2/5 of the total weight, so its share is 16384 * 2/5 = 6553.6 slots.
-    assert!((6553..=6554).contains(&a.after), "planned with the concurrently changed weight: {a:?}");
-    let attempts = fixture.group.log().iter().filter(|c| matches!(&c.op, Op::Change { plan: Some(_), .. })).count();
+    let d = body.shards.iter().find(|shard| shard.id == id("d")).unwrap();
+    // Shard `d` has 1/5 of the total weight, so its share is 16384 / 5 = 3276.8 slots.
+    assert_eq!(d.after, 3276, "planned with the concurrently changed weight: {d:?}");
+    let attempts = fixture.group.log().iter().filter(|c| matches!(&c.op, Op::Propose { .. })).count();
     assert_eq!(attempts, 2);
     assert_eq!(fixture.cluster().plans.len(), 1);
 }
@@ -173,13 +167,13 @@ async fn repeated_drain_reuses_the_open_plan() {
     let slower = Limits { slots_per_second: Some(9), ..DriverKind::Cache.default_limits() };
     let slower = Propose { limits: Some(slower), ..balance() };
     let other = fixture.change(vec![leaving("node-b")], slower).await.unwrap().plan.unwrap();
-    assert_eq!(plans(), 4);
     let first = fixture.change(vec![leaving("node-b")], balance()).await.unwrap().plan.unwrap();
     assert_ne!(first.plan.id, other.plan.id);
+    assert_eq!(plans(), 4);
     let withdraw = Op::Withdraw { cluster: main(), plan: first.plan.id.clone() };
     fixture.submit(withdraw).await.unwrap();
     let after = fixture.change(vec![leaving("node-b")], balance()).await.unwrap();
-    assert!(after.receipt.is_some() && plans() == 6, "{after:?}");
+    assert!(after.receipt.is_some() && plans() == 5, "{after:?}");
 }
 
 /// Simulates another member committing the same request first.
@@ -194,11 +188,10 @@ async fn concurrent_identical_drains_create_one_plan() {
         let after = fixture.cluster().with_changes(&changes).unwrap();
         let duplicate =
             draft::draft(&after, &changes, &balance(), &admin(), Instant(START_MS), &|| [7; 32], None).unwrap();
-        let (duplicate, changes) = (duplicate.plan.map(Arc::new), changes.clone());
-        let first = duplicate.as_ref().unwrap().id.clone();
-        fixture
-            .group
-            .inject_before_next(command(0, Op::Change { cluster: main(), changes: changes.clone(), plan: duplicate }));
+        let (duplicate, changes) = (Arc::new(duplicate.plan.unwrap()), changes.clone());
+        let first = duplicate.id.clone();
+        let request = Arc::new(ResolvedRequest { changes: changes.clone(), options: balance(), expectation: None });
+        fixture.group.inject_before_next(command(0, Op::Propose { cluster: main(), request, plan: duplicate }));
         let result = fixture.change(changes, balance()).await.unwrap();
         assert_eq!(result.plan.unwrap().plan.id, first);
         assert_eq!(fixture.cluster().plans.keys().collect::<Vec<_>>(), [&first], "drained before: {drained_before}");
@@ -233,15 +226,15 @@ async fn rejected_plan_is_not_written_to_the_log() {
 }
 
 #[tokio::test]
-async fn concurrent_proposal_is_superseded() {
+async fn concurrent_proposal_stays_open() {
     let fixture = Fixture::of(DriverKind::Cache, &[("a", "0-16383"), ("b", "")]).await;
     let other = draft::draft(&fixture.cluster(), &[], &balance(), &admin(), Instant(START_MS), &|| [7; 32], None);
     let other = Arc::new(other.unwrap().plan.unwrap());
     let propose = Op::propose(main(), Vec::new(), Arc::clone(&other));
     fixture.group.inject_before_next(command(0, propose));
-    let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
-    assert_eq!(record.plan.supersedes.as_ref(), Some(&other.id));
-    assert_eq!(fixture.cluster().plans[&other.id].state, PlanState::Superseded);
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    assert_eq!((record.state, &record.plan.supersedes), (PlanState::Proposed, &None));
+    assert_eq!(fixture.cluster().plans[&other.id].state, PlanState::Proposed);
 }
 
 #[tokio::test]
@@ -250,7 +243,7 @@ async fn concurrent_rejection_is_not_included_in_the_new_plan() {
     let drain = fixture.change(vec![Change::DrainShard { shard: id("a") }], balance()).await.unwrap().plan.unwrap();
     fixture.group.inject_before_next(command(0, Op::Reject { cluster: main(), plan: drain.plan.id.clone() }));
     let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    assert_eq!((record.plan.body.summary.slots, record.changes.len(), &record.plan.supersedes), (4096, 1, &None));
+    assert_eq!((record.plan.body.summary.slots, record.edits.len(), &record.plan.supersedes), (4096, 1, &None));
 }
 
 #[tokio::test]
@@ -281,8 +274,7 @@ async fn revert_of_an_aborted_plan_moves_only_its_own_slots() {
     fixture.begin(&first, 1).await;
     let (cluster, plan) = (main(), first.plan.id.clone());
     fixture.submit(Op::Steer { cluster, plan, verb: SteerVerb::Abort, acks: [].into() }).await.unwrap();
-    let refresh = Propose { supersedes: Some(first.plan.id.clone()), ..balance() };
-    let second = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
+    let second = fixture.refresh(&first.plan.id).await;
     fixture.execute(&second).await;
     let revert = Propose { reverts: Some(first.plan.id.clone()), ..balance() };
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
@@ -318,18 +310,19 @@ async fn revert_undrains_the_drained_shard() {
     let (log, drained) = (fixture.group.log().len(), fixture.cluster());
     let dry = fixture.controller.change(&admin(), &main(), Vec::new(), Some(revert.clone()), true).await.unwrap();
     assert_eq!((dry.version, fixture.group.log().len()), (drained.version(), log));
-    assert_eq!(dry.cluster.shards[&id("a")].value.state, ShardState::Active, "a dry run shows the result");
 
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
+    assert_eq!(dry.plan.unwrap().edits, undo.edits);
+    assert_eq!(fixture.cluster().topology(), drained.topology());
+    fixture.execute(&undo).await;
     let shard = fixture.cluster().shards[&id("a")].value.clone();
     assert_eq!(
         (shard.state, fixture.cluster().nodes[&id("node-a")].value.state),
         (ShardState::Active, NodeState::Active)
     );
-    assert_eq!(undo.plan.intent.add, [], "a withdrawal must not take the shard away");
+    assert_eq!(undo.plan.intent.add, [], "a rollback must not take the shard away");
     let emptied = undo.plan.checks.iter().find(|check| check.name.as_str() == "emptied").unwrap();
     assert_eq!(emptied.text, "d will own no slots but remain active: drain or remove them");
-    fixture.execute(&undo).await;
     let owners = |table: &SlotTable| Slot::all().map(|slot| table.owner(slot).cloned()).collect::<Vec<_>>();
     assert_eq!(owners(&fixture.cluster().table), owners(&before));
 
@@ -355,12 +348,12 @@ async fn revert_promotes_the_drained_primary_again() {
     assert_eq!(primary(), "replica");
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();
-    assert_eq!(fixture.cluster().nodes[&id("node-a")].value.state, NodeState::Active);
     let back = ActionKind::Promote { shard: id("a"), from: id("replica"), to: id("node-a") };
     let actions: Vec<_> = undo.plan.body.actions.iter().map(|action| action.kind.clone()).collect();
     assert_eq!(actions, [back]);
     fixture.execute(&undo).await;
     assert_eq!(primary(), "node-a");
+    assert_eq!(fixture.cluster().nodes[&id("node-a")].value.state, NodeState::Active);
 }
 
 #[tokio::test]
@@ -402,8 +395,7 @@ async fn plan_does_not_expire_early_after_the_clock_goes_back() {
 async fn a_refresh_replaces_its_predecessor() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
     let old = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
-    let refresh = Propose { supersedes: Some(old.plan.id.clone()), ..balance() };
-    let new = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
+    let new = fixture.refresh(&old.plan.id).await;
     let cluster = fixture.cluster();
     let old = &cluster.plans[&old.plan.id];
     assert_eq!((old.state, old.superseded_by.as_ref()), (PlanState::Superseded, Some(&new.plan.id)));
@@ -436,7 +428,10 @@ async fn invalid_limits_unknown_cluster_and_no_leader_fail() {
 #[tokio::test]
 async fn default_names_skip_used_names() {
     let fixture = Fixture::of(DriverKind::Cache, &[("shard-1", "0-16383"), ("b", "")]).await;
-    assert_eq!(fixture.controller.fresh_names_for(&main(), 1, &[]).unwrap(), [(id("node-2"), id("shard-2"))]);
-    let names = fixture.controller.fresh_names_for(&main(), 2, &["node-2", "shard-4"]).unwrap();
+    assert_eq!(
+        fixture.controller.fresh_names_for(&main(), &[id("h:1")], &[]).unwrap(),
+        [(id("node-2"), id("shard-2"))]
+    );
+    let names = fixture.controller.fresh_names_for(&main(), &[id("h:1"), id("h:2")], &["node-2", "shard-4"]).unwrap();
     assert_eq!(names, [(id("node-3"), id("shard-3")), (id("node-5"), id("shard-5"))]);
 }

@@ -42,18 +42,17 @@ fn replica(name: &str, port: u16) -> Change {
 }
 
 #[tokio::test]
-async fn failover_takes_one_epoch_and_discards_unreviewed_changes() {
-    for propose in [Some(balance()), None] {
-        let mut fleet = Fleet::new(FailoverMode::Automatic).await;
-        let changes = vec![add("d", 9001), replica("r1", 9002), Change::DrainShard { shard: id("b") }];
-        let open = fleet.fixture.controller.change(&admin(), &main(), changes, propose, false).await.unwrap();
-        assert_eq!(fleet.probe(2, &["node-a"]).await.epoch, open.cluster.epoch);
-        let after = fleet.probe(1, &["node-a"]).await;
-        assert_eq!((after.table.counts(), after.nodes.len()), (vec![0, 8192, 8192], 3));
-        assert_eq!(after.epoch.0, open.cluster.epoch.0 + 1);
-        assert!(after.is_idle());
-        assert!(open.plan.is_none_or(|open| after.plans[&open.plan.id].state == PlanState::Withdrawn));
-    }
+async fn failover_takes_one_epoch_and_ignores_open_plans() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let changes = vec![add("d", 9001), replica("r1", 9002), Change::DrainShard { shard: id("b") }];
+    let open = fleet.fixture.change(changes, balance()).await.unwrap();
+    assert_eq!(fleet.probe(2, &["node-a"]).await.epoch, open.cluster.epoch);
+    let after = fleet.probe(1, &["node-a"]).await;
+    assert_eq!((after.table.counts(), after.nodes.len()), (vec![0, 8192, 8192], 3));
+    assert_eq!(after.epoch.0, open.cluster.epoch.0 + 1);
+    assert!(after.is_idle());
+    let record = &after.plans[&open.plan.unwrap().plan.id];
+    assert!(record.is_open() && !after.stale_reasons(record).is_empty());
 }
 
 #[tokio::test]
@@ -103,10 +102,11 @@ async fn recovery_time_doubles_until_the_node_is_stable() {
 async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
     let mut fleet = Fleet::new(FailoverMode::Propose).await;
     let proposed = fleet.probe(5, &["node-a"]).await;
-    assert_eq!(proposed.open_plan().unwrap().state, PlanState::Proposed);
+    assert_eq!(proposed.open_failover().unwrap().state, PlanState::Proposed);
+    assert_eq!(proposed.nodes[&id::<NodeId>("node-a")].value.state, NodeState::Active);
     assert_eq!((proposed.table.counts(), proposed.plans.len()), (vec![5461, 5462, 5461], 1));
     assert!(fleet.probe(11, &[]).await.is_idle());
-    let plan = fleet.probe(3, &["node-a"]).await.open_plan().unwrap().plan.id.clone();
+    let plan = fleet.probe(3, &["node-a"]).await.open_failover().unwrap().plan.id.clone();
     fleet.fixture.submit(Op::Reject { cluster: main(), plan }).await.unwrap();
     assert!(fleet.probe(5, &["node-a"]).await.is_idle());
 }
@@ -120,7 +120,7 @@ async fn recovered_node_returns_without_a_flush_or_an_acknowledgement() {
 }
 
 #[tokio::test]
-async fn return_waits_for_other_plans_and_is_proposed_once() {
+async fn return_is_proposed_once_beside_other_plans() {
     let mut fleet = Fleet::new(FailoverMode::Automatic).await;
     let policy = Some(Policy { plain_keys: true, ..fleet.fixture.cluster().policy.clone() });
     fleet.fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
@@ -128,11 +128,10 @@ async fn return_waits_for_other_plans_and_is_proposed_once() {
     let warning = failover.checks.iter().find(|check| check.name.as_str() == "stale-cache").unwrap();
     assert_eq!(warning.level, slotkeeper_core::domain::CheckLevel::Warn);
     let plan = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap().plan.id.clone();
-    assert_eq!(fleet.probe(15, &[]).await.open_plan().unwrap().plan.id, plan);
-    fleet.fixture.submit(Op::Withdraw { cluster: main(), plan }).await.unwrap();
-    assert_eq!(fleet.probe(1, &[]).await.returning_nodes().len(), 1);
-    // A new plan inherits the pending change that returns the node to service, so it must also warn of `stale-cache`.
-    let record = fleet.fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
+    let recovered = fleet.probe(15, &[]).await;
+    assert!(recovered.plans[&plan].is_open());
+    assert_eq!(recovered.nodes[&id::<NodeId>("node-a")].value.state, NodeState::Lost);
+    let record = recovered.open_failover().unwrap();
     assert!(record.plan.checks.iter().any(|check| check.name.as_str() == "stale-cache" && check.needs_ack));
     fleet.fixture.submit(Op::Reject { cluster: main(), plan: record.plan.id.clone() }).await.unwrap();
     assert!(fleet.probe(5, &[]).await.is_idle());

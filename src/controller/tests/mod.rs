@@ -3,7 +3,9 @@
 mod background;
 mod change;
 mod failover;
+mod interleaving;
 mod maintenance;
+mod requests;
 mod placement;
 mod review;
 mod preflight;
@@ -56,6 +58,10 @@ impl Fixture {
 
     async fn change(&self, changes: Vec<Change>, propose: Propose) -> Result<ChangeResult, ControlError> {
         self.controller.change(&admin(), &main(), changes, Some(propose), false).await
+    }
+
+    async fn refresh(&self, plan: &PlanId) -> Arc<PlanRecord> {
+        self.controller.refresh(&admin(), &main(), plan, false).await.unwrap().0.plan.unwrap()
     }
 
     fn cluster(&self) -> Arc<Cluster> {

@@ -110,7 +110,7 @@ async fn revert_does_not_move_the_last_active_node_of_a_shard() {
 async fn placement_is_stale_after_a_zone_change() {
     let fixture = single_zone_shards().await;
     let record = fixture.change(Vec::new(), one_replica()).await.unwrap().plan.unwrap();
-    assert_eq!(Vec::<String>::new(), fixture.cluster().stale_reasons(&record.plan));
+    assert_eq!(Vec::<String>::new(), fixture.cluster().stale_reasons(&record));
     let change = Change::SetNode {
         node: id("node-a"),
         if_match: None,
@@ -122,7 +122,7 @@ async fn placement_is_stale_after_a_zone_change() {
     fixture.controller.change(&admin(), &main(), vec![change], None, false).await.unwrap();
     assert_eq!(
         vec!["the zone or address of a node in the placement has changed".to_owned()],
-        fixture.cluster().stale_reasons(&record.plan)
+        fixture.cluster().stale_reasons(&record)
     );
 }
 

@@ -63,7 +63,7 @@ async fn rollback_discards_the_changes() {
     let revert = fixture.change(Vec::new(), Propose { reverts: Some(plan.clone()), ..balance() }).await.unwrap_err();
     assert!(matches!(revert, ControlError::Rejected(Rejection::PlanState { .. })), "{revert}");
     // Withdrawing the finished plan must fail, and must not undo a drain that was requested later.
-    fixture.change(vec![drain("node-a")], balance()).await.unwrap();
+    fixture.begin(&fixture.change(vec![drain("node-a")], balance()).await.unwrap().plan.unwrap(), 0).await;
     assert!(fixture.submit(Op::Withdraw { cluster: main(), plan }).await.is_err());
     assert_eq!(fixture.cluster().shards[&id("a")].value.state, ShardState::Draining);
 }

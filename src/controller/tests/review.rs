@@ -67,6 +67,7 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
     };
     // Shard a spans two zones. Shards b and c have never had a replica, which is not this plan's doing.
     let zone = Some(Zone::new("z1").unwrap());
+    let mut changes = Vec::new();
     for (change, zoned) in [
         (replica("node-r", 7400, "a", "z2"), "node-a"),
         (add("d", 7300), "node-a"),
@@ -81,9 +82,9 @@ async fn checks_are_sorted_by_level_and_name_the_shards() {
             zone: Some(zone.clone()),
             verified: false,
         };
-        fixture.controller.change(&admin(), &main(), vec![change, set], None, false).await.unwrap();
+        changes.extend([change, set]);
     }
-    let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
+    let record = fixture.change(changes, balance()).await.unwrap().plan.unwrap();
     let names: Vec<_> = record.plan.checks.iter().map(|check| (check.level, check.name.as_str())).collect();
     let expected = [
         (CheckLevel::Warn, "single-node-shard"),
@@ -127,9 +128,8 @@ async fn explanation_covers_pinned_moved_and_kept_slots() {
     let pinned = explain(3);
     assert_eq!((pinned.plan.as_ref(), pinned.owner.as_ref()), (Some(&plan.id), Some(&id("a"))));
     assert_eq!(
-        pinned.because[1..5],
+        pinned.because[1..4],
         [
-            "the slot is pinned to this shard, so plans do not move it".to_owned(),
             format!("plan {} is proposed:", plan.id),
             "slot 3 stays with a".to_owned(),
             "the slot is pinned to a, so plans do not move it".to_owned()
@@ -203,7 +203,6 @@ async fn plan_says_whether_keys_are_migrated() {
 #[tokio::test]
 async fn new_weight_does_not_hide_that_a_shard_is_added() {
     let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
-    fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
     let weight = Weight::new(2).unwrap();
     let reweight = Change::SetShard {
         shard: id("d"),
@@ -213,6 +212,6 @@ async fn new_weight_does_not_hide_that_a_shard_is_added() {
         max_slots: None,
         pinned: None,
     };
-    let record = fixture.change(vec![reweight], balance()).await.unwrap().plan.unwrap();
+    let record = fixture.change(vec![add("d", 7300), reweight], balance()).await.unwrap().plan.unwrap();
     assert_eq!(record.plan.intent.add, [(id("d"), weight)]);
 }

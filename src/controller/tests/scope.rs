@@ -28,8 +28,7 @@ async fn abort_and_refresh(changes: Vec<Change>, expected: [u32; 4]) {
         .submit(Op::Steer { cluster: main(), plan: plan.clone(), verb: SteerVerb::Abort, acks: [].into() })
         .await
         .unwrap();
-    let refresh = Propose { goal: first.plan.requested_goal(), supersedes: Some(plan), ..balance() };
-    let second = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
+    let second = fixture.refresh(&plan).await;
     assert!(second.plan.body.summary.slots < first.plan.body.summary.slots);
     assert_eq!(counts_after(&second), counts_after(&first));
 }

@@ -1,5 +1,7 @@
 //! Importing the topology of another group.
 
+use std::collections::BTreeSet;
+
 use slotkeeper_core::domain::{Moving, Serving, Topology};
 
 use super::*;

@@ -42,7 +42,9 @@ fn running(plan: Plan) -> PlanRecord {
         plan: Arc::new(plan),
         sequence: 0,
         revision: 1,
-        changes: Arc::default(),
+        request: Arc::default(),
+        edits: Arc::default(),
+        earlier: Vec::new(),
         authors: BTreeSet::new(),
         discarded: Arc::default(),
         state: PlanState::Running,
@@ -53,6 +55,7 @@ fn running(plan: Plan) -> PlanRecord {
         start_by: None,
         start_failure: None,
         rollout: Some(rollout),
+        verdict: None,
     }
 }
 

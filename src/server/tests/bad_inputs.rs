@@ -134,7 +134,7 @@ async fn replay_after_resource_deletion_returns_409() {
     let server = Server::start().await;
     server.import_two().await;
     let key = [JSON, "idempotency-key: k1"];
-    let body = br#"{"host":"h","port":1,"propose":false}"#;
+    let body = br#"{"host":"h","port":1,"weight":0}"#;
     let add = || server.send(Role::Admin, "POST", "/v1/clusters/default/nodes", &key, body);
     let added = add().await;
     let (node, revision) = (added.header("location").unwrap(), added.header("etag").unwrap());

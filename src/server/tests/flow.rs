@@ -100,24 +100,28 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     assert_eq!((201, Some("\"r1\"")), (added.status, added.header("etag")));
     let body = added.json();
     let (node, shard) = (body["node"]["id"].as_str().unwrap(), body["shard"].as_str().unwrap());
-    assert_eq!(format!("{CLUSTER}/nodes/{node}"), added.header("location").unwrap());
+    assert_eq!(body["plan"]["href"], added.header("location").unwrap());
+    server.get(&format!("{CLUSTER}/nodes/{node}")).await.problem(404);
     assert_eq!(5461, body["plan"]["slots"]);
     let plan = server.get(body["plan"]["href"].as_str().unwrap()).await.json();
     assert_eq!(body["plan"]["digest"], plan["digest"]);
     let duplicate =
         server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), r#"{"host":"h","port":1}"#).await;
     assert_eq!((200, &plan["id"]), (duplicate.status, &duplicate.json()["plan"]["id"]));
+    // A node without weight needs no plan.
+    let spare = r#"{"host":"h","port":1,"weight":0}"#;
+    let spare = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), spare).await;
+    assert_eq!(format!("{CLUSTER}/nodes/{node}"), spare.header("location").unwrap());
     let heavier = r#"{"host":"h","port":1,"weight":2}"#;
     let conflicting = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), heavier).await;
     assert_eq!("already-exists", conflicting.problem(409));
     let drained =
-        server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes/{node}/drain"), r#"{"propose":false}"#).await;
+        server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes/{node}/drain"), r#"{"keep":true}"#).await;
     assert_eq!(
         ("draining", &Value::Null),
         (drained.json()["node"]["state"].as_str().unwrap(), &drained.json()["plan"])
     );
-    let undrained =
-        server.send(Role::Operator, "DELETE", &format!("{CLUSTER}/nodes/{node}/drain?propose=false"), &[], b"").await;
+    let undrained = server.send(Role::Operator, "DELETE", &format!("{CLUSTER}/nodes/{node}/drain"), &[], b"").await;
     assert_eq!("active", undrained.json()["node"]["state"]);
     let path = format!("{CLUSTER}/nodes/{node}");
     let revision = server.get(&path).await.header("etag").unwrap().to_owned();
@@ -201,7 +205,7 @@ async fn idempotent_replay_returns_the_original_result() {
     assert_eq!(first.json()["plan"], second.json()["plan"]);
     let other = add(br#"{"host":"h","port":2}"#).await;
     assert_eq!("idempotency-mismatch", other.problem(422));
-    assert_eq!(3, server.get("/v1/clusters/default/nodes").await.json()["items"].as_array().unwrap().len());
+    assert_eq!(1, server.get("/v1/clusters/default/plans").await.json()["items"].as_array().unwrap().len());
     for bad in ["idempotency-key: ", &format!("idempotency-key: {}", "x".repeat(129))] {
         let headers = ["content-type: application/json", bad];
         let response = server.send(Role::Operator, "POST", "/v1/clusters/default/nodes", &headers, b"{}").await;
@@ -221,7 +225,7 @@ async fn each_cluster_has_its_own_idempotency_keys() {
         for path in ["/v1/clusters/default/nodes", "/v1/clusters/eu/nodes"] {
             let added = server.send(Role::Operator, "POST", path, &headers, br#"{"host":"h","port":1}"#).await;
             assert_eq!(201, added.status, "{}", added.json());
-            assert_eq!(1, server.get(path).await.json()["items"].as_array().unwrap().len());
+            assert_eq!(1, server.get(&path.replace("nodes", "plans")).await.json()["items"].as_array().unwrap().len());
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The `OpenAPI` document and the metrics endpoint.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::fixture::Server;
 use crate::server::openapi;
@@ -74,6 +74,42 @@ fn every_schema_reference_resolves() {
     for reference in found {
         let pointer = reference.strip_prefix('#').expect("a local reference");
         assert!(document.pointer(pointer).is_some(), "{reference}");
+    }
+}
+
+/// Describes the type of a schema, whether or not it allows `null`.
+fn describe_type(document: &serde_json::Value, schema: &serde_json::Value) -> String {
+    if let Some(reference) = schema["$ref"].as_str() {
+        let target = document.pointer(&reference[1..]).unwrap();
+        return if target["type"] == "object" { reference.to_owned() } else { describe_type(document, target) };
+    }
+    if let Some(choices) = schema["oneOf"].as_array() {
+        return choices.iter().map(|choice| describe_type(document, choice)).collect();
+    }
+    match schema["type"].get(0).unwrap_or(&schema["type"]).as_str().expect("the schema has a type") {
+        "null" => String::new(),
+        "array" => format!("[{}]", describe_type(document, &schema["items"])),
+        name => name.to_owned(),
+    }
+}
+
+#[test]
+fn views_of_one_resource_give_a_field_one_type() {
+    let document = openapi();
+    for views in [
+        &["PlanItem", "PlanSummary", "PlanView"][..],
+        &["RolloutBrief", "RolloutView"],
+        &["NodeView", "NodeAddress", "TopologyNodeBody", "NodeSpec", "NodeAdd", "NodePatch"],
+        &["ShardView", "ShardChangeView", "ShardPatch"],
+        &["OutcomeView", "PlanResponse", "NodeResponse"],
+    ] {
+        let mut types = BTreeMap::new();
+        for view in views {
+            for (field, schema) in document["components"]["schemas"][view]["properties"].as_object().unwrap() {
+                let found = describe_type(&document, schema);
+                assert_eq!(*types.entry(field).or_insert_with(|| found.clone()), found, "{view}.{field}");
+            }
+        }
     }
 }
 

@@ -1,10 +1,12 @@
-//! Who owns a plan, how calls add up to one, and what a repeated call does.
+//! How the plans of several requests relate, what a repeated call does, and the outcome of a request.
 
 use serde_json::{Value, json};
 use slotkeeper_core::domain::Role::{self, Admin, Approver, Operator};
 use slotkeeper_test_support::eventually_every;
 
 use super::fixture::{Server, TestResponse};
+use crate::controller::{Caller, Op};
+use crate::state::fixture::id;
 
 const CLUSTER: &str = "/v1/clusters/default";
 
@@ -40,6 +42,27 @@ impl Team {
         self.0.get(&format!("{CLUSTER}/{}", path_of(plan, ""))).await.json()
     }
 
+    /// Returns the status of a request, followed by the codes of its shortfalls.
+    async fn outcome(&self, plan: &Value, query: &str) -> String {
+        let outcome = self.0.get(&format!("{CLUSTER}/{}{query}", path_of(plan, "/outcome"))).await.json();
+        let codes = outcome["shortfalls"].as_array().into_iter().flatten().map(|shortfall| &shortfall["code"]);
+        let words = std::iter::once(&outcome["status"]).chain(codes);
+        words.map(|word| word.as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Starts an approved plan, and acts as its mover and its executor.
+    async fn execute(&self, plan: &Value) {
+        self.ask(Operator, &path_of(plan, "/rollout"), json!({})).await;
+        for action in plan["actions"].as_array().unwrap() {
+            for verb in ["begin", "done"] {
+                let step = format!("/rollout/actions/{}/{verb}", action["id"].as_str().unwrap());
+                self.ask(Role::Mover, &path_of(plan, &step), json!({})).await;
+            }
+        }
+        let complete = Op::Complete { cluster: id("default"), plan: id(plan["id"].as_str().unwrap()) };
+        self.0.controller.submit(&Caller::system("executor"), complete).await.unwrap();
+    }
+
     async fn approve(&self, plan: &Value) {
         self.ask(Approver, &path_of(plan, "/approvals"), json!({"digest": plan["digest"], "acks": []})).await;
     }
@@ -54,23 +77,22 @@ fn list_ids(numbers: &[u32]) -> Value {
 }
 
 #[tokio::test]
-async fn plan_of_a_colleague_stays_unless_it_is_named() {
+async fn open_plans_affect_neither_each_other_nor_the_cluster() {
     let team = Team::start().await;
+    let topology = || team.0.controller.cluster(&id("default")).unwrap().topology();
+    let before = topology();
     let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
     team.approve(&plan).await;
     let plan = team.show(&plan).await;
-    for (path, body) in [
-        ("nodes", json!({"host": "10.0.0.5", "port": 7000})),
-        ("nodes", json!({"host": "10.0.0.5", "port": 7000, "propose": false})),
-        ("nodes/10.0.0.1:7000/drain", json!({"start": true})),
-        ("shards/10.0.0.2:7000/drain", json!({})),
-        ("plans", json!({})),
-        ("plans?dry_run=true", json!({"reweight": {"10.0.0.2:7000": 2}})),
-        ("plans", json!({"desired": {"drain": ["10.0.0.1:7000"]}})),
-        ("plans", json!({"desired": {"nodes": ["10.0.0.1:7000"]}})),
+    for (role, path, body, drained) in [
+        (Admin, "nodes", json!({"address": "10.0.0.5:7000"}), &[][..]),
+        (Admin, "nodes/10.0.0.1:7000/drain", json!({"start": true}), &[1]),
+        (Admin, "plans", json!({"reweight": {"10.0.0.2:7000": 2}}), &[]),
+        (Operator, "shards/10.0.0.2:7000/drain", json!({}), &[2]),
+        (Operator, "plans", json!({"desired": {"drain": ["10.0.0.3:7000"]}}), &[3]),
     ] {
-        let refused = team.post(Admin, path, body).await;
-        assert_eq!((refused.problem(409).as_str(), &refused.json()["plan"]), ("plan-open", &plan["id"]), "{path}");
+        let other = team.ask(role, path, body).await;
+        assert_eq!((&other["state"], &other["intent"]["drain"]), (&json!("proposed"), &list_ids(drained)), "{path}");
     }
     for role in [Admin, Operator] {
         assert!(team.ask(role, "nodes", json!({"host": "10.0.0.2", "port": 7000, "start": true})).await.is_null());
@@ -79,51 +101,146 @@ async fn plan_of_a_colleague_stays_unless_it_is_named() {
         );
     }
     assert_eq!(team.show(&plan).await, plan);
-
-    team.ask(Admin, &path_of(&plan, "/refresh"), json!({})).await;
-    assert_eq!(team.post(Admin, "shards/10.0.0.2:7000/drain", json!({})).await.problem(409), "plan-open");
-    let both = team.ask(Operator, "shards/10.0.0.2:7000/drain", json!({})).await;
-    assert_eq!(both["intent"]["remove"], list_ids(&[1, 2]));
+    let open = team.0.get(&format!("{CLUSTER}/plans?state=proposed")).await.json();
+    assert_eq!(open["items"].as_array().unwrap().len(), 5);
+    assert_eq!(topology(), before);
 }
 
 #[tokio::test]
-async fn pending_changes_of_a_colleague_are_not_inherited() {
+async fn response_names_the_other_open_plans_of_the_caller() {
     let team = Team::start().await;
-    team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"propose": false})).await;
-    assert_eq!(team.post(Admin, "nodes/10.0.0.2:7000/drain", json!({})).await.problem(409), "plan-open");
-    assert_eq!(team.ask(Admin, "plans", json!({})).await["intent"]["remove"], list_ids(&[1]));
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    for (role, is_named) in [(Operator, true), (Admin, false)] {
+        let notes = team.post(role, "nodes/10.0.0.2:7000/drain", json!({})).await.json()["notes"].to_string();
+        assert_eq!(notes.contains(plan["id"].as_str().unwrap()), is_named, "{notes}");
+    }
 }
 
 #[tokio::test]
-async fn whole_goal_replaces_the_earlier_plan() {
+async fn amendment_keeps_nothing_of_the_replaced_plan() {
     let team = Team::start().await;
-    let add = json!([{"host": "10.0.0.5", "port": 7000}]);
-    let typo = json!({"add": add, "drain": ["10.0.0.1:7000"], "reweight": {"10.0.0.3:7000": 3}, "reason": "typo"});
-    team.ask(Operator, "plans", typo).await;
-    let goal = json!({"desired": {"drain": ["10.0.0.2:7000"]}});
-    let plan = team.ask(Operator, "plans", goal.clone()).await;
+    let typo = json!({"add": ["10.0.0.5:7000"], "drain": ["10.0.0.1:7000"], "reweight": {"10.0.0.3:7000": 3}, "reason": "typo"});
+    let typo = team.ask(Operator, "plans", typo).await;
+    team.approve(&typo).await;
+    let amendment = json!({"drain": ["10.0.0.2:7000"], "replaces": typo["id"]});
+    assert_eq!(team.post(Admin, "plans", amendment.clone()).await.problem(403), "forbidden");
+    let plan = team.ask(Operator, "plans", amendment).await;
     let intent = &plan["intent"];
     assert_eq!((&plan["summary"]["slots"], &intent["remove"]), (&json!(4096), &list_ids(&[2])));
     assert_eq!([&intent["add"], &intent["reweight"], &intent["reason"]], [&json!([]), &json!([]), &json!("")]);
-    assert_eq!(team.ask(Operator, "plans", goal).await["id"], plan["id"]);
+    assert_eq!((&plan["state"], &plan["supersedes"]), (&json!("proposed"), &typo["id"]));
+    assert_eq!(team.outcome(&typo, "").await, "failed plan-closed");
+    for (replaced, status) in [(&typo["id"], 409), (&json!("p-unknown"), 404)] {
+        team.post(Operator, "plans", json!({"drain": ["10.0.0.3:7000"], "replaces": replaced})).await.problem(status);
+    }
 
-    assert!(team.ask(Operator, "plans", json!({"desired": {"nodes": ["10.0.0.2:7000"]}})).await.is_null());
+    let nothing = json!({"desired": {"nodes": ["10.0.0.2:7000"]}, "replaces": plan["id"]});
+    assert!(team.ask(Operator, "plans", nothing).await.is_null());
     assert_eq!(team.show(&plan).await["state"], "withdrawn");
 }
 
 #[tokio::test]
-async fn later_calls_keep_what_earlier_ones_asked_for() {
+async fn undrain_does_not_pretend_to_cancel_an_open_plan() {
     let team = Team::start().await;
-    let limits = json!({"slots_per_second": 5, "slots_per_move": 32});
-    let goal = json!({"kind": "budget", "max_moves": 12288});
-    let first = json!({"drain": ["10.0.0.1:7000"], "keep": true, "limits": limits, "goal": goal});
-    let first = team.ask(Operator, "plans", first).await;
-    team.ask(Operator, "nodes/10.0.0.2:7000/drain", json!({})).await;
-    let faster = json!({"drain": ["10.0.0.3:7000"], "limits": {"slots_per_second": 500}});
-    let last = team.ask(Operator, "plans", faster).await;
-    assert_eq!((&last["limits"], &last["intent"]["goal"]), (&first["limits"], &goal));
-    assert_eq!((&last["intent"]["drain"], &last["intent"]["remove"]), (&list_ids(&[1, 2, 3]), &list_ids(&[2, 3])));
-    assert_eq!(team.post(Operator, "plans", json!({"goal": {"kind": "balance"}})).await.problem(409), "plan-open");
+    team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    for kind in ["nodes", "shards"] {
+        let path = format!("{CLUSTER}/{kind}/10.0.0.1:7000/drain");
+        assert_eq!(team.0.as_role(Operator, "DELETE", &path, "").await.problem(409), "conflict");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn concurrent_additions_get_one_plan_and_one_id_for_each_address() {
+    let team = Team::start().await;
+    let add = async |address: &str| {
+        let response = team.post(Operator, "nodes", json!({"address": address})).await;
+        assert!(response.status < 300, "{}", response.json());
+        ["plan", "node"].map(|field| response.json()[field]["id"].clone())
+    };
+    let added = futures::future::join_all(["h:1", "h:2", "h:1", "h:2"].map(|address| add(address))).await;
+    assert_eq!(added[..2], added[2..]);
+    assert!(added[0][0] != added[1][0] && added[0][1] != added[1][1], "{added:?}");
+    assert_eq!(add("h:2").await, added[1]);
+    assert_eq!(team.0.get(&format!("{CLUSTER}/plans")).await.json()["items"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn two_open_additions_run_in_either_order() {
+    let team = Team::start().await;
+    let first = team.ask(Operator, "nodes", json!({"address": "h:1"})).await;
+    let second = team.ask(Admin, "nodes", json!({"address": "h:2"})).await;
+    team.approve(&second).await;
+    team.execute(&second).await;
+    assert_eq!(team.outcome(&first, "").await, "blocked cannot-start");
+    let refreshed = team.ask(Operator, &path_of(&first, "/refresh"), json!({})).await;
+    team.approve(&refreshed).await;
+    team.execute(&refreshed).await;
+    assert_eq!(team.outcome(&first, "").await, "done");
+    for (address, node) in [("h:1", "node-1"), ("h:2", "node-2")] {
+        assert_eq!(team.0.get(&format!("{CLUSTER}/nodes/{address}")).await.json()["id"], node);
+    }
+}
+
+#[tokio::test]
+async fn all_forms_of_an_address_name_the_same_node() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "plans", json!({"add": ["[::1]:7000"]})).await;
+    for node in [json!({"address": "[::1]:7000"}), json!({"host": "::1", "port": 7000})] {
+        assert_eq!(team.ask(Operator, "plans", json!({"add": [node]})).await["id"], plan["id"]);
+        assert_eq!(team.ask(Operator, "nodes", node).await["id"], plan["id"]);
+    }
+    for (path, body, field) in [
+        ("nodes", json!({}), "address"),
+        ("nodes", json!({"address": "h"}), "address"),
+        ("nodes", json!({"address": "h:0"}), "address"),
+        ("nodes", json!({"address": "h:1", "port": 1}), "address"),
+        ("nodes", json!({"port": 1}), "host"),
+        ("plans", json!({"add": ["h:1", "h"]}), "add[1]"),
+        ("plans", json!({"add": ["h:1", {"host": "h"}]}), "add[1].port"),
+    ] {
+        let refused = team.post(Operator, path, body.clone()).await;
+        refused.problem(422);
+        assert_eq!(refused.json()["field"], field, "{body}");
+    }
+    let path = format!("{CLUSTER}/nodes/10.0.0.1:7000");
+    team.0.as_role(Admin, "PATCH", &path, r#"{"address": "h:1", "host": "h"}"#).await.problem(422);
+    let moved = team.0.as_role(Admin, "PATCH", &path, r#"{"address": "h:1"}"#).await.json();
+    assert_eq!((&moved["node"]["host"], &moved["node"]["port"]), (&json!("h"), &json!(1)));
+}
+
+#[tokio::test]
+async fn outcome_follows_the_review_and_the_rollout() {
+    let team = Team::start().await;
+    let plan = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({})).await;
+    assert_eq!(team.outcome(&plan, "?wait=10ms").await, "awaiting_approval");
+    team.approve(&plan).await;
+    assert_eq!(team.outcome(&plan, "").await, "awaiting_start");
+    for (path, expected) in [
+        ("/rollout", "in_progress"),
+        ("/rollout/pause", "blocked rollout-stopped"),
+        ("/rollout/abort", "failed rollout-stopped"),
+    ] {
+        team.ask(Operator, &path_of(&plan, path), json!({})).await;
+        assert_eq!(team.outcome(&plan, "").await, expected);
+    }
+    let rejected = team.ask(Operator, "nodes/10.0.0.2:7000/drain", json!({})).await;
+    team.ask(Approver, &path_of(&rejected, "/rejection"), json!({})).await;
+    assert_eq!(team.outcome(&rejected, "?wait=55s").await, "failed plan-closed");
+    team.0.get(&format!("{CLUSTER}/plans/p-unknown/outcome?wait=55s")).await.problem(404);
+}
+
+#[tokio::test]
+async fn one_wait_covers_the_review_and_the_rollout() {
+    let team = Team::start().await;
+    let body = json!({"move_slots": {"ranges": [[1, 1]], "to": "10.0.0.2:7000"}, "start": true});
+    let plan = team.ask(Operator, "plans", body).await;
+    let work = async {
+        team.approve(&plan).await;
+        eventually_every(10, "the plan starts", || async { team.show(&plan).await["state"] == "running" }).await;
+        team.execute(&plan).await;
+    };
+    let (outcome, ()) = tokio::join!(team.outcome(&plan, "?wait=55s"), work);
+    assert_eq!(outcome, "done");
 }
 
 #[tokio::test]
@@ -156,8 +273,10 @@ async fn plan_does_not_start_in_the_name_of_a_revoked_token() {
 #[tokio::test]
 async fn dry_run_changes_nothing_on_any_route() {
     let team = Team::start().await;
-    let body = json!({"add": [{"host": "10.0.0.5", "port": 7000}], "drain": ["10.0.0.1:7000"]});
-    let plan = team.ask(Operator, "plans", body).await;
+    let drain = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"keep": true})).await;
+    team.approve(&drain).await;
+    team.execute(&drain).await;
+    let plan = team.ask(Operator, "plans", json!({"add": ["10.0.0.5:7000"]})).await;
     let audit = team.0.get("/v1/audit").await.json();
     for (method, path, body, has_plan) in [
         ("POST", "nodes", r#"{"host": "10.0.0.6", "port": 7000, "start": true}"#, true),
@@ -166,7 +285,7 @@ async fn dry_run_changes_nothing_on_any_route() {
         ("PATCH", "shards/10.0.0.2:7000", r#"{"weight": 3}"#, true),
         ("DELETE", "nodes/10.0.0.1:7000/drain", "", true),
         ("DELETE", "shards/10.0.0.1:7000/drain", "", true),
-        ("DELETE", "nodes/10.0.0.5:7000", "", false),
+        ("DELETE", "nodes/10.0.0.1:7000", "", false),
         ("POST", &path_of(&plan, "/refresh"), "", true),
     ] {
         let response = team.0.as_role(Operator, method, &format!("{CLUSTER}/{path}?dry_run=true"), body).await;
@@ -221,7 +340,7 @@ async fn reviewer_can_approve_the_plan_that_they_have_refreshed() {
 #[tokio::test]
 async fn drain_without_a_plan_can_be_repeated() {
     let team = Team::start().await;
-    team.ask(Operator, "nodes", json!({"host": "10.0.0.5", "port": 7000})).await;
+    assert!(team.ask(Operator, "nodes", json!({"address": "10.0.0.5:7000", "weight": 0})).await.is_null());
     for path in ["nodes/10.0.0.5:7000/drain", "nodes/10.0.0.5:7000/drain", "shards/10.0.0.5:7000/drain"] {
         assert_eq!(team.ask(Operator, path, json!({})).await, Value::Null);
     }
@@ -256,7 +375,7 @@ async fn named_slots_get_one_plan_of_their_own() {
     assert_eq!(team.ask(Operator, "plans", hot(&target)).await["id"], plan["id"]);
     assert!(team.ask(Admin, "plans", hot("10.0.0.1:7000")).await.is_null());
     for other in [hot("10.0.0.3:7000"), json!({"drain": ["10.0.0.3:7000"]})] {
-        assert_eq!(team.post(Operator, "plans", other).await.problem(409), "plan-open");
+        assert_ne!(team.ask(Operator, "plans", other).await["id"], plan["id"]);
     }
     assert_eq!(team.ask(Operator, &path_of(&plan, "/refresh"), json!({})).await["moves"], plan["moves"]);
 }

@@ -79,7 +79,7 @@ async fn long_poll_returns_the_next_epoch() {
     let waiting = server.exchange(&poll);
     let changing = async {
         server.wait_for_long_poll().await;
-        let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000}"#).await;
+        let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000,"weight":0}"#).await;
         assert_eq!(201, added.status, "{}", added.json());
     };
     let (received, ()) = tokio::join!(waiting, changing);
@@ -136,7 +136,7 @@ async fn delta_is_returned_only_when_smaller() {
 async fn min_version_returns_own_writes_or_503() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
-    let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000}"#).await.json();
+    let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000,"weight":0}"#).await.json();
     assert_eq!((g, e + 1), (added["generation"].as_u64().unwrap(), added["epoch"].as_u64().unwrap()));
     let response = server.get(&format!("{PATH}?min_version={g}.{}", e + 1)).await;
     assert_eq!((200, (g, e + 1)), (response.status, version(&response)));

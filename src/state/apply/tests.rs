@@ -80,7 +80,7 @@ fn scale_out_completes_with_cache_and_manual_drivers() {
             fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")].with_changes(&changes).unwrap();
         let plan = Arc::new(plan(&preview, "p-1", &[("a", "c", "0-9"), ("b", "c", "8192-8201")]));
         fixture.accept(Op::propose(id("main"), changes, plan));
-        assert_eq!((fixture.epoch(), preview.epoch), (Epoch(3), Epoch(3)));
+        assert_eq!((fixture.epoch(), preview.epoch), (Epoch(2), Epoch(2)));
 
         let (cluster, plan) = (id("main"), id("p-1"));
         fixture.accept(Op::Start { cluster, plan });
@@ -266,7 +266,7 @@ fn replica_with_the_last_copy_of_data_cannot_be_removed() {
     };
     for lost in [false, true] {
         let result = removed("node-a", "ra", lost);
-        let has_hint = matches!(&result, Err(Rejection::InUse { reason, .. }) if reason.ends_with("is lost; run `plan create` first"));
+        let has_hint = matches!(&result, Err(Rejection::InUse { reason, .. }) if reason.ends_with("promotes it first"));
         assert!(has_hint, "{result:?}");
         assert_eq!(removed("node-b", "rb", lost), Ok(()), "its shard owns nothing");
     }
@@ -278,7 +278,7 @@ fn rejected_primary_removal_names_the_next_step() {
     let cluster = &fixture.state.clusters[&id::<slotkeeper_core::domain::ClusterName>("main")];
     let remove = |node: &str| Change::RemoveNode { node: id(node), if_match: None };
     let drained = Change::DrainShard { shard: id("b") };
-    let drain = "run `node drain` and roll out the plan first";
+    let drain = "drain it instead";
     for (changes, expected) in [
         (vec![remove("node-a")], format!("it is the primary of shard a; {drain}")),
         (vec![remove("node-b")], format!("it is the primary of shard b; {drain}")),

@@ -227,8 +227,8 @@ fn valid_clusters() -> Vec<Cluster> {
         drop(state.apply(&command(101, finish)));
         state.apply(&command(102, steer(crate::state::SteerVerb::Abort))).outcome.unwrap();
         let name: ClusterName = id("main");
-        let plan = Some(Arc::new(plan(&state.clusters[&name], "p-2", &[("a", "b", "20-29")])));
-        state.apply(&command(103, Op::Change { cluster: name.clone(), changes: Vec::new(), plan })).outcome.unwrap();
+        let plan = Arc::new(plan(&state.clusters[&name], "p-2", &[("a", "b", "20-29")]));
+        state.apply(&command(103, Op::propose(name.clone(), Vec::new(), plan))).outcome.unwrap();
         found.push(Cluster::clone(&state.clusters[&name]));
     }
     found

@@ -45,7 +45,7 @@ impl Client {
         self.shared.with_oracle(|oracle| oracle.record_proposal(&plan, &digest));
         let path = format!("/v1/clusters/default/plans/{plan}");
         if self.rng.random_bool(0.15) {
-            // Close the plan, or leave it for the next one to supersede.
+            // Close the plan, or leave it open.
             let verb = ["rejection", "withdrawal"].get(self.rng.random_range(0..3))?;
             self.send_with_retries(Method::POST, &format!("{path}/{verb}"), &[], "").await;
             return None;

@@ -49,14 +49,30 @@ fn every_collection_has_a_bound() {
         fixture.ok(&format!("token t-{number} ci viewer"));
     }
     assert_eq!(fixture.limit("token one-more ci viewer"), 1024);
-    for number in 0..200 {
-        fixture.ok(&format!("plan main p-{number} a>b:{number}"));
+    fixture.ok("plan main p-0 a>b:0");
+    for number in 1..200 {
+        fixture.ok(&format!("plan main p-{number} a>b:{number} amends=p-{}", number - 1));
     }
     assert_eq!(fixture.0.clusters[&id::<ClusterName>("main")].plans.len(), 101);
     let many: Vec<_> = (0..4097).map(|number| format!("s-{number}=")).collect();
     assert_eq!(fixture.limit(&format!("change c-1 import {}", many.join(" "))), 4096);
     let many: Vec<_> = (0..8192).map(|number| format!("+r-{number}")).collect();
     assert_eq!(fixture.limit(&format!("change c-1 import a={}", many.join(""))), 8192);
+}
+
+#[test]
+fn open_plans_are_limited_for_each_principal() {
+    let mut fixture = Fixture::new();
+    for number in 0..16 {
+        fixture.ok(&format!("plan main p-{number} a>b:{number}"));
+    }
+    assert_eq!(fixture.limit("plan main one-more a>b:16"), 16);
+    fixture.ok("plan main colleague a>b:16 by=bob:operator");
+    fixture.ok("plan main amended a>b:17 amends=p-0");
+    fixture.ok("plan main refreshed a>b:1 refreshes=p-1");
+    fixture.ok("withdraw main p-2");
+    fixture.ok("plan main one-more a>b:16");
+    assert_eq!(fixture.0.clusters[&id::<ClusterName>("main")].open_plans().count(), 17);
 }
 
 #[test]
@@ -71,9 +87,9 @@ fn superseded_plans_are_evicted_before_the_oldest() {
     };
     assert!(!kept(&fixture, "p-0") && kept(&fixture, "p-1"));
     fixture.ok("plan main first a>b:2");
-    fixture.ok("plan main second a>b:2");
+    fixture.ok("plan main second a>b:2 amends=first");
     assert!(kept(&fixture, "first") && !kept(&fixture, "p-1"), "a plan that just finished is kept");
-    fixture.ok("plan main third a>b:2");
+    fixture.ok("plan main third a>b:2 amends=second");
     assert!(!kept(&fixture, "first") && kept(&fixture, "second") && kept(&fixture, "p-2"));
 }
 

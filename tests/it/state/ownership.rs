@@ -58,7 +58,7 @@ impl Controller {
         let cluster = self.cluster();
         let node = NODES.choose(rng).unwrap();
         let shard = ["a", "b", "c"].choose(rng).unwrap();
-        if let Some(open) = cluster.open_plan() {
+        if let Some(open) = cluster.open_plans().next() {
             return format!("{} main {}", if rng.random_ratio(1, 4) { "withdraw" } else { "start" }, open.plan.id);
         }
         if let Some(record) = cluster.active_plan().filter(|_| rng.random_ratio(5, 6)) {

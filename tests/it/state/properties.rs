@@ -7,7 +7,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
-use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State};
+use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, Op, State, UndoLog};
 use slotkeeper_core::domain::{
     ClusterName, Instant, PlanId, PlanState, PlanVerb, RolloutState, RolloutVerb, SLOT_COUNT, Serving, Slot,
 };
@@ -89,7 +89,7 @@ fn line(state: &State, entropy: &Entropy) -> String {
 /// Proposes a plan if there is none, and advances every second plan. Random commands alone rarely finish a rollout
 /// before the plan is stale or superseded.
 fn next_step(cluster: &Cluster, name: &str, entropy: &Entropy) -> Option<String> {
-    let Some(record) = cluster.active_plan().or_else(|| cluster.open_plan()) else {
+    let Some(record) = cluster.active_plan().or_else(|| cluster.open_plans().max_by_key(|open| open.sequence)) else {
         return Some(proposal(cluster, name, entropy));
     };
     let plan = &record.plan.id;
@@ -137,7 +137,13 @@ fn pick_actions(cluster: &Cluster, plan: &str, entropy: &Entropy, in_flight: boo
 
 /// Generates a proposal of up to three mostly valid actions.
 fn proposal(cluster: &Cluster, name: &str, entropy: &Entropy) -> String {
-    let mut line = format!("plan {name} p-{}", cluster.plans_proposed);
+    let changes = ["", "", "add node-d shard=d", "add r2 replica=b", "drain-shard a", "shard b weight=3"];
+    let change = changes[entropy[1] as usize % changes.len()];
+    let mut line = format!("change {name} {change} => p-{}", cluster.plans_proposed);
+    if let Some(open) = cluster.open_plans().next().filter(|_| !entropy[6].is_multiple_of(3)) {
+        let relation = if entropy[6].is_multiple_of(2) { "amends" } else { "refreshes" };
+        write!(line, " {relation}={}", open.plan.id).unwrap();
+    }
     let shards: Vec<_> = cluster.shards.keys().collect();
     for (number, choice) in entropy[3..7].iter().enumerate().take(1 + entropy[7] as usize % 3) {
         let slot = Slot::at(number * 60 + *choice as usize % 60);
@@ -210,8 +216,11 @@ fn unshared_json(state: &State, other: &State) -> String {
 fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
-        preview.undo.authors.clone_from(&after.clusters[cluster].undo.authors);
-        // Only a commit renews ownership numbers.
+        // A change without a plan is final.
+        preview.undo =
+            if preview.active.is_some() { before.clusters[cluster].undo.clone() } else { UndoLog::default() };
+        // Only a commit advances the epoch and renews ownership numbers.
+        preview.epoch = after.clusters[cluster].epoch;
         preview.ownership.clone_from(&after.clusters[cluster].ownership);
         // A lost node can abort the rollout. The plan then records details of the request that a preview lacks.
         if let Some(id) = before.clusters[cluster].active.as_ref().filter(|_| preview.active.is_none()) {
@@ -282,11 +291,11 @@ proptest! {
         let desired = |state: &State| {
             let cluster = &state.clusters[&id::<ClusterName>("main")];
             let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
-            (cluster.topology().shards, shards)
+            (cluster.topology(), shards)
         };
         apply(&mut state, "create main ttl=100", 1000).unwrap();
         apply(&mut state, "change main import a=0-99+r1 b=100-199 y=200 z=", 1000).unwrap();
-        apply(&mut state, "settle main drain r1; shard b weight=2 pin=100", 1000).unwrap();
+        apply(&mut state, "change main drain r1; shard b weight=2 pin=100", 1000).unwrap();
         let before = desired(&state);
         apply(&mut state, "plan main first y>z:200", 1000).unwrap();
         for (number, [kind, subject, value]) in steps.into_iter().enumerate() {
@@ -302,11 +311,14 @@ proptest! {
                 7 => format!("shard {shard} pin={}", value % 200),
                 _ => format!("remove node-{shard}"),
             };
-            let plan = if value.is_multiple_of(2) { format!("=> p-{number} y>z:200") } else { String::new() };
-            drop(apply(&mut state, &format!("change main {change} {plan}"), 1000));
+            drop(apply(&mut state, &format!("change main {change} => p-{number} y>z:200"), 1000));
+            prop_assert_eq!(&desired(&state), &before);
         }
-        let open = state.clusters[&id::<ClusterName>("main")].open_plan().unwrap().plan.id.clone();
-        apply(&mut state, &format!("{} main {open}", ["reject", "withdraw", "expire"][end]), 200_000).unwrap();
+        let cluster = Arc::clone(&state.clusters[&id::<ClusterName>("main")]);
+        for open in cluster.open_plans() {
+            let line = format!("{} main {}", ["reject", "withdraw", "expire"][end], open.plan.id);
+            apply(&mut state, &line, 200_000).unwrap();
+        }
         prop_assert_eq!(desired(&state), before);
     }
 

@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::state::{
-    Change, Cluster, Command, Failover, HealthReport, Idempotency, MaintenanceStep, ObservedAddress, Op, Place, State,
-    SteerVerb,
+    Change, Cluster, Command, Failover, HealthReport, Idempotency, MaintenanceStep, ObservedAddress, Op, Place,
+    Previous, ResolvedRequest, State, SteerVerb,
 };
 use slotkeeper_core::domain::{
     Ack, Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterName,
@@ -125,7 +125,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             Op::ConfigureCluster { name: name(), if_match: words.get("if"), driver, policy }
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
-        "change" | "plan" | "settle" => change(state, words, by, at),
+        "change" | "plan" => change(state, words, by, at),
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {
                 let cluster = state.clusters.get::<slotkeeper_core::domain::ClusterName>(&name());
@@ -215,7 +215,7 @@ fn maintain(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op
     let plan = words.line.split_once("=>").map(|(_, line)| {
         let mut plan = parse_plan(current, &Words::of(line), by, at);
         plan.intent.switchover = true;
-        Arc::new(Plan { supersedes: None, ..plan })
+        Arc::new(plan)
     });
     let step = match words.word(2) {
         "begin" => {
@@ -281,7 +281,7 @@ fn limits(words: &Words<'_>, base: &Limits) -> Limits {
     }
 }
 
-/// `change C SPEC; SPEC… [=> P ACTION…]`, `settle C SPEC; SPEC…`, `plan C P ACTION…`.
+/// `change C SPEC; SPEC… [=> P ACTION…]`, `plan C P ACTION…`. A plan accepts `amends=P` or `refreshes=P`.
 fn change(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
     let cluster = id(words.word(1));
     let rest = words.line.split_once(words.word(1)).unwrap().1;
@@ -297,11 +297,11 @@ fn change(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         let after = before.with_changes(&changes).unwrap_or_else(|_| Cluster::clone(before));
         Some(Arc::new(parse_plan(&after, &Words::of(line), by, at)))
     });
-    if words.word(0) == "settle" {
-        let base = words.get("base").unwrap_or_else(|| state.clusters[&cluster].version());
-        return Op::Settle { cluster, changes, base };
-    }
-    Op::Change { cluster, changes, plan }
+    let Some(plan) = plan else { return Op::Change { cluster, changes } };
+    let mut request = ResolvedRequest::of(&plan, changes);
+    let amended = words.get("amends").map(Previous::Amended);
+    request.options.previous = words.get("refreshes").map(Previous::Refreshed).or(amended);
+    Op::Propose { cluster, request: Arc::new(request), plan }
 }
 
 fn parse_change(words: &Words<'_>) -> Change {
@@ -378,10 +378,8 @@ pub fn node_at(name: &str, host: Option<String>, port: Option<u16>) -> Node {
 fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant) -> Plan {
     let kinds = words.bare[1..].iter().map(|word| action(cluster, word)).collect();
     let mut plan = plan(cluster, words.word(0), kinds, by, at);
-    plan.intent.independent = words.get("independent").unwrap_or(false);
     plan.intent.roll = words.get("roll");
-    let open = cluster.open_plan().filter(|_| !plan.intent.independent);
-    plan.supersedes = words.clearable("supersedes").unwrap_or_else(|| Some(open?.plan.id.clone()));
+    plan.supersedes = ["supersedes", "amends", "refreshes"].into_iter().find_map(|key| words.get(key));
     plan.reverts = words.get("reverts");
     plan.limits = limits(words, &plan.limits);
     plan.approvals_required = words.get("required").unwrap_or(plan.approvals_required);

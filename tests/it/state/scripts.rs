@@ -178,7 +178,7 @@ fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRec
     }
     text.push('\n');
     if !record.state.is_final() && record.rollout.is_none() {
-        for change in cluster.stale_reasons(&record.plan) {
+        for change in cluster.stale_reasons(record) {
             writeln!(text, "    stale: {change}").unwrap();
         }
     }

@@ -77,8 +77,8 @@ mod tests {
             (node.address("").unwrap().to_string(), node.weight.unwrap().get()),
             ("10.0.0.5:6379".to_owned(), 2)
         );
-        assert_eq!(parse_spec("[::1]:6379").unwrap().host.as_str(), "::1");
-        assert_eq!(parse_spec("::1:6379").unwrap().host.as_str(), "::1");
+        assert_eq!(parse_spec("[::1]:6379").unwrap().address("").unwrap().host.as_str(), "::1");
+        assert_eq!(parse_spec("::1:6379").unwrap().address("").unwrap().host.as_str(), "::1");
         for bad in
             ["", "host", "host:0", "host:65536", "host:+1", "a b:1", "h:1,weight=-1", "h:1,x=2", "h:1,name=a,name=b"]
         {

@@ -113,10 +113,10 @@ fn unlisted_nodes_are_drained_only_when_pruned() {
 }
 
 #[test]
-fn pending_changes_follow_a_new_desired_state() {
+fn drained_and_unjoined_nodes_follow_a_new_desired_state() {
     let before = cluster(&["a1", "b1"]);
-    let pending = before.with_changes(&compare(&before, &pruned(shards(&["a1", "c1 d1"]))).unwrap().changes).unwrap();
-    assert_eq!(difference(&pending, &pruned(shards(&["a1", "b1"]))), "undrain b1, forget d1, forget c1");
+    let changed = before.with_changes(&compare(&before, &pruned(shards(&["a1", "c1 d1"]))).unwrap().changes).unwrap();
+    assert_eq!(difference(&changed, &pruned(shards(&["a1", "b1"]))), "undrain b1, forget d1, forget c1");
 }
 
 #[test]

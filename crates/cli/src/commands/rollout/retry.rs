@@ -2,7 +2,6 @@
 //! state.
 
 use slotkeeper_client::{ClientError, PlanHandle, Steer};
-use slotkeeper_core::domain::RolloutState;
 use slotkeeper_core::wire::RolloutResponse;
 
 use crate::api::Api;
