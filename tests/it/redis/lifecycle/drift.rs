@@ -117,7 +117,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_bytes).await.expect(200);
     assert!(response["plan"].is_object() || response["no_plan_reason"].is_string(), "{response}");
     // A plan with an explicit objective also reports the cost of the alternative.
-    let few_ranges = json!({"objective": "ranges"});
+    let few_ranges = json!({"reweight": {(ids[0].clone()): 0}, "objective": "ranges"});
     let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), few_ranges).await.expect(200);
     assert!(response["document"]["costs"]["other"]["bytes"].is_u64(), "{response}");
     assert!(plan["costs"].is_null(), "{plan}");

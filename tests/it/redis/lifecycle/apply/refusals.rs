@@ -30,7 +30,7 @@ fn lost_keys_need_their_acknowledgement_by_name() {
     let mut user = User::with_cluster(3, 0, &Options { node_timeout_ms: 2000, ..options(Flavor::Redis7) });
     let drain = format!("apply --seed {} --drain {} --yes", user.address(0), user.address(2));
     user.kill_and_wait_for_failure(2);
-    assert_contains(&user.run(&drain, 3), "--lost");
+    assert_contains(&user.run(&drain, 3), "the option `lost`");
     assert_contains(&user.run(&format!("{drain} --lost"), 8), "--ack data-loss");
     assert_eq!(user.layout(0).len(), 3);
     user.run(&format!("{drain} --lost --ack data-loss"), 0);
