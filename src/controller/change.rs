@@ -350,8 +350,8 @@ impl Proposal<'_> {
             );
             return Err(Rejection::conflict(reason).into());
         }
-        let changed =
+        let result =
             self.controller.apply_at_once(self.caller, cluster, changes, self.commit == Commit::Nothing).await?;
-        Ok(ChangeResult { no_plan_reason, ..changed })
+        Ok(ChangeResult { no_plan_reason, ..result })
     }
 }

@@ -12,8 +12,8 @@ use slotkeeper_core::wire::plan::{ActionView, ApprovalView, EndedView, Freshness
 use slotkeeper_core::wire::{
     AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MaintenanceView, MemberRole,
     MemberView, MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView,
-    ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, SlotView, TokenView,
-    UnhealthyNode,
+    ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView, ShardStatusView, ShardView, ShortfallView,
+    SlotView, TokenView, UnhealthyNode,
 };
 use slotkeeper_render::html::plan_title;
 use slotkeeper_render::short_ids::{ShortIds, is_redis_id};
@@ -207,6 +207,11 @@ fn ended(record: &PlanRecord) -> Option<EndedView> {
     })
 }
 
+fn shortfalls(record: &PlanRecord) -> Vec<ShortfallView> {
+    let Some(Verdict::Ended(shortfalls)) = &record.verdict else { return Vec::new() };
+    shortfalls.iter().map(Into::into).collect()
+}
+
 /// Builds the plan document with its current review status.
 pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     // Staleness matters only before the plan starts.
@@ -218,23 +223,18 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         approvals: record.approvals.iter().map(approval).collect(),
         acks: record.acks.iter().cloned().collect(),
         ended: ended(record),
-        authors: record.authors.iter().cloned().collect(),
         changes: describe_changes(&record.plan, &record.edits),
         discarded: describe_changes(&record.plan, &record.discarded),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
     };
-    let (continued_by, shortfalls) = match &record.verdict {
-        Some(Verdict::Ended(shortfalls)) => (None, shortfalls.iter().map(Into::into).collect()),
-        Some(Verdict::Continued(next)) => (Some(next.clone()), Vec::new()),
-        None => (None, Vec::new()),
-    };
+    let continued_by = if let Some(Verdict::Continued(next)) = &record.verdict { Some(next.clone()) } else { None };
     PlanView {
         starts_on_approval: record.starts_on_approval(),
         start_failure: record.start_failure.clone().filter(|_| record.is_open()),
         continued_by,
-        shortfalls,
+        shortfalls: shortfalls(record),
         ..PlanView::new(&record.plan, status)
     }
 }
@@ -263,6 +263,7 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
     let others = plan.body.actions.iter().filter(|action| action.kind.ranges().is_empty());
     let others: Vec<ActionView> = others.map(Into::into).collect();
     PlanItem {
+        shortfalls: shortfalls(record),
         title: plan_title(&(&plan.intent).into(), plan.reverts.as_ref(), &others, name, node_name),
         id: plan.id.clone(),
         state: record.state,

@@ -180,8 +180,6 @@ pub struct PlanRecord {
     pub edits: Arc<Vec<Edit>>,
     /// The earlier plans of the same request, oldest first.
     pub earlier: Vec<PlanId>,
-    /// The author, and those of the aborted plan that this one continues.
-    pub authors: BTreeSet<PrincipalName>,
     /// The changes that were undone when the plan ended.
     pub discarded: Arc<Vec<Edit>>,
     /// The current state.
@@ -419,7 +417,6 @@ impl PlanRecord {
     pub fn new(planned: &Cluster, plan: Arc<Plan>, request: Arc<ResolvedRequest>) -> Self {
         Self {
             digest: Digest::of_plan(&plan),
-            authors: [plan.author.name.clone()].into(),
             plan,
             sequence: planned.plans_proposed,
             revision: 1,

@@ -1,6 +1,6 @@
 //! Checks that servers can join or leave a Redis cluster. Nothing here changes a server: only the actions of a plan do.
 
-use slotkeeper_core::domain::{ActionKind, Address, ClusterName, NodeState, Rejection};
+use slotkeeper_core::domain::{ActionKind, Address, ClusterName, Rejection};
 use slotkeeper_driver::nodes::{Candidate, NodesError};
 
 use super::address::authorize_connection;
@@ -38,10 +38,6 @@ impl Controller {
             return Ok(None);
         }
         if let Some(other) = current.nodes.at(&address.host, address.port) {
-            if !current.has_joined(other) && current.nodes[other].value.state != NodeState::Active {
-                let hint = "undrain it to propose it again, or remove it";
-                return Err(Rejection::conflict(format!("{address} was added, but did not join; {hint}")).into());
-            }
             return Err(Rejection::Exists { what: "address".to_owned(), id: format!("{address} ({other})") }.into());
         }
         authorize_connection(self, caller, inspector.nodes(), cluster, address).await?;

@@ -134,10 +134,6 @@ impl Controller {
         let expanded = Box::pin(self.expand_repair(caller, seen, request)).await?;
         let Request { target, propose: mut options, keep, start, mut follow_up, .. } =
             expanded.unwrap_or_else(|| request.clone());
-        if let Some(Previous::Amended(id)) = &mut options.previous {
-            *id = seen.follow_refreshes(id).clone();
-            seen.check_amendment(id, &caller.principal)?;
-        }
         let found = match &target {
             Target::Edits { changes, done } => relate::describe_edits(seen, changes, done)?,
             Target::Desired(desired) => self.reconcile(caller, seen, desired).await?,
@@ -162,7 +158,11 @@ impl Controller {
             starts_follow_up: start,
             ..Expectation::default()
         });
-        Ok((ResolvedRequest { changes, options, expectation }, found))
+        let mut resolved = ResolvedRequest { changes, options, expectation };
+        if let Some(Previous::Amended(id)) = &resolved.options.previous {
+            resolved.options.previous = relate::find_amended(seen, caller, id, &resolved)?.map(Previous::Amended);
+        }
+        Ok((resolved, found))
     }
 
     async fn propose_if_idle(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use slotkeeper_core::domain::{NodeId, PlanState, Rejection};
+use slotkeeper_core::domain::{NodeId, PlanId, PlanState, Rejection};
 
 use crate::controller::{
     Caller, Change, ChangeResult, Cluster, Edit, NodeActions, PlanRecord, Reconciliation, RequestedMove,
@@ -64,6 +64,21 @@ fn check_no_drain_waits(cluster: &Cluster, id: &NodeId) -> Result<(), Rejection>
         "{} is not draining: to cancel plan {}, which has not started, withdraw it",
         node.value, open.plan.id
     )))
+}
+
+/// Returns the open plan that `request` replaces if it names plan `id`, or `None` if the amendment is repeated.
+pub(super) fn find_amended(
+    cluster: &Cluster,
+    caller: &Caller,
+    id: &PlanId,
+    request: &ResolvedRequest,
+) -> Result<Option<PlanId>, Rejection> {
+    let id = cluster.follow_refreshes(id);
+    let amendment = cluster.plans.get(id).and_then(|old| cluster.find_latest(old.superseded_by.as_ref()?));
+    if amendment.is_some_and(|amendment| amendment.rollout.is_some() || amendment.request.repeats(request)) {
+        return Ok(None);
+    }
+    cluster.check_amendment(id, &caller.principal).map(|()| Some(id.clone()))
 }
 
 /// Returns the progress of a request that arrives during a rollout, unless it must wait for the end of that.

@@ -45,7 +45,7 @@ impl Controller {
                     Ok(false) => {}
                     Err(error) if error.is_transient() => return Err(error),
                     Err(error) => {
-                        shortfalls.push(ShortfallCode::NoFollowUp.with(format!("the rest cannot be planned: {error}")))
+                        shortfalls.push(ShortfallCode::NoFollowUp.with(format!("the rest cannot be planned: {error}")));
                     }
                 }
             }

@@ -252,3 +252,37 @@ async fn revocation_cancels_the_start_of_a_refreshed_plan() {
     fixture.run_queue().await;
     assert_eq!(fixture.outcome(&plan).0, RequestStatus::AwaitingStart);
 }
+
+#[tokio::test(start_paused = true)]
+async fn refresh_compares_the_desired_state_with_the_cluster_again() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let nodes = fixture.cluster().nodes.values().take(2).map(|node| (&node.value).into()).collect();
+    let desired = Desired {
+        members: DesiredNodes::Pool { nodes, replicas: 0 },
+        zones: [].into(),
+        prune: true,
+        drain: Vec::new(),
+        drain_shards: Vec::new(),
+        lost: false,
+        has_history: true,
+    };
+    let plan =
+        fixture.ask("ann", Request { target: Target::Desired(desired), ..Request::new(Vec::new(), balance()) }).await;
+    fixture.execute(&fixture.latest(&fixture.ask("bob", unscheduled(add("d", 7300))).await)).await;
+    fixture.controller.refresh(&user("bob"), &main(), &plan, false).await.unwrap();
+    let refreshed = &fixture.latest(&plan).plan;
+    assert_eq!((&refreshed.intent.drain, refreshed.author.name.as_str()), (&vec![id("c"), id("d")], "ann"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_does_not_apply_the_rest_of_a_plan_without_its_review() {
+    let fixture = Fixture::of(DriverKind::Cache, &THIRDS).await;
+    let drain = || Change::DrainNode { node: id("node-a"), lost: false };
+    let removal = fixture.ask("ann", scheduled(drain())).await;
+    let kept = fixture.ask("bob", Request { keep: true, ..unscheduled(drain()) }).await;
+    fixture.execute(&fixture.latest(&kept)).await;
+    fixture.run_queue().await;
+    assert_eq!((fixture.outcome(&removal).0, fixture.cluster().nodes.len()), (RequestStatus::Blocked, 3));
+    fixture.controller.refresh(&user("ann"), &main(), &removal, false).await.unwrap();
+    assert_eq!((fixture.outcome(&removal).0, fixture.cluster().nodes.len()), (RequestStatus::Done, 2));
+}

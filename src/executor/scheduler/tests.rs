@@ -45,7 +45,6 @@ fn running(plan: Plan) -> PlanRecord {
         request: Arc::default(),
         edits: Arc::default(),
         earlier: Vec::new(),
-        authors: BTreeSet::new(),
         discarded: Arc::default(),
         state: PlanState::Running,
         approvals: Vec::new(),

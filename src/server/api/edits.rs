@@ -97,6 +97,11 @@ impl Edits<'_> {
                 spec.replica_of = shard.map(ShardRef::Id).or(spec.replica_of);
             }
             let found = self.app.controller.find_node(caller, &self.cluster, &spec.address(&prefix)?).await;
+            if found.as_ref().is_some_and(|id| self.cluster.is_drained(id)) {
+                let advice = "undrain it, or refresh the plan that has added it if that was aborted";
+                let reason = format!("{} is already a node, and is not active: {advice}", spec.address(&prefix)?);
+                return Err(Rejection::conflict(reason).into());
+            }
             let followed = match &spec.replica_of {
                 Some(named) if found.is_some() => self.find_former_shard(caller, named).await,
                 _ => None,

@@ -124,7 +124,8 @@ async fn amendment_keeps_nothing_of_the_replaced_plan() {
     team.approve(&typo).await;
     let amendment = json!({"drain": ["10.0.0.2:7000"], "replaces": typo["id"]});
     assert_eq!(team.post(Admin, "plans", amendment.clone()).await.problem(403), "forbidden");
-    let plan = team.ask(Operator, "plans", amendment).await;
+    let plan = team.ask(Operator, "plans", amendment.clone()).await;
+    assert_eq!(team.ask(Operator, "plans", amendment).await["id"], plan["id"]);
     let intent = &plan["intent"];
     assert_eq!((&plan["summary"]["slots"], &intent["remove"]), (&json!(4096), &list_ids(&[2])));
     assert_eq!([&intent["add"], &intent["reweight"], &intent["reason"]], [&json!([]), &json!([]), &json!("")]);
@@ -157,7 +158,7 @@ async fn concurrent_additions_get_one_plan_and_one_id_for_each_address() {
         assert!(response.status < 300, "{}", response.json());
         ["plan", "node"].map(|field| response.json()[field]["id"].clone())
     };
-    let added = futures::future::join_all(["h:1", "h:2", "h:1", "h:2"].map(|address| add(address))).await;
+    let added = futures::future::join_all(["h:1", "h:2", "h:1", "h:2"].map(&add)).await;
     assert_eq!(added[..2], added[2..]);
     assert!(added[0][0] != added[1][0] && added[0][1] != added[1][1], "{added:?}");
     assert_eq!(add("h:2").await, added[1]);
@@ -378,4 +379,13 @@ async fn named_slots_get_one_plan_of_their_own() {
         assert_ne!(team.ask(Operator, "plans", other).await["id"], plan["id"]);
     }
     assert_eq!(team.ask(Operator, &path_of(&plan, "/refresh"), json!({})).await["moves"], plan["moves"]);
+}
+
+#[tokio::test]
+async fn request_can_be_stopped_by_the_id_of_its_first_plan() {
+    let team = Team::start().await;
+    let first = team.ask(Operator, "nodes/10.0.0.1:7000/drain", json!({"start": true})).await;
+    let second = team.ask(Admin, &path_of(&first, "/refresh"), json!({})).await;
+    team.ask(Approver, &path_of(&first, "/rejection"), json!({})).await;
+    assert_eq!(team.show(&second).await["state"], "rejected");
 }

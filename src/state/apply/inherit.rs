@@ -1,4 +1,4 @@
-//! What a plan takes over from the previous plan of its request: the authors, the scheduled start, and the approvals if
+//! What a plan takes over from the previous plan of its request: the scheduled start, and the approvals if
 //! the reviewers would see nothing new.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,6 @@ const EARLIER_PLANS_MAX: usize = 64;
 
 /// Makes `new` the successor of `old`, which is open or has just succeeded.
 pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> Option<AuditEvent> {
-    new.authors.clone_from(&old.authors);
     new.earlier.clone_from(&old.earlier);
     new.earlier.push(old.plan.id.clone());
     if new.earlier.len() > EARLIER_PLANS_MAX {
@@ -29,7 +28,7 @@ pub(super) fn inherit(new: &mut PlanRecord, old: &PlanRecord, now: Instant) -> O
         }
     }
     if is_valid && is_covered_by(new, old) {
-        let counts = |approval: &&Approval| new.plan.author_may_approve || !new.authors.contains(&approval.by.name);
+        let counts = |approval: &&Approval| new.plan.author_may_approve || approval.by.name != new.plan.author.name;
         new.approvals = old.approvals.iter().filter(counts).cloned().collect();
     }
     // A refresh must not prolong anyone's consent.

@@ -47,7 +47,7 @@ pub(super) fn propose(
     if let Some(predecessor) = cluster.find_predecessor(&request.options) {
         outcome.audit.extend(inherit(&mut record, predecessor, context.now));
     }
-    let closed = close_previous(cluster, &mut record)?;
+    let closed = close_previous(cluster, &record)?;
     outcome.events.extend(closed.map(|id| cluster.plan_changed(&id)));
     check_other_plans(cluster, &record)?;
     cluster.plans_proposed += 1;
@@ -118,15 +118,12 @@ fn check_other_plans(cluster: &Cluster, new: &PlanRecord) -> Result<(), Rejectio
 }
 
 /// Ends the plan from which `new` follows, and returns its ID. An aborted plan stays as it is.
-fn close_previous(cluster: &mut Cluster, new: &mut PlanRecord) -> Result<Option<PlanId>, Rejection> {
+fn close_previous(cluster: &mut Cluster, new: &PlanRecord) -> Result<Option<PlanId>, Rejection> {
     let Some(previous) = &new.request.options.previous else { return Ok(None) };
     let (Previous::Refreshed(id) | Previous::Amended(id) | Previous::Finished(id)) = previous;
     let old = cluster.record(id)?;
     match previous {
-        Previous::Refreshed(_) if old.state == PlanState::Aborted => {
-            new.authors.extend(old.authors.iter().cloned());
-            return Ok(None);
-        }
+        Previous::Refreshed(_) if old.state == PlanState::Aborted => return Ok(None),
         Previous::Finished(_) if old.awaits_verdict() => {
             cluster.record_mut(id)?.verdict = Some(Verdict::Continued(new.plan.id.clone()));
         }

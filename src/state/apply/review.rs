@@ -37,7 +37,7 @@ pub(super) fn approve(
         let reason = "already approved by this principal".to_owned();
         return Err(Rejection::ApprovalRefused { plan: id.to_string(), who: who.to_string(), reason });
     }
-    if record.authors.contains(who) && !plan.author_may_approve {
+    if plan.author.name == *who && !plan.author_may_approve {
         return Err(Rejection::SelfApproval { plan: id.to_string(), author: who.to_string() });
     }
     check_startable(cluster, record, context.now, "approve")?;

@@ -225,6 +225,9 @@ pub struct PlanItem {
     pub approvals: Vec<super::plan::ApprovalView>,
     /// Number of approvals required.
     pub approvals_required: u8,
+    /// Why the request is not fulfilled, although the plan has nothing left to do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortfalls: Vec<super::ShortfallView>,
     /// Principal that proposed the plan.
     #[cfg_attr(feature = "openapi", schema(value_type = schema::Name))]
     pub author: PrincipalName,

@@ -232,7 +232,7 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Check> {
     (!names.is_empty()).then(|| {
         let text = format!(
             "{} is marked as lost but is running, and this plan would discard its keys; drain it without the option `lost` \
-             (a controller group must undrain it first); if another server now has its address, give the node an \
+             (undrain it first if it is listed as lost); if another server now has its address, give the node an \
              unused address",
             format_list(names.iter().copied())
         );

@@ -231,11 +231,6 @@ impl<'a> Review<'a> {
         format!("{goal}. The largest deviation goes from {} to {}", percent(load.before_ppm), percent(load.reached_ppm))
     }
 
-    fn authors(&self) -> String {
-        let authors: BTreeSet<_> = self.plan.authors.iter().chain([&self.plan.author]).collect();
-        authors.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ")
-    }
-
     fn related(&self) -> Vec<(&'static str, &PlanId)> {
         let plan = self.plan;
         let all = [("Replaces", &plan.supersedes), ("Reverts", &plan.reverts)];
@@ -298,7 +293,7 @@ impl<'a> Review<'a> {
         self.require_startable(Button::new("approve", "Approve", "primary"))
             .require(user, Permission::Review)
             .disable_if(
-                plan.authors.contains(&user.name) && !plan.author_may_approve,
+                plan.author == user.name && !plan.author_may_approve,
                 "You are an author of this plan, so another user must approve it.",
             )
             .disable_if(plan.approvals.iter().any(|approval| approval.by == user.name), "You have already approved.")

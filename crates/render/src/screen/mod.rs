@@ -66,7 +66,7 @@ impl Screen<'_> {
     /// Lists the changes if some may come from another plan, and the limits that the summary does not show.
     fn provenance(&self, names: &ShortIds) -> String {
         let superseded = self.plan.supersedes.iter().map(|id| format!("supersedes {id}\n"));
-        let is_inherited = self.plan.supersedes.is_some() || self.plan.authors.len() > 1;
+        let is_inherited = self.plan.supersedes.is_some();
         self.windows() + &superseded.chain(is_inherited.then(|| self.changes(names))).collect::<String>()
     }
 
@@ -172,10 +172,6 @@ impl Screen<'_> {
     fn changes(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let mut text = String::new();
-        if plan.authors.len() > 1 {
-            let authors: Vec<String> = plan.authors.iter().map(ToString::to_string).collect();
-            let _ = writeln!(text, "{}", wrap(&format!("authors: {}", authors.join(", ")), WIDTH).join("\n"));
-        }
         for (label, changes) in [("change", &plan.changes), ("discarded", &plan.discarded)] {
             let names = names.for_texts(changes.iter().map(String::as_str));
             let shown = if self.full || self.wide { changes.len() } else { CHANGES_SHOWN };

@@ -18,8 +18,8 @@ use secrecy::ExposeSecret as _;
 use serde::Serialize;
 use slotkeeper_core::domain::Address;
 use slotkeeper_core::wire::{
-    ClusterPatch, DesiredShard, DesiredState, LimitsPatch, NodeSpec, NodeView, PlanRequest, PlanView, PolicyPatch,
-    RolloutView, ShortfallView,
+    ClusterPatch, DesiredShard, DesiredState, LimitsPatch, NodeView, PlanRequest, PlanView, PolicyPatch, RolloutView,
+    ShortfallView,
 };
 
 pub use self::args::ApplyArgs;

@@ -246,7 +246,7 @@ impl Apply<'_> {
         let activity = format!("waiting for the approval of {} (it starts then, even after Ctrl-C)", handle.id());
         let is_waiting = |outcome: &OutcomeView| {
             is_open(outcome.plan.state)
-                && matches!(outcome.status, RequestStatus::AwaitingApproval | RequestStatus::InProgress)
+                && (outcome.plan.starts_on_approval || outcome.status == RequestStatus::AwaitingApproval)
         };
         let outcome = self.api.call_while(&activity, poll_outcome(handle, is_waiting))?;
         let reason = describe_shortfalls(&outcome.shortfalls, &self.api.name_servers(self.settings));

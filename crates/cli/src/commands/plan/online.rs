@@ -204,11 +204,12 @@ pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
     }
     let max_width = if settings.output.format == Format::Wide { usize::MAX } else { REASON_SHOWN };
     let row = |plan: &PlanItem| {
+        let state = if plan.shortfalls.is_empty() { plan.state.as_str() } else { "not fulfilled" };
         vec![
             plan.id.to_string(),
             plan.rollout_state
                 .filter(|_| plan.state == PlanState::Running)
-                .map_or(plan.state.as_str(), |state| state.as_str())
+                .map_or(state, |state| state.as_str())
                 .to_owned(),
             plan.slots.to_string(),
             format!("{}/{}", plan.approvals.len(), plan.approvals_required),

@@ -158,10 +158,6 @@ pub struct PlanView {
     /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
-    /// The author, and those of the aborted plan that this one continues. Omitted for offline plans.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
-    pub authors: Vec<PrincipalName>,
     /// The node and shard changes that the start of the plan applies, such as additions and drains.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
@@ -196,8 +192,6 @@ pub struct PlanStatus {
     pub acks: Vec<Ack>,
     /// Details of the rejection or withdrawal, if any.
     pub ended: Option<EndedView>,
-    /// The author, and those of the aborted plan that this one continues.
-    pub authors: Vec<PrincipalName>,
     /// Changes to nodes and shards that the plan includes.
     pub changes: Vec<String>,
     /// Changes that were undone when the plan ended.
@@ -222,7 +216,6 @@ impl PlanStatus {
             approvals: Vec::new(),
             acks: Vec::new(),
             ended: None,
-            authors: Vec::new(),
             changes: Vec::new(),
             discarded: Vec::new(),
             superseded_by: None,
@@ -300,7 +293,6 @@ impl PlanView {
             created_at: Timestamp(plan.created_at),
             expires_at: Timestamp(plan.expires_at),
             ended: status.ended,
-            authors: status.authors,
             changes: status.changes,
             discarded: status.discarded,
             rollout_state: status.rollout_state,

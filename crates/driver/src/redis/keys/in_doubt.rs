@@ -312,7 +312,7 @@ async fn clear(
     };
     let remaining: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(remaining).collect();
     if remaining.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
-        match discard_edits_restores(pool, job, source, target).await {
+        match discard_pending_restores(pool, job, source, target).await {
             Err(NodeError::Permanent(reason)) => job.warn(&format!(
                 "{slots}: keys sent to {node} earlier may still arrive, so keys that clients delete may \
              reappear: {reason}"
@@ -354,7 +354,7 @@ pub(crate) fn warn_of_stale_copies(job: &Job, target: &NodeProbe, slots: &SlotSe
 }
 
 /// Ensures that the target executes no further commands from earlier `MIGRATE` calls.
-async fn discard_edits_restores(
+async fn discard_pending_restores(
     pool: &ConnectionPool,
     job: &Job,
     source: &NodeProbe,
