@@ -139,6 +139,8 @@ impl<'a> Injector<'a> {
         match fault.kind {
             Kind::Kill => Ok(submission.disturb(|| submission.kill()).then(|| "landed".to_owned())),
             Kind::Rival(rival) if fault.moment == Moment::Start => submission.disturb(|| self.race(rival)).map(Some),
+            // No rate limit makes so few moves last until the rival arrives, and the hold ends with them.
+            Kind::Rival(_) if fault.moment != Moment::NodeChange && self.moving_slots < MOVE_SECONDS => Ok(None),
             Kind::Rival(rival) => self.intrude(rival).map(Some),
             Kind::Outage { cut, failover } => {
                 let route = route.context("an outage needs a move")?;
