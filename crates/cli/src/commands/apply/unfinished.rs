@@ -5,7 +5,9 @@ use slotkeeper_core::domain::{
     Ack, Address, CauseCode, DriftKind, NextStep, NodeRepair, NodeState, PlanId, RolloutState, SlotSet,
 };
 use slotkeeper_core::wire::plan::ActionKindView;
-use slotkeeper_core::wire::{DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, ShardRef, SteerRequest};
+use slotkeeper_core::wire::{
+    ActionStatus, DesiredState, DriftItem, NodeView, PlanRequest, RolloutView, ShardRef, SteerRequest,
+};
 
 use super::{Apply, find_node};
 use crate::api;
@@ -191,14 +193,26 @@ impl Apply<'_> {
         let is_known_lost = |item: &DriftItem| {
             nodes.iter().any(|node| item.node.as_ref() == Some(&node.id) && node.state == NodeState::Lost)
         };
-        let actions = self.api.call(handle.show())?.actions;
-        let repaired = actions.iter().filter_map(|action| match action.kind {
+        let actions = self.api.call(handle.rollout_in_full())?.actions;
+        let repaired = actions.iter().filter_map(|action| match action.action.kind {
             ActionKindView::RepairSlot { slot, .. } => Some(slot),
             _ => None,
         });
         let repaired: SlotSet = repaired.collect();
         let is_planned = |slot| repaired.contains(slot);
+        // A move that has failed while its target was down could not close the slots there. Its retry does.
+        let is_open_at_target = |item: &DriftItem| {
+            let shard = nodes.iter().find(|node| item.node.as_ref() == Some(&node.id)).map(|node| &node.shard);
+            let remaining = actions.iter().filter(|action| action.state != ActionStatus::Done);
+            let incoming = remaining.filter_map(|action| match &action.action.kind {
+                ActionKindView::MoveSlots { to, ranges, .. } if Some(to) == shard => Some(ranges),
+                _ => None,
+            });
+            let incoming: SlotSet = incoming.flatten().flat_map(|range| range.slots()).collect();
+            item.ranges.iter().flat_map(|range| range.slots()).all(|slot| incoming.contains(slot))
+        };
         drift.retain(|item| match item.kind {
+            DriftKind::OpenSlot if is_open_at_target(item) => false,
             DriftKind::Unreachable => self.args.lost && !is_known_lost(item),
             DriftKind::OtherNode => self.args.repair,
             kind => kind.affects_ownership() && !item.ranges.iter().flat_map(|range| range.slots()).all(is_planned),

@@ -190,6 +190,14 @@ fn stopped_command_names_the_open_slots_and_the_next_one_counts_all_keys() {
     run.signal("INT");
     assert_contains(&run.finish(130)[shown..], &format!("is migrating to {}", user.address(3)));
     user.cluster.servers[3].restart();
+    // A move that had sent no key yet leaves such a mark. Whether there was one depends on the moment of the kill.
+    let migrating = user.cluster.servers.iter().find_map(|server| {
+        let nodes = server.query(&["CLUSTER", "NODES"]).text();
+        Some((nodes.split_once("->-")?.0.rsplit_once('[')?.1.parse::<u16>().ok()?, server.id()))
+    });
+    let (open, source) = migrating.unwrap();
+    // Each source sends one range of 1365 slots, from its start.
+    user.cluster.servers[3].query(&["CLUSTER", "SETSLOT", &(open + 500).to_string(), "IMPORTING", &source]);
     let output = user.command(&format!("{add} -o json")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let outcome: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
